@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Final, Self
 from raftalloc.agent.host import process_start_ticks
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.rpc.transport import GrpcTransport
-from raftalloc.config import load_config
+from raftalloc.config import load_config, load_connection
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError, Unavailable
 from raftalloc.system import SystemClock
 
@@ -124,7 +124,7 @@ class LocalCluster:
             raise DataDirectoryError(
                 f"{path} is damaged ({error}); remove it if none of its replicas are running"
             ) from error
-        return cls(directory, load_config(config), processes)
+        return cls(directory, load_connection(config), processes)
 
     async def __aenter__(self) -> Self:
         return self

@@ -16,7 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.config.load import env_var_name, load_config
+from raftalloc.config.load import load_connection
+from raftalloc.config.source import env_var_name
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import TlsFiles
 
@@ -90,7 +91,7 @@ def _from_local_cluster(endpoints: Collection[str]) -> TlsFiles | None:
     """Return the client files of the local cluster if it serves any of `endpoints`."""
     try:
         record = json.loads((find_local_directory() / "run.json").read_text(encoding="utf-8"))
-        config = load_config(record["config"])
+        config = load_connection(record["config"])
     except (OSError, ValueError, KeyError, TypeError, ConfigError):
         return None  # No usable local cluster.
     addresses = {

@@ -1,121 +1,67 @@
-"""Build a `Config` from cluster.toml and the environment.
-
-`RAFTALLOC_<SECTION>_<OPTION>` overrides an option, as in `RAFTALLOC_LOGGING_LEVEL=debug`.
-"""
+"""Build a `Config` from a TOML or YAML file and the environment."""
 
 from __future__ import annotations
 
+import ipaddress
 import os
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.config.options import SECTIONS, Address, Config, Replica
-from raftalloc.config.quotas import LIMITS, NESTED, parse_limits
-from raftalloc.config.source import Source
+from raftalloc.config import policies
+from raftalloc.config.document import Document
+from raftalloc.config.options import SECTIONS, Address, Config, Replica, Tls
+from raftalloc.config.quotas import parse_limits
+from raftalloc.config.source import Section, Source, env_var_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-ENVIRONMENT_PREFIX: Final = "RAFTALLOC_"
 REPLICA_COUNTS: Final = range(1, 8)
+_EMBEDDED_ID: Final = "embedded"
 _ADDRESSES: Final = ("grpc", "raft", "http")
 
 
-def load_config(path: str | Path, environment: Mapping[str, str] | None = None) -> Config:
-    """Read cluster.toml and apply overrides from `environment` (default: `os.environ`).
+def load_config(
+    path: str | Path, environment: Mapping[str, str] | None = None, *, embedded: bool = False
+) -> Config:
+    """Read a file and apply overrides from `environment` (default: `os.environ`).
 
-    A relative `storage.data_dir` is resolved against the file's directory. Raises ConfigError.
+    With `embedded`, the file may omit both `cluster` and `replicas`. Raises ConfigError.
     """
-    source = Source.read(Path(path), os.environ if environment is None else environment)
-    source.reject_unknown_keys((), ("cluster", "replicas", *SECTIONS))
-    source.reject_unknown_keys(("cluster",), ("id",))
-    if not source.has(("cluster", "id")):
-        raise source.error(
-            ("cluster",), "id is required", 'add a cluster name, such as id = "agents"'
-        )
-    cluster_id = source.name(("cluster", "id"))
-    config = _build_config(source, cluster_id, Path(path).resolve().parent)
-    return replace(config, replicas=_load_replicas(source, config), path=str(path))
+    source = Source.read(path, os.environ if environment is None else environment)
+    values = _validate(source)
+    config = _build_config(source, values)
+    if not embedded or values.get("cluster") or config.replicas:
+        if not values.get("cluster"):
+            remedy = "add cluster.id and replicas, or include this file from one that has them"
+            raise source.error(("cluster",), "id is required", remedy)
+        _check_replicas(source, config)
+    return config
+
+
+def load_connection(path: str | Path) -> Config:
+    """Read only the id, replicas, TLS and storage options of a cluster that was started from `path`.
+
+    The replicas have validated the file, so their clients can skip the import of the schema.
+    """
+    source = Source.read(path, os.environ)
+    values = source.values()
+    try:
+        needed = {name: values.get(name, {}) for name in ("cluster", "replicas", "tls", "storage")}
+        config = _build_config(source, needed)
+        if config.replicas and Tls(**needed["tls"]).mode in ("mutual", "off"):
+            return config
+    except (AttributeError, KeyError, TypeError, ValueError):
+        pass  # The file has been edited since. The schema explains the error.
+    return load_config(path)
 
 
 def embedded_config(data_dir: str | Path, environment: Mapping[str, str] | None = None) -> Config:
     """Configure an embedded replica from the defaults and environment overrides."""
-    source = Source.empty(os.environ if environment is None else environment)
-    config = _build_config(source, "embedded", Path.cwd())
-    storage = replace(config.storage, data_dir=str(Path(data_dir).absolute()))
-    return replace(config, storage=storage)
-
-
-def env_var_name(section: str, key: str) -> str:
-    """Return the name of the environment variable that overrides an option."""
-    return f"{ENVIRONMENT_PREFIX}{section}_{key}".upper()
-
-
-def _build_config(source: Source, cluster_id: str, base: Path) -> Config:
-    """Load every section, validate related options together and resolve paths."""
-    _reject_unknown_variables(source)
-    sections: dict[str, Any] = {name: _load_section(source, name) for name in SECTIONS}
-    config = Config(cluster_id, **sections)
-    _check_timing(source, config)
-    storage = replace(config.storage, data_dir=str(base / config.storage.data_dir))
-    # A TLS directory from the environment is relative to the working directory, not the file.
-    tls_base = Path.cwd() if env_var_name("tls", "directory") in source.environment else base
-    tls = replace(config.tls, directory=str(tls_base / config.tls.directory))
-    return replace(config, storage=storage, tls=tls, quotas=parse_limits(source))
-
-
-def _load_section(source: Source, name: str) -> object:
-    """Load one section. The environment overrides the file, which overrides the defaults."""
-    section_type = SECTIONS[name]
-    options = fields(section_type)
-    nested = NESTED if name == LIMITS else ()
-    source.reject_unknown_keys((name,), (*(item.name for item in options), *nested))
-    values: dict[str, int | str] = {}
-    for item in options:
-        path, variable = (name, item.name), env_var_name(name, item.name)
-        if not source.has(path, variable):
-            continue
-        if item.type == "int":
-            bounds = item.metadata["low"], item.metadata["high"]
-            values[item.name] = source.integer(path, variable, *bounds)
-        elif item.metadata["weighted"]:
-            values[item.name] = source.weighted(path, variable, item.metadata["choices"])
-        else:
-            values[item.name] = source.string(path, variable, item.metadata["choices"])
-    return section_type(**values)
-
-
-def _reject_unknown_variables(source: Source) -> None:
-    """Reject misspelled `RAFTALLOC_<SECTION>_*` variables. Other variables are ignored."""
-    known = {
-        env_var_name(section, item.name)
-        for section, section_type in SECTIONS.items()
-        for item in fields(section_type)
-    }
-    source.reject_unknown_variables(known, tuple(env_var_name(section, "") for section in SECTIONS))
-
-
-def _load_replicas(source: Source, config: Config) -> tuple[Replica, ...]:
-    """Load the replicas and check that all their addresses are distinct."""
-    table = source.table(("replicas",))
-    if len(table) not in REPLICA_COUNTS:
-        raise source.error(
-            ("replicas",),
-            f"has {len(table)} replicas",
-            "configure 1 to 7, preferably 1, 3 or 5 (an even count adds no fault tolerance)",
-        )
-    used_addresses: dict[Address, str] = {}
-    reasons = _loopback_reasons(config)
-    return tuple(_load_replica(source, replica_id, used_addresses, reasons) for replica_id in table)
-
-
-def _loopback_reasons(config: Config) -> dict[str, str]:
-    """Map each address key to the reason it must be loopback, or to "" if unrestricted."""
-    without_tls = 'TLS is off; set [tls] mode = "mutual"' if config.tls.mode == "off" else ""
-    http = 'the HTTP port has no TLS or authentication; set [http] beyond_loopback = "allow"'
-    allowed = config.http.beyond_loopback == "allow"
-    return {"grpc": without_tls, "raft": without_tls, "http": "" if allowed else http}
+    source = Source(Document(), os.environ if environment is None else environment)
+    config = _build_config(source, _validate(source))
+    return replace(config, storage=replace(config.storage, data_dir=str(Path(data_dir).absolute())))
 
 
 def is_reserved_replica_id(replica_id: str) -> bool:
@@ -123,45 +69,87 @@ def is_reserved_replica_id(replica_id: str) -> bool:
     return replica_id in ("ca", "client") or replica_id.startswith("client-")
 
 
-def _load_replica(
-    source: Source,
-    replica_id: str,
-    used_addresses: dict[Address, str],
-    loopback_reasons: Mapping[str, str],
-) -> Replica:
-    """Load one replica and add its addresses to `used_addresses`."""
-    table_path = ("replicas", replica_id)
-    source.check_name(table_path, replica_id)
-    if is_reserved_replica_id(replica_id):
-        problem = f"the name {replica_id} is reserved for CA and client certificates"
-        raise source.error(table_path, problem, 'use another name, such as "n1"')
-    source.reject_unknown_keys(table_path, _ADDRESSES)
-    addresses = []
-    for key in _ADDRESSES:
-        path = (*table_path, key)
-        if not source.has(path):
-            raise source.error(table_path, f"has no {key} address", f'add {key} = "127.0.0.1:PORT"')
-        address = Address(*source.address(path, loopback_reason=loopback_reasons[key]))
-        if address in used_addresses:
-            problem = f"{address} is already the {used_addresses[address]}"
-            raise source.error(path, problem, "use a different port")
-        used_addresses[address] = f"{key} address of {replica_id}"
-        addresses.append(address)
-    return Replica(replica_id, *addresses)
+def _validate(source: Source) -> dict[str, Any]:
+    if not source.values():
+        return {}
+    from raftalloc.config import schema
+
+    return schema.validate(schema.ConfigFile, source)
 
 
-def _check_timing(source: Source, config: Config) -> None:
-    """Require a non-empty election timeout range that starts above three heartbeats."""
-    raft = config.raft
-    if raft.election_max_ms <= raft.election_min_ms:
-        raise source.error(
-            ("raft", "election_max_ms"),
-            f"{raft.election_max_ms} must be greater than election_min_ms ({raft.election_min_ms})",
-            "increase it so that election timeouts can be randomized",
+def _build_config(source: Source, values: Mapping[str, Any]) -> Config:
+    values = {**values, "queue": policies.queue_options(source, values)}
+    throttling = values.get("policies", {}).get("throttling", {})
+    config = Config(
+        cluster_id=values.get("cluster", {}).get("id", _EMBEDDED_ID),
+        replicas=tuple(
+            Replica(name, *(Address.parse(table[key]) for key in _ADDRESSES))
+            for name, table in values.get("replicas", {}).items()
+        ),
+        path=source.document.file,
+        queue_keys=tuple(values["queue"]),
+        quotas=parse_limits(source, values.get("limits", {})),
+        quota_defaults=policies.quota_defaults(source, values),
+        nodes=tuple(
+            Section(name, table, (family, name), source)
+            for family in ("nodes", "providers")
+            for name, table in values.get(family, {}).items()
+        ),
+        throttling=throttling.get("enabled", True),
+        api_rate_limit=throttling.get("api_rate_limit", ""),
+        **{name: _build_section(name, values.get(name, {})) for name in SECTIONS},
+    )
+    data_dir = source.directory("storage", "data_dir") / config.storage.data_dir
+    # A TLS directory from the environment is relative to the working directory, not the file.
+    is_overridden = env_var_name("tls", "directory") in source.environment
+    tls_base = Path.cwd() if is_overridden else source.directory("tls", "directory")
+    return replace(
+        config,
+        storage=replace(config.storage, data_dir=str(data_dir)),
+        tls=replace(config.tls, directory=str(tls_base / config.tls.directory)),
+    )
+
+
+def _build_section(name: str, table: Mapping[str, Any]) -> Any:
+    options = fields(SECTIONS[name])
+    return SECTIONS[name](**{each.name: table.get(each.name, each.default) for each in options})
+
+
+def _check_replicas(source: Source, config: Config) -> None:
+    """Check the number of replicas, their names and that their addresses are distinct and safe."""
+    if len(config.replicas) not in REPLICA_COUNTS:
+        remedy = "configure 1 to 7, preferably 1, 3 or 5 (an even count adds no fault tolerance)"
+        raise source.error(("replicas",), f"has {len(config.replicas)} replicas", remedy)
+    used: dict[Address, str] = {}
+    for replica in config.replicas:
+        name = replica.replica_id
+        if is_reserved_replica_id(name):
+            problem = f"the name {name} is reserved for CA and client certificates"
+            raise source.error(("replicas", name), problem, 'use another name, such as "n1"')
+        for key in _ADDRESSES:
+            path, address = ("replicas", name, key), getattr(replica, key)
+            if fault := _check_exposure(config, key, address):
+                raise source.error(path, *fault)
+            if address in used:
+                problem = f"{address} is already the {used[address]}"
+                raise source.error(path, problem, "use a different port")
+            used[address] = f"{key} address of {name}"
+
+
+def _check_exposure(config: Config, key: str, address: Address) -> tuple[str, str] | None:
+    """Return (problem, remedy) if a replica must not listen on this address."""
+    host = ipaddress.ip_address(address.host)
+    if host.is_loopback:
+        return None
+    problem, remedy = f"{host} is not a loopback address", f'use "127.0.0.1:{address.port}"'
+    if key == "http" and config.http.beyond_loopback != "allow":
+        return (
+            f"{problem}, and the HTTP port has no TLS or authentication",
+            f'{remedy}, or set [http] beyond_loopback = "allow"',
         )
-    if raft.election_min_ms <= 3 * raft.heartbeat_ms:
-        raise source.error(
-            ("raft", "election_min_ms"),
-            f"{raft.election_min_ms} must be more than 3 times heartbeat_ms ({raft.heartbeat_ms})",
-            "increase it or reduce heartbeat_ms",
-        )
+    if key != "http" and config.tls.mode == "off":
+        return f"{problem}, and TLS is off", f'{remedy}, or set [tls] mode = "mutual"'
+    if key != "http" and (host.is_unspecified or host.is_multicast):
+        remedy = "use an address that the other replicas can reach"
+        return f"{host} is a wildcard or multicast address", remedy
+    return None

@@ -1,4 +1,4 @@
-"""Configuration schema: a dataclass per section of cluster.toml and a field per option.
+"""Configuration options: a dataclass per section of cluster.toml and a field per option.
 
 Types, defaults and bounds are declared here. The `cluster.toml` in the project root documents each
 option, and a test keeps the two in sync. Durations are in milliseconds and sizes in bytes unless
@@ -7,9 +7,10 @@ the name gives another unit.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import TlsFiles
@@ -17,9 +18,21 @@ from raftalloc.security.files import TlsFiles
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.config.quotas import QuotaSection
+    from raftalloc.config.source import Section
 
 EMBEDDED_REPLICA: Final = "local"
+NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
+WEIGHT_MAX: Final = 100
+"""Maximum weight of one placement policy in a weighted list."""
+ORDERS: Final = (
+    "fifo",
+    "priority",
+    "fair_share",
+    "priority_with_fairshare",
+    "fair_tree",
+    "priority_with_fair_tree",
+)
+_ADDRESS: Final = re.compile(r"(?:\[([0-9a-fA-F:]+)\]|([^:\[\]]+)):([0-9]{1,5})")
 _DAY_MS: Final = 86_400_000
 
 
@@ -69,19 +82,9 @@ class Placement:
 class Queue:
     """Initial queue settings. After bootstrap, change them with `raftalloc queue set`."""
 
-    order: str = option(
-        "priority_with_fairshare",
-        choices=(
-            "fifo",
-            "priority",
-            "fair_share",
-            "priority_with_fairshare",
-            "fair_tree",
-            "priority_with_fair_tree",
-        ),
-    )
+    order: str = option("priority_with_fairshare", choices=ORDERS)
     ageing_ms: int = option(3_600_000, low=0, high=10 * 366 * _DAY_MS)
-    backfill: str = option("conservative", choices=("greedy", "easy", "conservative"))
+    backfill: str = option("conservative", choices=("greedy", "easy", "conservative", "none"))
     backfill_depth: int = option(4, low=1, high=256)
     preemption: str = option("none", choices=("none", "lower_priority"))
     reclaim: str = option("none", choices=("none", "own", "fair"))
@@ -190,6 +193,14 @@ class Address:
     host: str
     port: int
 
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Split `host:port` or `[host]:port`. Raises ValueError."""
+        match = _ADDRESS.fullmatch(text)
+        if match is None:
+            raise ValueError(f"{text!r} is not an address")
+        return cls(match[1] or match[2], int(match[3]))
+
     def __str__(self) -> str:
         """Format as `127.0.0.1:7001` or `[::1]:7001`."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
@@ -212,7 +223,10 @@ class Config:
     Attributes:
         replicas: Empty in embedded mode.
         path: The source file, or "" if there is none.
-        quotas: Initial quotas, not yet validated. See `raftalloc.server.wiring.bootstrap`.
+        queue_keys: The queue options that the file or the environment sets.
+        quotas: Like `quota_defaults` and `nodes`, validated by `raftalloc.server.wiring.settings`.
+        nodes: Nodes and providers.
+        api_rate_limit: The request rate of each API provider while `throttling` is on, or "".
     """
 
     cluster_id: str
@@ -229,7 +243,12 @@ class Config:
     tls: Tls = Tls()
     http: Http = Http()
     path: str = ""
-    quotas: tuple[QuotaSection, ...] = ()
+    queue_keys: tuple[str, ...] = ()
+    quotas: tuple[Section, ...] = ()
+    quota_defaults: Section | None = None
+    nodes: tuple[Section, ...] = ()
+    throttling: bool = True
+    api_rate_limit: str = ""
 
     def replica(self, replica_id: str) -> Replica:
         """Return the replica with this id. Raises ConfigError if it is not configured."""

@@ -1,39 +1,34 @@
-"""Read quotas from `[limits.*]` in cluster.toml and `[quotas.*]` in a quota file.
+"""Read quotas from `limits` in a configuration file and `quotas` in a quota file.
 
-Each section defines one node of the quota tree, using the quota file keys
-(docs/concepts/quotas.md). cluster.toml also accepts these aliases:
+Each section defines one node of the quota tree, using the quota settings or these aliases:
 
-    max_cpu                       limits.cpu
+    cpu, max_cpu                  limits.cpu
     max_cpu_per_agent             agent_limits.cpu
     max_allocations               allocations_max
     max_concurrent_allocations    agent_allocations_max
-    unknown_agent_types           refuse_unknown of the `default` quota
-                                  ("accept" or "refuse"; only in [limits.global])
-
-Values are validated later, on conversion to a command. `QuotaSection.error` maps those errors back
-to a file and line.
+    unknown_agent_types           refuse_unknown of the `default` quota (only in limits.global)
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+from raftalloc.config.document import KeyPath, flat_items, suggest
+from raftalloc.config.policies import quota_defaults
+from raftalloc.config.source import Section, Source
+from raftalloc.values.kinds import find_kind
 
-    from raftalloc.config.source import KeyPath, Source
-    from raftalloc.errors import ConfigError
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+    from pathlib import Path
 
 ROOT: Final = "root"
 DEFAULT: Final = "default"
-"""Repeated from `core.state.quotas` so that `config` does not import the core."""
-LIMITS: Final = "limits"
-GLOBAL: Final = "global"
-UNKNOWN_AGENT_TYPES: Final = "unknown_agent_types"
-QUOTA_TABLES: Final = ("teams", "projects", "agent_types")
-"""Subtables of `[limits]` that contain quotas. They are equivalent and only organize the file."""
-NESTED: Final = (GLOBAL, *QUOTA_TABLES)
+DEPTH_MAX: Final = 32
+"""Repeated from `core.state.quotas`, which imports numpy."""
+_FAMILIES: Final = ("teams", "projects", "agent_types")
+"""Subtables of `limits` that contain quotas. They are equivalent and only organize the file."""
 _COUNT_ALIASES: Final = {
     "max_allocations": "allocations_max",
     "max_concurrent_allocations": "agent_allocations_max",
@@ -43,112 +38,94 @@ _PER_AGENT: Final = "_per_agent"
 
 
 @dataclass(frozen=True, slots=True)
-class QuotaSection:
-    """One quota as written in a file.
+class QuotaFile:
+    """The quotas that a file defines and deletes."""
 
-    Attributes:
-        rules: The settings, under their quota file keys.
-        aliases: Maps a quota file key to the alias that the file used for it.
-    """
-
-    name: str
-    rules: Mapping[str, Any]
-    path: KeyPath
+    sections: tuple[Section, ...]
+    defaults: Section
+    deleted: Sequence[str]
     source: Source
-    aliases: Mapping[str, str] = field(default_factory=dict)
-
-    def error(self, rule: str, problem: str, remedy: str) -> ConfigError:
-        """Build an error located at `rule` (such as `limits.cpu`), or at the section if empty."""
-        return self.source.error((*self.path, *self._keys(rule)), problem, remedy)
-
-    def _keys(self, rule: str) -> KeyPath:
-        if not rule:
-            return ()
-        if rule in self.aliases:
-            return (self.aliases[rule],)
-        table, _, kind = rule.partition(".")
-        return (table, kind) if kind else (table,)
 
 
-def parse_limits(source: Source) -> tuple[QuotaSection, ...]:
-    """Return the quotas under `[limits]`, root first. Raises ConfigError."""
-    sections: dict[str, QuotaSection] = {}
-    limits = source.table((LIMITS,))
-    if GLOBAL in limits:
-        for section in _parse_global(source):
-            sections[section.name] = section
-    for family in QUOTA_TABLES:
-        if family not in limits:
-            continue
-        for name in source.table((LIMITS, family)):
-            path = (LIMITS, family, name)
+def load_quota_file(path: Path) -> QuotaFile:
+    """Read a quota file, or the quotas of a configuration file. Raises ConfigError."""
+    from raftalloc.config import schema
+
+    source = Source.read(path, {})
+    keys = source.document.values.keys()
+    if keys & schema.ConfigFile.model_fields.keys() and "quotas" not in keys:
+        values = schema.validate(schema.ConfigFile, source)
+        sections = parse_limits(source, values.get("limits", {}))
+    else:
+        values = schema.validate(schema.QuotaFile, source)
+        tables = values.get("quotas", {})
+        sections = tuple(_section(source, name, ("quotas", name), tables[name]) for name in tables)
+    return QuotaFile(sections, quota_defaults(source, values), values.get("deleted", ()), source)
+
+
+def parse_limits(source: Source, limits: Mapping[str, Any]) -> tuple[Section, ...]:
+    """Return the quotas in the validated `limits` table, root first. Raises ConfigError."""
+    sections = {each.name: each for each in _split_global(source, dict(limits.get("global", {})))}
+    for family in _FAMILIES:
+        for name, table in limits.get(family, {}).items():
+            path = ("limits", family, name)
             if name in sections:
-                dotted_key = ".".join(sections[name].path)
-                raise source.error(
-                    path, f"is already defined in [{dotted_key}]", "define each quota once"
-                )
-            sections[name] = _parse_section(source, name, path, source.table(path))
+                problem = f"is already defined in [{'.'.join(sections[name].path)}]"
+                raise source.error(path, problem, "define each quota once")
+            sections[name] = _section(source, name, path, table)
     return tuple(sections.values())
 
 
-def parse_quota_sections(source: Source) -> tuple[QuotaSection, ...]:
-    """Return the quotas in a quota file. Raises ConfigError."""
-    paths = {name: ("quotas", name) for name in source.table(("quotas",))}
-    return tuple(
-        QuotaSection(name, source.table(path), path, source) for name, path in paths.items()
-    )
+def check_parents(sections: Sequence[Section], existing: Mapping[str, str]) -> None:
+    """Reject missing parents, cycles and excess depth. `existing` maps other quotas to parents."""
+    parents = {ROOT: "", DEFAULT: ROOT, **existing}
+    parents |= {section.name: section.settings.get("parent", "") for section in sections}
+    for section in sections:
+        name, ancestor, level = section.name, parents[section.name], 0
+        if ancestor and ancestor not in parents:
+            remedy = f"define it, or {suggest(ancestor, parents.keys() - {name}):.200}"
+            raise section.error("parent", f"parent quota {ancestor!r:.64} not found", remedy)
+        while ancestor and ancestor != ROOT:
+            ancestor, level = parents.get(ancestor, ""), level + 1
+            if ancestor == name or level + 2 > DEPTH_MAX:
+                problem = f"the ancestors of {name} form a cycle or are nested too deeply"
+                remedy = f"use a parent that is not a descendant, within {DEPTH_MAX} levels"
+                raise section.error("parent", problem, remedy)
 
 
-def _parse_global(source: Source) -> Iterator[QuotaSection]:
-    """Split `[limits.global]` into settings for the `root` and `default` quotas."""
-    path = (LIMITS, GLOBAL)
-    rules = dict(source.table(path))
-    unknown = rules.pop(UNKNOWN_AGENT_TYPES, None)
-    if rules:
-        yield _parse_section(source, ROOT, path, rules)
-    if unknown is not None:
-        refuses = (
-            source.string((*path, UNKNOWN_AGENT_TYPES), choices=("accept", "refuse")) == "refuse"
-        )
-        yield QuotaSection(
-            DEFAULT,
-            {"refuse_unknown": refuses},
-            path,
-            source,
-            {"refuse_unknown": UNKNOWN_AGENT_TYPES},
-        )
+def _split_global(source: Source, table: dict[str, Any]) -> Iterator[Section]:
+    """Split `limits.global` into settings for the `root` and `default` quotas."""
+    path, unknown = ("limits", "global"), table.pop("unknown_agent_types", None)
+    if table:
+        yield _section(source, ROOT, path, table)
+    if unknown:
+        yield Section(DEFAULT, {"refuse_unknown": unknown == "refuse"}, path, source)
 
 
-def _parse_section(
-    source: Source, name: str, path: KeyPath, values: Mapping[str, Any]
-) -> QuotaSection:
-    """Parse a section, replacing aliases with quota file keys."""
-    rules: dict[str, Any] = {}
+def _section(source: Source, name: str, path: KeyPath, table: Mapping[str, Any]) -> Section:
+    """Build a section, replacing aliases with quota settings."""
+    settings: dict[str, Any] = {}
     aliases: dict[str, str] = {}
-    for key, value in values.items():
-        rule, kind = _resolve_alias(key)
-        if kind and isinstance(value, dict):
-            inner = next(iter(value), "...")
-            raise source.error((*path, key), "is a table", f'quote the key: "{key}.{inner}" = 4')
-        dotted_key = f"{rule}.{kind}" if kind else rule
-        table = rules.setdefault(rule, {}) if kind else rules
-        if not isinstance(table, dict) or (kind or rule) in table:
-            raise source.error(
-                (*path, key), f"sets {dotted_key} a second time", "remove one of the settings"
-            )
-        table[kind or rule] = dict(value) if isinstance(value, dict) else value
-        if key != rule:
-            aliases[dotted_key] = key
-    return QuotaSection(name, rules, path, source, aliases)
+    for outer_key, outer_value in table.items():
+        entry = {outer_key: outer_value}
+        for key, value in flat_items(entry) if _resolve_alias(outer_key)[1] else entry.items():
+            setting, kind = _resolve_alias(key)
+            full_name = f"{setting}.{kind}" if kind else setting
+            target = settings.setdefault(setting, {}) if kind else settings
+            if not isinstance(target, dict) or (kind or setting) in target:
+                problem = f"sets {full_name} a second time"
+                raise source.error((*path, key), problem, "remove one of the settings")
+            target[kind or setting] = dict(value) if isinstance(value, dict) else value
+            aliases[full_name] = key
+    return Section(name, settings, path, source, aliases)
 
 
 def _resolve_alias(key: str) -> tuple[str, str]:
-    """Return (rule, resource kind) for a key. The kind is empty if the key names none."""
+    """Return (setting, resource kind) for a key. The kind is empty if the key names none."""
+    key = key.lower()
     if key in _COUNT_ALIASES:
         return _COUNT_ALIASES[key], ""
-    if not key.startswith(_MAX_PREFIX):
+    word = key.removeprefix(_MAX_PREFIX).removesuffix(_PER_AGENT)
+    if not (key.startswith(_MAX_PREFIX) or find_kind(word)):
         return key, ""
-    kind = key.removeprefix(_MAX_PREFIX)
-    if kind.endswith(_PER_AGENT):
-        return "agent_limits", kind.removesuffix(_PER_AGENT)
-    return "limits", kind
+    return "agent_limits" if key.endswith(_PER_AGENT) else "limits", find_kind(word) or word

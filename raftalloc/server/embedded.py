@@ -17,13 +17,16 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 from google.protobuf.message import Message
 
 from raftalloc.api.unparsed import as_type
-from raftalloc.config import embedded_config
+from raftalloc.client.client import Client
+from raftalloc.config import Config, embedded_config
 from raftalloc.config.options import Storage
 from raftalloc.errors import OutcomeUnknown, RaftallocError, ReplicaFailed
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.rpc import Call
+from raftalloc.server.wiring.bootstrap import initial_commands
 from raftalloc.server.wiring.components import system_ports
 from raftalloc.server.wiring.replica import open_replica
+from raftalloc.server.wiring.settings import apply_settings
 from raftalloc.storage.directory import IDENTITY
 from raftalloc.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
@@ -69,11 +72,14 @@ def default_data_directory() -> Path:
     return base if (base / IDENTITY).exists() else base / REPLICA_ID
 
 
-async def open_embedded(data_dir: str | Path, *, clock: Clock | None = None) -> EmbeddedReplica:
+async def open_embedded(
+    data_dir: str | Path, *, config: Config | None = None, clock: Clock | None = None
+) -> EmbeddedReplica:
     """Open or create an embedded replica and recover its state.
 
     Args:
         data_dir: The replica's data directory.
+        config: A configuration without replicas. Its settings are applied on every start.
         clock: The time source. Defaults to the system clock.
 
     Returns:
@@ -81,10 +87,14 @@ async def open_embedded(data_dir: str | Path, *, clock: Clock | None = None) -> 
 
     Raises:
         DataDirectoryError: The directory is in use, corrupt or not this replica's.
-        ConfigError: A `RAFTALLOC_*` variable is invalid.
+        ConfigError: The configuration or a `RAFTALLOC_*` variable is invalid.
     """
-    config = embedded_config(data_dir)
-    config = replace(config, storage=replace(config.storage, event_store="inline"))
+    config = config or embedded_config(data_dir)
+    initial_commands(config)  # Fail before the data directory is created.
+    directory = str(Path.cwd() / data_dir)
+    config = replace(
+        config, storage=replace(config.storage, data_dir=directory, event_store="inline")
+    )
     clock = clock or SystemClock()
     replica = await open_replica(
         config,
@@ -95,6 +105,9 @@ async def open_embedded(data_dir: str | Path, *, clock: Clock | None = None) -> 
     )
     try:
         await replica.wait_until_leader()
+        if config.path:
+            async with Client(transport=LocalTransport(replica.dispatcher)) as client:
+                await apply_settings(client, config)
     except BaseException:
         await replica.close()
         raise

@@ -103,6 +103,8 @@ class QueueSettings(_message.Message):
         """A request can overtake unless it delays a planned start in any of the first `backfill_depth`
         queue buckets waiting for capacity.
         """
+        BACKFILL_NONE: QueueSettings._Backfill.ValueType  # 4
+        """A request does not take capacity that an earlier one waits for. Requires rules version 2."""
 
     class Backfill(_Backfill, metaclass=_BackfillEnumTypeWrapper):
         """The conditions under which a request can overtake an earlier one."""
@@ -118,6 +120,8 @@ class QueueSettings(_message.Message):
     """A request can overtake unless it delays a planned start in any of the first `backfill_depth`
     queue buckets waiting for capacity.
     """
+    BACKFILL_NONE: QueueSettings.Backfill.ValueType  # 4
+    """A request does not take capacity that an earlier one waits for. Requires rules version 2."""
 
     class _Preemption:
         ValueType = _typing.NewType("ValueType", _builtins.int)

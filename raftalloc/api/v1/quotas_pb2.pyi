@@ -1118,6 +1118,7 @@ class GetQuotaUsageResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     QUOTA_FIELD_NUMBER: _builtins.int
+    DEFAULTS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
@@ -1126,16 +1127,21 @@ class GetQuotaUsageResponse(_message.Message):
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def quota(self) -> Global___QuotaUsage: ...
+    @_builtins.property
+    def defaults(self) -> Global___Allowance:
+        """The settings that clients should give a new quota: `policies.quotas` of the replica's configuration."""
+
     def __init__(
         self,
         *,
         quota: Global___QuotaUsage | None = ...,
+        defaults: Global___Allowance | None = ...,
         index: _builtins.int = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["defaults", b"defaults", "quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "quota", b"quota", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["defaults", b"defaults", "index", b"index", "quota", b"quota", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

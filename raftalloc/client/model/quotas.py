@@ -9,27 +9,36 @@ from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import parse_adjustments
 from raftalloc.client.model.budgets import find_caps, implied_limit, parse_budgets, parse_caps
 from raftalloc.client.model.queue import parse_weight
+from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.errors import InvalidRequest
-from raftalloc.values.keywords import fold, parse_bool, parse_keyword
+from raftalloc.values.keywords import find_keyword, fold, parse_bool, parse_keyword, suggest
 from raftalloc.values.kinds import by_kind
 from raftalloc.values.quantities import parse_limits
 from raftalloc.values.times import to_duration_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Iterator, Mapping
 
 
 _BY_KEY: Final = {spec.key: spec for spec in FIELDS}
 KEYS: Final = ("parent", "limits", "weight", *_BY_KEY)
+_TABLE_TYPES: Final = (FieldType.AMOUNTS, FieldType.BUDGETS, FieldType.ADJUSTMENTS)
+_TABLES: Final = ("limits", *(spec.key for spec in FIELDS if spec.type in _TABLE_TYPES))
 ENFORCEMENTS: Final = ("strict", "soft")
 
 
-def parse_quota_node(name: str, section: Mapping[str, Any], *, path: str) -> quotas_pb2.QuotaNode:
-    """Parse a complete quota. Omitted settings are unset, except that the weight is kept.
+def parse_quota_node(
+    name: str,
+    section: Mapping[str, Any],
+    *,
+    path: str = "",
+    defaults: quotas_pb2.Allowance | None = None,
+) -> quotas_pb2.QuotaNode:
+    """Parse a complete quota. Omitted settings come from `defaults`, and the weight is kept.
 
     Raises `InvalidRequest` for `<path>.<key>`.
     """
-    node = quotas_pb2.QuotaNode(name=name)
+    node = quotas_pb2.QuotaNode(name=name, allowance=defaults)
     update_quota_node(node, section, path=path)
     return node
 
@@ -47,7 +56,8 @@ def update_quota_node(
     for key, value in settings.items():
         field = f"{prefix}{key}"
         if key not in KEYS:
-            raise InvalidRequest(field, "is not a quota setting", f"use one of {', '.join(KEYS)}")
+            remedy = f"{suggest(key, (*KEYS, *BASE_KINDS))}use one of {', '.join(KEYS)}"
+            raise InvalidRequest(field, "is not a quota setting", remedy)
         if key == "parent":
             node.parent = _parse_name(field, value)
         elif key == "weight":
@@ -79,6 +89,64 @@ def update_quota_node(
             "is required when a burst is set",
             "specify a duration such as 1h",
         )
+
+
+def merge_quota_node(node: quotas_pb2.QuotaNode, settings: Mapping[str, Any]) -> None:
+    """Like `update_quota_node`, but keep the kinds and rules that a non-empty table does not name.
+
+    An entry of None or "none" is removed.
+    """
+    tables = {
+        key: value
+        for key, value in settings.items()
+        if key in _TABLES and hasattr(value, "items") and value
+    }
+    update_quota_node(node, {key: settings[key] for key in settings if key not in tables})
+    for key, table in tables.items():
+        entries = table if key == "adjustments" else by_kind(table, key)
+        added = {name: value for name, value in entries.items() if not _is_none(value)}
+        patch = parse_quota_node("", {key: added})
+        for name in entries:
+            _remove_entry(node, key, name)
+        for budget in patch.allowance.budgets:
+            _put_budget(node.allowance, budget)
+        del patch.allowance.budgets[:]
+        node.MergeFrom(patch)
+
+
+def _is_none(value: object) -> bool:
+    return value is None or value == ["none"] or bool(find_keyword(value, ("none",)))
+
+
+def _remove_entry(node: quotas_pb2.QuotaNode, key: str, name: str) -> None:
+    """Remove one kind or rule from a table. A cap counts as a limit, though stored as a budget."""
+    allowance, caps = node.allowance, find_caps(node)
+    if key == "adjustments":
+        for rule in [each for each in allowance.adjustments if each.name == name]:
+            allowance.adjustments.remove(rule)
+    elif key in ("limits", "budgets"):
+        for budget in list(allowance.budgets):
+            if budget.kind == name and (budget in caps) == (key == "limits"):
+                allowance.budgets.remove(budget)
+        if key == "limits":
+            node.limits.pop(name, None)
+    else:
+        getattr(allowance, key).pop(name, None)
+
+
+def subtype_warnings(node: quotas_pb2.QuotaNode, offered: Collection[str]) -> Iterator[str]:
+    """Describe the limits that have no effect because the fleet offers only subtypes of their kind."""
+    allowance = node.allowance
+    limited = {*node.limits, *allowance.agent_limits, *(each.kind for each in allowance.budgets)}
+    for kind in sorted(limited.difference(offered)):
+        uncovered = [
+            each for each in offered if each.startswith(f"{kind}.") and each not in limited
+        ]
+        if uncovered:
+            yield (
+                f"quota {node.name}: the limit on {kind} does not cover {', '.join(uncovered)}, "
+                f"and nothing offers plain {kind}; set a limit on each subtype"
+            )
 
 
 def api_name(key: str) -> str:

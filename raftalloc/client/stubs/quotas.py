@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.budgets import find_caps
-from raftalloc.client.model.quotas import node_from_usage, update_quota_node
+from raftalloc.client.model.quotas import (
+    merge_quota_node,
+    node_from_usage,
+    subtype_warnings,
+    update_quota_node,
+)
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
-    from raftalloc.client.stubs.services import QuotasService
+    from raftalloc.client.stubs.services import QuotasService, UsageService
+
+_MERGE_ATTEMPTS: Final = 32
 
 
 async def update_quota(
@@ -24,8 +31,31 @@ async def update_quota(
     QUOTA_CYCLE.
     """
     node, _ = await prepare_update(quotas, name, settings)
+    return await apply_node(quotas, node)
+
+
+async def merge_quota(
+    quotas: QuotasService, name: str, settings: Mapping[str, Any]
+) -> quotas_pb2.SetQuotaResponse:
+    """Change only the named kinds and settings of an existing quota, retrying after a conflict."""
+    attempts_left = _MERGE_ATTEMPTS
+    while True:
+        node, _ = await prepare_merge(quotas, name, settings)
+        attempts_left -= 1
+        try:
+            return await apply_node(quotas, node)
+        except Rejected as error:
+            if error.code != "QUOTA_CHANGED" or not attempts_left:
+                raise
+
+
+async def apply_node(
+    quotas: QuotasService, node: quotas_pb2.QuotaNode
+) -> quotas_pb2.SetQuotaResponse:
+    """Apply a prepared node and return the quota's new state."""
     response = await quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
-    return quotas_pb2.SetQuotaResponse(quota=await _fetch_usage(quotas, name), index=response.index)
+    usage = await _fetch_usage(quotas, node.name)
+    return quotas_pb2.SetQuotaResponse(quota=usage, index=response.index)
 
 
 async def put_adjustment(
@@ -67,15 +97,12 @@ async def _replace_adjustments(
     del node.allowance.adjustments[:]
     node.allowance.adjustments.extend(rules)
     try:
-        response = await quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
+        return await apply_node(quotas, node)
     except InvalidRequest as error:
         # The caller passed a single rule, so remove the list position from the field path.
         _, inside, term = error.field.partition("].allowance.adjustments[")
         field = f"rule.{term.partition('.')[2]}" if inside else error.field
         raise InvalidRequest(field, error.problem, error.remedy) from error
-    return quotas_pb2.SetQuotaResponse(
-        quota=await _fetch_usage(quotas, node.name), index=response.index
-    )
 
 
 async def prepare_update(
@@ -84,8 +111,35 @@ async def prepare_update(
     """Return the updated node, without applying it, and the current usage (None if new)."""
     known = await _fetch_usage(quotas, name)
     node = node_from_usage(known, name)
+    if known is None or known.implicit:
+        node.allowance.MergeFrom(await fetch_defaults(quotas))
     update_quota_node(node, settings)
     return node, known
+
+
+async def prepare_merge(
+    quotas: QuotasService, name: str, settings: Mapping[str, Any]
+) -> tuple[quotas_pb2.QuotaNode, quotas_pb2.QuotaUsage]:
+    """Return the merged node, without applying it, and the current usage."""
+    response = await quotas.get_quota_usage(quotas_pb2.GetQuotaUsageRequest(agent_type=name))
+    node = node_from_usage(response.quota, name)
+    if response.quota.implicit:
+        node.parent = response.quota.parent
+        node.allowance.MergeFrom(response.defaults)
+    merge_quota_node(node, settings)
+    return node, response.quota
+
+
+async def fetch_defaults(quotas: QuotasService) -> quotas_pb2.Allowance:
+    """Return the settings that the cluster's configuration gives new quotas."""
+    request = quotas_pb2.GetQuotaUsageRequest(agent_type="root")
+    return (await quotas.get_quota_usage(request)).defaults
+
+
+async def check_subtypes(usage: UsageService, nodes: Iterable[quotas_pb2.QuotaNode]) -> list[str]:
+    """Return a warning for each limit on a kind of which the fleet has only subtypes."""
+    offered = [kind.kind for kind in (await usage.utilization()).kinds if kind.capacity]
+    return [warning for node in nodes for warning in subtype_warnings(node, offered)]
 
 
 async def is_configured(quotas: QuotasService, name: str) -> bool:

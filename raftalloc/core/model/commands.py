@@ -70,8 +70,14 @@ ORDER_NAMES: Final = {
 GREEDY: Final = 1
 EASY: Final = 2
 CONSERVATIVE: Final = 3
+NO_BACKFILL: Final = 4
 BACKFILLS: Final = (GREEDY, EASY, CONSERVATIVE)
-BACKFILL_NAMES: Final = {GREEDY: "greedy", EASY: "easy", CONSERVATIVE: "conservative"}
+BACKFILL_NAMES: Final = {
+    GREEDY: "greedy",
+    EASY: "easy",
+    CONSERVATIVE: "conservative",
+    NO_BACKFILL: "none",
+}
 NO_PREEMPTION: Final = 1
 LOWER_PRIORITY: Final = 2
 PREEMPTIONS: Final = (NO_PREEMPTION, LOWER_PRIORITY)

@@ -9,7 +9,15 @@ from __future__ import annotations
 from dataclasses import Field, fields, replace
 from typing import Any, Final, get_args
 
-from raftalloc.core.model.commands import Allocate, Command, Reserve, ReturnBudget, SetQueue
+from raftalloc.core.model.commands import (
+    NO_BACKFILL,
+    UNCHANGED,
+    Allocate,
+    Command,
+    Reserve,
+    ReturnBudget,
+    SetQueue,
+)
 from raftalloc.core.model.constraints import needs_rules_2
 
 RULES_1: Final = 1
@@ -30,9 +38,13 @@ _RULES_2_FIELDS: Final[dict[type[Command], tuple[Field[Any], ...]]] = {
 """Fields added to version 1 commands. A field left at its default is not written to the log."""
 
 
+def _disables_backfill(command: Command) -> bool:
+    return isinstance(command, SetQueue) and command.backfill == NO_BACKFILL
+
+
 def required_rules(command: Command) -> int:
     """Return the lowest rules version under which `command` may be written to the log."""
-    if type(command) in _RULES_2_COMMANDS:
+    if type(command) in _RULES_2_COMMANDS or _disables_backfill(command):
         return RULES_2
     if isinstance(command, (Allocate, Reserve)) and any(map(needs_rules_2, command.constraints)):
         return RULES_2
@@ -48,4 +60,6 @@ def drop_newer_fields(command: Command, version: int) -> tuple[Command, list[str
     defaults: dict[str, Any] = {
         each.name: each.default for each in newer if getattr(command, each.name) != each.default
     }
+    if version < RULES_2 and _disables_backfill(command):
+        defaults["backfill"] = UNCHANGED
     return replace(command, **defaults), list(defaults)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.config.source import WEIGHT_MAX
+from raftalloc.config.options import WEIGHT_MAX
 from raftalloc.core.model import commands, placement_spec
 from raftalloc.core.model.placement_spec import (
     NO_PLACEMENT_SPEC,

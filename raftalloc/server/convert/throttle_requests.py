@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
+    from raftalloc.api.v1 import fleet_pb2
     from raftalloc.api.v1 import throttle_pb2 as pb
     from raftalloc.core.model.quantities import Vector
 
@@ -87,6 +88,12 @@ def parse_set_limit(request: pb.SetLimitRequest) -> throttle.SetRateLimit:
                 "raise the percentage or the burst, or lower fallback_clients",
             )
     return throttle.SetRateLimit(name, scope, spec)
+
+
+def api_limit_names(provider: fleet_pb2.RegisterNodeRequest) -> list[str]:
+    """Return the names of the limits that a provider's `api_quota` draws from."""
+    kinds = (kind.partition(".") for kind in sorted(provider.capacity))
+    return [subtype or provider.node_id for base, _, subtype in kinds if base == "api_quota"]
 
 
 def parse_delete_limit(request: pb.DeleteLimitRequest) -> throttle.DeleteRateLimit:

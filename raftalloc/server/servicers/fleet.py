@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import fleet_pb2
+from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
-from raftalloc.server.convert import requests, responses
+from raftalloc.server.convert import requests, responses, throttle_requests
 from raftalloc.server.status import rejection_to_error
 
 if TYPE_CHECKING:
@@ -24,12 +26,19 @@ class FleetServicer:
     """See protos/raftalloc/api/v1/fleet.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(
-        self, *, engine: Engine, writer: Writer, ticker: Ticker, heartbeat_timeout_ms: int
+        self,
+        *,
+        engine: Engine,
+        writer: Writer,
+        ticker: Ticker,
+        heartbeat_timeout_ms: int,
+        api_rate_limit: str = "",
     ) -> None:
         self._engine = engine
         self._writer = writer
         self._ticker = ticker
         self._heartbeat_timeout_ms = heartbeat_timeout_ms
+        self._api_rate_limit = api_rate_limit
         writer.add_handlers(self, "Fleet")
 
     async def RegisterNode(
@@ -38,12 +47,22 @@ class FleetServicer:
         """Add or update a node or provider."""
         command = requests.parse_register_node(request)
         outcome = await self._writer.execute(command, request.idempotency, call)
+        if self._api_rate_limit and self._engine.state.rules_version >= RULES_2:
+            await self._add_rate_limits(request, call)
         node = views.node(self._engine.state, command.node_id)
         return fleet_pb2.RegisterNodeResponse(
             node=responses.node_to_proto(node) if node else None,
             index=outcome.index,
             heartbeat_timeout_ms=self._heartbeat_timeout_ms,
         )
+
+    async def _add_rate_limits(self, provider: fleet_pb2.RegisterNodeRequest, call: Call) -> None:
+        """Give the configured rate limit to each of a provider's APIs that has none."""
+        for name in throttle_requests.api_limit_names(provider):
+            if not self._engine.state.throttle.provider(name).spec().rates:
+                request = build_set_rate_limit_request(name, requests=self._api_rate_limit)
+                command = throttle_requests.parse_set_limit(request)
+                await self._writer.execute(command, request.idempotency, call)
 
     async def Heartbeat(
         self, request: fleet_pb2.HeartbeatRequest, call: Call

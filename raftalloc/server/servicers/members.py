@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.config.load import is_reserved_replica_id
-from raftalloc.config.source import NAME_PATTERN
+from raftalloc.config.options import NAME_PATTERN
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.ports import RaftMember
 from raftalloc.raft.membership import REPLICA_LEADS

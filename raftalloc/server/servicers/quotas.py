@@ -39,11 +39,17 @@ class QuotasServicer:
     """See protos/raftalloc/api/v1/quotas.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(
-        self, *, engine: Engine, writer: Writer, historical: HistoricalReads | None = None
+        self,
+        *,
+        engine: Engine,
+        writer: Writer,
+        historical: HistoricalReads | None = None,
+        defaults: quotas_pb2.Allowance | None = None,
     ) -> None:
         """Create the servicer. `historical` is None inside the query worker."""
         self._engine = engine
         self._historical = historical
+        self._defaults = defaults if defaults and defaults.ByteSize() else None
         writer.add_handlers(self, "Quotas")
 
     async def GetQuotaUsage(
@@ -55,7 +61,7 @@ class QuotasServicer:
         if quota is None:
             raise rejection_to_error(Rejection(rejections.UNKNOWN_QUOTA, "agent_type", name))
         return quotas_pb2.GetQuotaUsageResponse(
-            quota=quotas.usage_to_proto(quota), index=self._engine.index
+            quota=quotas.usage_to_proto(quota), defaults=self._defaults, index=self._engine.index
         )
 
     async def ListQuotas(

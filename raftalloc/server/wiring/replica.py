@@ -33,6 +33,7 @@ from raftalloc.server.transport.dispatch import Dispatcher
 from raftalloc.server.transport.forward import Forwarder
 from raftalloc.server.transport.interceptors import CallInterceptor
 from raftalloc.server.wiring.components import ComponentBuilder
+from raftalloc.server.wiring.settings import quota_defaults
 from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
 
@@ -291,8 +292,11 @@ def _build_servicers(
             writer=writer,
             ticker=components.ticker,
             heartbeat_timeout_ms=config.fleet.heartbeat_timeout_ms,
+            api_rate_limit=config.api_rate_limit if config.throttling else "",
         ),
-        "Quotas": QuotasServicer(engine=engine, writer=writer, historical=historical),
+        "Quotas": QuotasServicer(
+            engine=engine, writer=writer, historical=historical, defaults=quota_defaults(config)
+        ),
         "Queue": QueueServicer(engine=engine, writer=writer, estimates=components.estimates),
         "Events": EventsServicer(watches=components.watches, queries=components.queries),
         "Admin": AdminServicer(

@@ -297,6 +297,8 @@ class Proposer:
     def _initial_commands(self) -> list[CommandEnvelope]:
         state = self._engine.state
         settings = [] if state.queue.configured else list(self._initial)
+        if state.index:  # Repeating the other commands would undo an operator's later changes.
+            settings = [each for each in settings if getattr(each.command, "initial", False)]
         if not state.index and state.rules_version < self._initial_rules:
             return [CommandEnvelope(SwitchRules(self._initial_rules)), *settings]
         return [self._drop_newer_settings(each.command) for each in settings]

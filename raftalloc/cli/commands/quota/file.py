@@ -1,4 +1,4 @@
-"""Read a quota tree from TOML and diff it against the cluster's quotas.
+"""Read a quota tree from TOML or YAML and diff it against the cluster's quotas.
 
     deleted = ["old_team"]
 
@@ -27,44 +27,38 @@ from raftalloc.cli import output
 from raftalloc.client.model import quotas
 from raftalloc.client.model.adjustments import format_adjustments
 from raftalloc.client.model.budgets import format_budgets
-from raftalloc.config.quotas import QuotaSection, parse_limits, parse_quota_sections
-from raftalloc.config.source import Source
+from raftalloc.config.quotas import QuotaFile, check_parents
 from raftalloc.core.model.quantities import format_quantity
-from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
-    from pathlib import Path
 
 QuotasByName = dict[str, quotas_pb2.QuotaUsage]
 
 
-def read_quota_file(path: Path) -> quotas_pb2.ApplyQuotasRequest:
-    """Parse a quota file into a request without versions. The request may be empty.
-
-    Raises:
-        ConfigError: The file is invalid. The message names the file, line and key.
-    """
-    source = Source.read(path, {})
-    is_configuration = "cluster" in source.values
-    if not is_configuration:
-        source.reject_unknown_keys((), ("quotas", "deleted"))
-    sections = parse_limits(source) if is_configuration else parse_quota_sections(source)
-    request = quotas_pb2.ApplyQuotasRequest(nodes=[_parse_section(section) for section in sections])
-    deleted = source.values.get("deleted", []) if not is_configuration else []
-    if not isinstance(deleted, list):
-        raise source.error(("deleted",), "must be a list", 'use deleted = ["NAME"]')
-    request.deleted.extend(quotas_pb2.QuotaDeletion(name=str(name)) for name in deleted)
+def build_request(
+    file: QuotaFile, defaults: quotas_pb2.Allowance | None = None
+) -> quotas_pb2.ApplyQuotasRequest:
+    """Convert a file to a request without versions. Raises ConfigError with file, line and key."""
+    with file.defaults.locate_errors():
+        defaults = quotas.parse_quota_node("", file.defaults.settings, defaults=defaults).allowance
+    request = quotas_pb2.ApplyQuotasRequest()
+    for section in file.sections:
+        with section.locate_errors():
+            node = quotas.parse_quota_node(section.name, section.settings, defaults=defaults)
+        request.nodes.append(node)
+    request.deleted.extend(quotas_pb2.QuotaDeletion(name=name) for name in file.deleted)
     return request
 
 
-def _parse_section(section: QuotaSection) -> quotas_pb2.QuotaNode:
-    at = ".".join(section.path)
-    try:
-        return quotas.parse_quota_node(section.name, section.rules, path=at)
-    except InvalidRequest as error:
-        rule = error.field.removeprefix(f"{at}.")
-        raise section.error(rule, error.problem, error.remedy) from error
+def check_references(file: QuotaFile, current: QuotasByName) -> None:
+    """Raise ConfigError if the file names a parent or deletes a quota that does not exist."""
+    parents = {name: quota.parent for name, quota in current.items()}
+    for name in file.deleted:
+        if parents.pop(name, None) is None:
+            problem = f"quota {name!r:.64} not found"
+            raise file.source.error(("deleted",), problem, "remove it from the list")
+    check_parents(file.sections, parents)
 
 
 def pin_versions(request: quotas_pb2.ApplyQuotasRequest, current: QuotasByName) -> None:

@@ -11,17 +11,20 @@ from raftalloc.api.v1 import queue_pb2, quotas_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.quota import options, rule, tables
 from raftalloc.cli.commands.quota.file import (
+    build_request,
+    check_references,
     diff_quotas,
     format_settings,
     pin_versions,
-    read_quota_file,
 )
 from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.adjustments import effective_limit
 from raftalloc.client.model.budgets import format_budgets, new_token, parse_unit_seconds
 from raftalloc.client.model.names import check_name
+from raftalloc.client.model.quotas import node_from_usage
 from raftalloc.client.stubs import quotas
+from raftalloc.config.quotas import load_quota_file
 from raftalloc.core.model.periods import rate_period_ms
 from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.errors import InvalidRequest
@@ -45,8 +48,12 @@ AgentType = Annotated[str, typer.Argument(metavar="TYPE", help="Agent type or qu
 
 
 File = Annotated[
-    Path, typer.Argument(metavar="FILE", help="TOML file of quotas (see docs/concepts/quotas.md).")
+    Path, typer.Argument(metavar="FILE", help="Quota or configuration file, in TOML or YAML.")
 ]
+Weight = Annotated[
+    str, typer.Option(help="Fair-share weight, such as 2 or 0.5. Default: unchanged.")
+]
+Diff = Annotated[bool, typer.Option("--diff", help="Show the changes without applying them.")]
 
 
 @app.command("list")
@@ -93,30 +100,76 @@ def set_quota(
     parent: Annotated[
         str, typer.Option(help="Parent quota group. Default: unchanged, or root for a new quota.")
     ] = "",
-    weight: Annotated[
-        str, typer.Option(help="Fair-share weight, such as 2 or 0.5. Default: unchanged.")
-    ] = "",
-    diff: Annotated[
-        bool, typer.Option("--diff", help="Show the changes without applying them.")
-    ] = False,
+    weight: Weight = "",
+    diff: Diff = False,
 ) -> None:
     """Create or change a quota.
 
     Each setting you pass is replaced in full; the others are unchanged. A name
-    alone creates a quota group with no limits.
+    alone creates a quota group with no limits. To change one limit and keep
+    the rest, use `quota update`.
     """
     settings = options.collect_settings(rules, limits, parent, weight)
     name = check_name(agent_type, field="TYPE")
     if not settings and connection.call(lambda client: quotas.is_configured(client.quotas, name)):
         raise InvalidRequest("limits", "no settings specified", "pass KIND=AMOUNT or an option")
 
+    node, before = connection.call(
+        lambda client: quotas.prepare_update(client.quotas, name, settings)
+    )
     if diff:
-        return _print_set_diff(connection, name, settings)
-    response = connection.call(lambda client: quotas.update_quota(client.quotas, name, settings))
+        return _print_node_diff(connection, node, before)
+    response = connection.call(lambda client: quotas.apply_node(client.quotas, node))
+    _print_change(connection, response, settings)
+    rows = _diff_node(node, before)
+    if removed := [f"{setting}={old}" for _, setting, old, new in rows if new == "-"]:
+        note = "`raftalloc quota update` keeps what it does not name"
+        output.print_line(f"removed: {', '.join(removed)}", note=note, error=connection.as_json)
+    return None
+
+
+@app.command("update")
+@cluster_command
+def update_quota(
+    connection: Connection,
+    rules: QuotaOptions,
+    agent_type: AgentType,
+    limits: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="KIND=AMOUNT", help="Limits to change. KIND=none removes one."),
+    ] = None,
+    parent: Annotated[str, typer.Option(help="Parent quota group. Default: unchanged.")] = "",
+    weight: Weight = "",
+    diff: Diff = False,
+) -> None:
+    """Change some limits of a quota and keep the rest.
+
+    The change is atomic. Options such as --nominal also keep the kinds that you
+    do not name.
+    """
+    settings = options.collect_settings(rules, limits, parent, weight)
+    name = check_name(agent_type, field="TYPE")
+    if not settings:
+        raise InvalidRequest("limits", "no settings specified", "pass KIND=AMOUNT or an option")
+    if diff:
+        plan = connection.call(lambda client: quotas.prepare_merge(client.quotas, name, settings))
+        return _print_node_diff(connection, *plan)
+    response = connection.call(lambda client: quotas.merge_quota(client.quotas, name, settings))
+    return _print_change(connection, response, settings)
+
+
+def _print_change(
+    connection: Connection, response: quotas_pb2.SetQuotaResponse, settings: Mapping[str, Any]
+) -> None:
     connection.show(response, lambda: _print_quota(response.quota))
+    _warn_about_subtypes(connection, [node_from_usage(response.quota, response.quota.agent_type)])
     if not connection.as_json and any(map(settings.get, _NEED_RECLAIM)):
         _warn_if_reclaim_off(connection)
-    return None
+
+
+def _warn_about_subtypes(connection: Connection, nodes: Iterable[quotas_pb2.QuotaNode]) -> None:
+    for warning in connection.call(lambda client: quotas.check_subtypes(client.usage, nodes)):
+        output.print_line(f"warning: {warning}", error=True)
 
 
 def _warn_if_reclaim_off(connection: Connection) -> None:
@@ -127,13 +180,15 @@ def _warn_if_reclaim_off(connection: Connection) -> None:
         output.print_line(message, note="enable it with `raftalloc queue set --reclaim own`")
 
 
-def _print_set_diff(connection: Connection, name: str, settings: Mapping[str, Any]) -> None:
-    """Print the diff for `quota set --diff`."""
-    node, current = connection.call(
-        lambda client: quotas.prepare_update(client.quotas, name, settings)
-    )
+def _diff_node(node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None) -> DiffRows:
     request = quotas_pb2.ApplyQuotasRequest(nodes=[node])
-    rows = list(diff_quotas(request, {name: current} if current is not None else {}))
+    return list(diff_quotas(request, {node.name: before} if before is not None else {}))
+
+
+def _print_node_diff(
+    connection: Connection, node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None
+) -> None:
+    request, rows = quotas_pb2.ApplyQuotasRequest(nodes=[node]), _diff_node(node, before)
     connection.show(request, lambda: output.console().print(_diff_table(rows)))
 
 
@@ -191,12 +246,18 @@ def _plan_file_change(
     connection: Connection, file: Path
 ) -> tuple[quotas_pb2.ApplyQuotasRequest, DiffRows]:
     """Return the file's request, pinned to the current quota versions, and its diff."""
-    request = read_quota_file(file)
+    content = load_quota_file(file)
+    request = build_request(content)  # Reports errors even if the cluster is unreachable.
+    defaults = connection.call(lambda client: quotas.fetch_defaults(client.quotas))
+    if defaults.ByteSize():
+        request = build_request(content, defaults)
     current = connection.call(
         lambda client: client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
     )
     by_name = {quota.agent_type: quota for quota in current.quotas}
+    check_references(content, by_name)
     pin_versions(request, by_name)
+    _warn_about_subtypes(connection, request.nodes)
     return request, list(diff_quotas(request, by_name))
 
 
@@ -207,9 +268,7 @@ def _print_file_diff(file: Path, request: quotas_pb2.ApplyQuotasRequest, rows: D
     elif request.nodes:
         output.print_line(f"no changes: the quotas already match {file}")
     else:
-        note = (
-            "add [quotas.NAME], or [limits.global] in a cluster.toml; see docs/concepts/quotas.md"
-        )
+        note = "add [quotas.NAME], or [limits.global] in a cluster.toml"
         output.print_line(f"no changes: {file} defines no quotas", note=note)
 
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 NONE: Final = "none"
 """Option value that clears a setting."""
-_PANEL: Final = "Quota settings (replaced in full if passed; `none` clears)"
+_PANEL: Final = "Quota settings (unchanged unless passed; `none` clears)"
 
 
 class Enforcement(StrEnum):
