@@ -142,7 +142,7 @@ def test_variables_of_others_with_our_prefix_are_left_alone(tmp_path: Path):
             ONE + '[placement]\npolicy = "fgd=2,fgd=1"\n',
             "FILE:9: placement.policy: 'fgd=2,fgd=1' repeats a policy; list each policy once",
         ),
-        (ONE + '[logging]\nlevel = ""\n', "FILE:9: logging.level: '' is not a valid string"),
+        (ONE + '[logging]\nlevel = ""\n', "FILE:9: logging.level: '' is not a valid choice"),
         (
             ONE + "[raft]\nelection_max_ms = 200\n",
             "FILE:9: raft.election_max_ms: 200 must be greater than election_min_ms (300)",
@@ -183,7 +183,7 @@ def test_variables_of_others_with_our_prefix_are_left_alone(tmp_path: Path):
         ),
         (ONE.replace(":1002", ":0"), "FILE:6: replicas.n1.raft: port 0 is out of range"),
         (ONE.replace(":1002", ""), "FILE:6: replicas.n1.raft: '127.0.0.1' is not a valid address"),
-        (ONE.replace('http = "127.0.0.1:1003"', ""), "FILE:4: replicas.n1: has no http address"),
+        (ONE.replace('http = "127.0.0.1:1003"', ""), "FILE:4: replicas.n1.http: is required"),
         (ONE.replace("http", "htp"), "FILE:7: replicas.n1.htp: unknown key; did you mean http?"),
         (ONE.replace("replicas.n1", 'replicas."n 1"'), "FILE:4: replicas.n 1: 'n 1' is not a"),
         ('[cluster]\nid = "c"\n', "FILE:1: replicas: has 0 replicas"),

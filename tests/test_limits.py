@@ -106,20 +106,20 @@ def test_they_hold_from_the_first_entry_and_are_asked_for_once(tmp_path: Path):
 
 REFUSED = {
     "[limits.globle]\nmax_cpu = 1": "FILE:8: limits.globle: unknown key; did you mean global?",
-    "[limits.global]\nmax_cpus = 1": "FILE:9: limits.global.max_cpus: cpus is not a valid resource kind; use one of",
+    "[limits.global]\nmax_cpus = 1": "FILE:9: limits.global.max_cpus: cpus is not a valid resource kind; did you mean cpu?",
     "[limits.global]\nmax_cpu = -1": "FILE:9: limits.global.max_cpu: -1 is too small; use 0 or more",
-    "[limits.global]\nmax_cpu = 'x'": "FILE:9: limits.global.max_cpu: x is not a decimal number",
-    "[limits.global]\nmax_cpu = 1\nmax_memory_per_agent = 0.0001": "FILE:10: limits.global.max_memory_per_agent:",
+    "[limits.global]\nmax_cpu = 'x'": "FILE:9: limits.global.max_cpu: 'x' is not a decimal number",
+    "[limits.global]\nmax_cpu = 1\nmax_memory_per_agent = -1": "FILE:10: limits.global.max_memory_per_agent:",
     "[limits.global]\nmax_allocations = 1.5": (
         "FILE:9: limits.global.max_allocations: 1.5 is not a valid allocation count"
     ),
     "[limits.global]\nfavour = 1": "FILE:9: limits.global.favour: is not a quota setting; use one of parent",
-    "[limits.global]\nenforcement = 'firm'": "FILE:9: limits.global.enforcement: unknown value 'firm'; use strict",
+    "[limits.global]\nenforcement = 'firm'": "FILE:9: limits.global.enforcement: unknown value 'firm'; use one of",
     "[limits.global]\nunknown_agent_types = 'no'": "limits.global.unknown_agent_types: 'no' is not a valid choice",
     "[limits.global]\nborrowing_limits = {cpu = 1}": "limits.global.borrowing_limits: the root quota cannot borrow",
     "[limits.global]\nmax_cpu = 1\nlimits = {cpu = 2}": "FILE:10: limits.global.limits: sets limits a second time",
     "[limits.global]\nlimits = {cpu = 2}\nmax_cpu = 1": "FILE:10: limits.global.max_cpu: sets limits.cpu a second time",
-    "[limits.global]\nmax_api_quota.openai = 1": 'max_api_quota: is a table; quote the key: "max_api_quota.openai"',
+    "[limits.global]\nmax_api_quota.openai = -1": "FILE:9: limits.global.max_api_quota.openai: -1 is too small",
     "[limits.agent_types]\na = 3": "FILE:9: limits.agent_types.a: is not a table",
     "[limits.agent_types.a]\nweight = 'heavy'": "FILE:9: limits.agent_types.a.weight:",
     "[limits.agent_types.a]\nnominal = 3": "FILE:9: limits.agent_types.a.nominal: must be a mapping",

@@ -89,15 +89,19 @@ class LocalCluster:
         cluster_id: str = "local",
         any_ports: bool = False,
         settings: Mapping[str, Mapping[str, int | str]] | None = None,
+        include: Path | None = None,
     ) -> Self:
         """Generate a configuration on the default ports, or on free ones if `any_ports` is set.
 
-        `settings` maps cluster.toml section names to their options.
+        `settings` maps cluster.toml section names to their options. `include` is a file with
+        further settings.
         """
         directory.mkdir(parents=True, exist_ok=True)
         path = directory / "group.toml"
+        header = f"include = {json.dumps(str(include), ensure_ascii=False)}\n" if include else ""
         path.write_text(
-            _render_config(replicas, cluster_id, any_ports=any_ports, settings=settings or {}),
+            header
+            + _render_config(replicas, cluster_id, any_ports=any_ports, settings=settings or {}),
             encoding="utf-8",
         )
         return cls(directory, load_config(path))

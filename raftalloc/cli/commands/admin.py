@@ -1,7 +1,8 @@
-"""`raftalloc admin`: leadership transfer, snapshots and rules upgrades."""
+"""`raftalloc admin`: leadership transfer, snapshots, configuration changes and rules upgrades."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -9,12 +10,14 @@ import typer
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
 from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.config import load_config
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 app = typer.Typer(
-    no_args_is_help=True, help="Transfer leadership, take snapshots and upgrade the rules version."
+    no_args_is_help=True,
+    help="Transfer leadership, take snapshots, apply settings and upgrade the rules.",
 )
 
 
@@ -52,6 +55,32 @@ def snapshot(connection: Connection) -> None:
     response = connection.call(call)
     message = f"snapshot of index {response.index}: {response.bytes} bytes in {response.path}"
     connection.show(response, lambda: output.print_line(message))
+
+
+@app.command("apply-config")
+@cluster_command
+def apply_config(
+    connection: Connection,
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="TOML or YAML configuration.")],
+) -> None:
+    """Apply a file's queue settings, policies, quotas, nodes and providers.
+
+    What the file omits is unchanged. Other options, and the defaults for later
+    quotas and providers, are read when a replica starts.
+    """
+    from raftalloc.server.wiring.settings import apply_settings  # Slow to import.
+
+    config = load_config(file, {}, embedded=True)
+    connection.call(lambda client: apply_settings(client, config))
+    counts = {
+        "queue_settings": len(config.queue_keys),
+        "quotas": len(config.quotas),
+        "nodes": len(config.nodes),
+    }
+    if connection.as_json:
+        return output.show_json(counts)
+    summary = ", ".join(f"{name.replace('_', ' ')}: {count}" for name, count in counts.items())
+    return output.print_line(f"applied {file}", note=summary)
 
 
 @app.command("raise-rules")

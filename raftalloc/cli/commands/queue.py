@@ -40,6 +40,7 @@ class Backfill(StrEnum):
     GREEDY = "greedy"
     EASY = "easy"
     CONSERVATIVE = "conservative"
+    NONE = "none"
 
     @property
     def message(self) -> queue_pb2.QueueSettings.Backfill.ValueType:
@@ -112,7 +113,7 @@ class QueueOptions:
         typer.Option(
             help="Let later requests start ahead of blocked ones: always (greedy), "
             "unless that delays the first (easy), "
-            "or unless it delays any within --backfill-depth (conservative)."
+            "unless it delays any within --backfill-depth (conservative), or never (none)."
         ),
     ] = None
     backfill_depth: Annotated[

@@ -19,7 +19,9 @@ from raftalloc.cli.connection import local_command
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, GroupError, LocalCluster, find_leader
 from raftalloc.cli.signals import shutdown_event
 from raftalloc.client.client import Client
+from raftalloc.config import load_config
 from raftalloc.config.clients import find_local_directory
+from raftalloc.config.document import Document
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
@@ -50,7 +52,8 @@ def up(
     config: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Cluster configuration. Default: generate one in --directory."
+            metavar="FILE",
+            help="TOML or YAML configuration. Replicas are generated if it lists none.",
         ),
     ] = None,
     directory: Directory = Path(DEFAULT_DIRECTORY),
@@ -112,6 +115,9 @@ def _find_or_create_cluster(
     directory: Path, config: Path | None, replicas: int, *, any_ports: bool
 ) -> LocalCluster:
     """Return the running cluster, else the one in `config`, else the directory's or a new one."""
+    if config is not None and not load_config(config, embedded=True).replicas:
+        _generate_with_settings(directory, config.resolve(), replicas, any_ports=any_ports)
+        config = directory / "group.toml"
     existing = LocalCluster.find(directory)
     if existing is not None and existing.running():
         if config is not None and config.resolve() != Path(existing.config.path).resolve():
@@ -132,6 +138,20 @@ def _find_or_create_cluster(
             " use another --directory"
         )
     return cluster
+
+
+def _generate_with_settings(
+    directory: Path, settings: Path, replicas: int, *, any_ports: bool
+) -> None:
+    """Generate a configuration that includes a file without replicas, unless one already does."""
+    path = directory / "group.toml"
+    if not path.exists() or LocalCluster.from_config(directory, path).is_fresh:
+        LocalCluster.create(directory, replicas=replicas, any_ports=any_ports, include=settings)
+    elif Document.read(path).values.get("include") != str(settings):
+        raise GroupError(
+            f"{directory} already holds a cluster; start it without --config, then run"
+            f" `raftalloc admin apply-config {settings}`"
+        )
 
 
 async def _run_detached(cluster: LocalCluster, *, as_json: bool, register: bool) -> None:

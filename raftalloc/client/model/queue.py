@@ -35,6 +35,7 @@ _BACKFILLS: Final = {
     "greedy": queue_pb2.QueueSettings.BACKFILL_GREEDY,
     "easy": queue_pb2.QueueSettings.BACKFILL_EASY,
     "conservative": queue_pb2.QueueSettings.BACKFILL_CONSERVATIVE,
+    "none": queue_pb2.QueueSettings.BACKFILL_NONE,
 }
 _PREEMPTIONS: Final = {
     "none": queue_pb2.QueueSettings.PREEMPTION_NONE,
@@ -56,7 +57,7 @@ class QueueSettings:
         order: "fifo", "priority", "fair_share", "priority_with_fairshare", "fair_tree" or
             "priority_with_fair_tree".
         ageing: Seconds of waiting that raise a request by one priority level; 0 disables ageing.
-        backfill: "greedy", "easy" or "conservative".
+        backfill: "greedy", "easy", "conservative" or "none".
         backfill_depth: Number of queue buckets protected by conservative backfill, 1 to 256.
         preemption: "none" or "lower_priority".
         grace: Seconds between a preemption notice and the end of the allocation.

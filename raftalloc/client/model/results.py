@@ -252,6 +252,11 @@ class KindUtilization:
     unit: str
     measured: float | None = None
 
+    @property
+    def percent(self) -> float:
+        """`used / capacity` in percent; 0.0 if there is no capacity."""
+        return 100 * self.used / self.capacity if self.capacity else 0.0
+
 
 class UtilizationMetrics(ByKind[KindUtilization]):
     """Fleet utilization, as a mapping from resource kind to `KindUtilization`.

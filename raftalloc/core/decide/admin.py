@@ -46,6 +46,7 @@ from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX, KINDS_MAX, NODE, P
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.state.queue import FAIR_TREE_ORDERS, Queue
 from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, QUOTAS_MAX, ROOT
 from raftalloc.core.state.root import RULES_VERSION, NewerRules, State
@@ -208,7 +209,7 @@ def set_quota(state: State, command: SetQuota) -> Decision:
         return rejection
     weight = command.weight or (quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE)
     spec = quotas.specs.get(row, NO_QUOTA_SPEC)
-    version = state.index if row in quotas.versions else 0
+    version = state.index if row in quotas.versions else _change_version(state)
     yield QuotaSet(
         command.name,
         parent_name,
@@ -218,6 +219,11 @@ def set_quota(state: State, command: SetQuota) -> Decision:
         version=version,
     )
     return Outcome(DONE)
+
+
+def _change_version(state: State) -> int:
+    """From rules 2 on, every change has a version, so that no concurrent update overwrites it."""
+    return state.index if state.rules_version >= RULES_2 else 0
 
 
 def _height(state: State, row: int) -> int:
@@ -244,7 +250,7 @@ def delete_quota(state: State, command: DeleteQuota) -> Decision:
     if charged or children or command.name in (ROOT, DEFAULT):
         numbers = (("allocations", charged), ("children", children))
         return Rejection(rejections.QUOTA_IN_USE, "agent_type", command.name, numbers)
-    yield QuotaDeleted(command.name)
+    yield QuotaDeleted(command.name, _change_version(state))
     return Outcome(DONE)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from hashlib import blake2b
 
 from raftalloc.core.encoding.blocks import COMMANDS
@@ -11,6 +12,7 @@ from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.core.model.events import Answered
 from raftalloc.core.model.records import REJECTED, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.quota.agent_types import other_matches
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import KEYS_MAX
 
@@ -50,7 +52,7 @@ def _lookup_by_key(state: State, envelope: CommandEnvelope) -> Outcome | None:
 
 
 def _replay(state: State, envelope: CommandEnvelope, answered: Answered, index: int) -> Outcome:
-    if answered.digest != command_digest(envelope):
+    if not _is_same_request(state, envelope, answered.digest):
         return _rejected_outcome(state, rejections.KEY_REUSED, "idempotency")
     rejection = None
     if answered.rejection_code:
@@ -68,6 +70,13 @@ def _replay(state: State, envelope: CommandEnvelope, answered: Answered, index: 
         rejection,
         index,
         replayed=True,
+    )
+
+
+def _is_same_request(state: State, envelope: CommandEnvelope, digest: int) -> bool:
+    return digest == command_digest(envelope) or any(
+        digest == command_digest(replace(envelope, command=command))
+        for command in other_matches(state, envelope.command)
     )
 
 

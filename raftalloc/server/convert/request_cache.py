@@ -1,7 +1,7 @@
 """Cache converted Allocate requests by their bytes, since agents repeat the same requests.
 
 Commands are immutable and exclude the principal and idempotency fields, so equal bytes give equal
-commands. Invalid requests are not cached.
+commands until the quotas change, which can change their agent type. Invalid requests are not cached.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from raftalloc.client.batching.columns import serialize_form
 from raftalloc.core import work
 from raftalloc.core.encoding.blocks import COMMANDS, RecordColumns, records_to_columns
 from raftalloc.core.model import commands
+from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
@@ -21,6 +22,7 @@ from raftalloc.server.convert import requests
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from raftalloc.core.state.root import State
     from raftalloc.server.convert.placement import DefaultPolicy
 
 BATCH_MAX: Final = 10_000
@@ -49,6 +51,17 @@ class RequestCache:
         self._default_policy = default_policy
         self._commands: dict[bytes, commands.Allocate] = {}
         self._lists: dict[tuple[bytes, ...], CommandList] = {}
+        self._state: State | None = None
+        self._versions = (0, 0)
+
+    def at(self, state: State) -> RequestCache:
+        """Match agent types against the quotas of `state` from now on, and return the cache."""
+        versions = state.rules_version, state.quotas.version
+        if versions != self._versions:
+            self._commands.clear()
+            self._lists.clear()
+        self._state, self._versions = state, versions
+        return self
 
     def parse_list(self, key: tuple[bytes, ...]) -> CommandList:
         """Convert serialized requests that have no idempotency field.
@@ -82,6 +95,8 @@ class RequestCache:
                 request = allocator_pb2.AllocateRequest.FromString(data)
                 reject_idempotency(request)
             command = requests.parse_allocate(request, self._default_policy)
+            if self._state is not None:
+                command = match_agent_type(self._state, command, request.agent_type)
             if len(data) <= CACHED_REQUEST_BYTES_MAX:
                 if len(self._commands) >= CACHED_REQUESTS_MAX:
                     self._evict()

@@ -11,6 +11,7 @@ from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2
 from raftalloc.core.decide import quotas
 from raftalloc.core.model import commands
 from raftalloc.core.query import views
+from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import quotas as convert_quotas
@@ -66,18 +67,16 @@ class StepConverter:
         """Convert any step other than `advance_ms`. Raises InvalidRequest."""
         name = step_name(step)
         request = getattr(step, name)
-        if name == "allocate":
-            return commands.CommandEnvelope(
-                requests.parse_allocate(request, self._default_policy),
-                requests.parse_origin(self._principal, request.idempotency),
-            )
         if isinstance(request, str):
             command = _NODE_LIVENESS_STEPS[name](validation.required_name("node_id", request))
             return commands.CommandEnvelope(command, commands.Origin(self._principal))
-        if name in _CUSTOM_STEPS:
+        if name == "allocate":
+            command = requests.parse_allocate(request, self._default_policy)
+        elif name in _CUSTOM_STEPS:
             command = _CUSTOM_STEPS[name](request, state)
         else:
             command = WRITE_RPCS[type(request)].to_command(request)
+        command = match_agent_type(state, command, getattr(request, "agent_type", ""))
         idempotency = getattr(request, "idempotency", _NO_IDEMPOTENCY)
         return commands.CommandEnvelope(
             command, requests.parse_origin(self._principal, idempotency)

@@ -11,6 +11,7 @@ from raftalloc.core.model import records
 from raftalloc.core.model.commands import CommandEnvelope, OpenSession
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import AllocationBatch
+from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import validation
 from raftalloc.server.auth import Roles
@@ -72,11 +73,15 @@ class AllocatorServicer:
         self._writer = writer
         self._queries = queries
         self._default_policy = default_policy
-        self._request_cache = RequestCache(default_policy)
+        self._cache = RequestCache(default_policy)
         self._estimates = estimates
         self._historical = historical
         self._roles = roles or Roles()
         writer.add_handlers(self, "Allocator")
+
+    @property
+    def _request_cache(self) -> RequestCache:
+        return self._cache.at(self._engine.state)
 
     async def OpenSession(
         self, request: allocator_pb2.OpenSessionRequest, call: Call
@@ -184,6 +189,7 @@ class AllocatorServicer:
         state, index = self._engine.state, self._engine.index
         if is_set[0]:
             command = requests.parse_allocate(request.request, self._default_policy)
+            command = match_agent_type(self._engine.state, command, request.request.agent_type)
             return explain.for_request(state, command, call.principal, index)
         if is_set[1]:
             subject_id = validation.optional_id("request_id", request.request_id)

@@ -11,8 +11,9 @@ from raftalloc.api.v1 import types_pb2
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import PRIORITIES
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import BILLING, POLL_MS
+from raftalloc.core.model.throttle import BILLING, POLL_MS, Caller
 from raftalloc.core.query.throttle import explain, limit_statuses
+from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.throttle.callers import provider_name
 from raftalloc.core.throttle.draws import throttled_by
 from raftalloc.core.throttle.limits import unknown_limit
@@ -74,6 +75,7 @@ class ThrottleReads:
         reject_unknown_fields(request)
         caller, cost = requests.parse_caller(request.caller), requests.parse_call_cost(request.cost)
         state = self._engine.state
+        caller = self._match(caller, request.caller)
         found = explain(state, caller, cost, call.principal, self._now_ms())
         if isinstance(found, Rejection):
             raise rejection_to_error(found)
@@ -82,6 +84,9 @@ class ThrottleReads:
             limits=map(responses.status_to_proto, found.limits),
             index=self._engine.index,
         )
+
+    def _match(self, caller: Caller, message: pb.ThrottleCaller) -> Caller:
+        return match_agent_type(self._engine.state, caller, message.agent_type)
 
     def _now_ms(self) -> int:
         return max(self._engine.state.now_ms, self._cluster_clock.now_ms())
@@ -101,6 +106,7 @@ class ThrottleServicer(ThrottleReads):
 
     async def Draw(self, request: pb.DrawRequest, call: Call) -> pb.DrawResponse:
         command = requests.parse_draw(request)
+        command = replace(command, caller=self._match(command.caller, request.caller))
         async with self._draws:
             outcome = await self._writer.execute(command, _NO_KEY, call)
         state = self._engine.state
@@ -113,6 +119,7 @@ class ThrottleServicer(ThrottleReads):
     async def Acquire(self, request: pb.AcquireRequest, call: Call) -> pb.AcquireResponse:
         """Poll on the caller's behalf. If it disconnects, its place in line lapses."""
         command = requests.parse_acquire(request, self._rng.token(12).hex())
+        command = replace(command, caller=self._match(command.caller, request.caller))
         wait_seconds = request.wait_ms / 1000
         if call.timeout_seconds is not None:
             wait_seconds = min(wait_seconds, call.timeout_seconds - _REPLY_SECONDS)

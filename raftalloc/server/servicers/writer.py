@@ -13,6 +13,7 @@ from raftalloc.core.model.commands import CommandEnvelope, SwitchRules, Tick
 from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.rules import required_rules
 from raftalloc.core.query.rejection_details import add_rejection_details
+from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Rejected
 from raftalloc.server.convert import requests
@@ -52,7 +53,9 @@ class Writer:
     async def _handle(
         self, rpc: WriteRpc[Any], response_type: Callable[..., Message], request: Any, call: Call
     ) -> Message:
-        outcome = await self.execute(rpc.to_command(request), request.idempotency, call)
+        explicit_type = getattr(request, "agent_type", "")
+        command = match_agent_type(self._engine.state, rpc.to_command(request), explicit_type)
+        outcome = await self.execute(command, request.idempotency, call)
         if rpc.to_response is None:
             return response_type(index=outcome.index)
         return rpc.to_response(request, outcome, self._engine.state)

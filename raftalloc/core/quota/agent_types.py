@@ -1,0 +1,48 @@
+"""Match an agent that names no type to a configured quota by a prefix of its ID.
+
+The leader does this before it proposes a command. The log thus holds the matched type, and the fast
+path needs no rule for it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final, TypeVar, cast
+
+from raftalloc.core.model.commands import Allocate, DelegateBudget, Reserve
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.model.throttle import Caller
+from raftalloc.core.state.quotas import DEFAULT, ROOT
+from raftalloc.core.state.root import State
+
+Record = TypeVar("Record")
+_HAS_AGENT: Final = (Allocate, Reserve, DelegateBudget, Caller)
+
+
+def match_agent_type(state: State, record: Record, explicit_type: str) -> Record:
+    """Replace a derived type that has no quota with the longest configured prefix of the ID."""
+    if explicit_type or state.rules_version < RULES_2 or not isinstance(record, _HAS_AGENT):
+        return record
+    quotas = state.quotas
+    prefixes = (name for name in _prefixes(record.agent_id) if name not in (ROOT, DEFAULT))
+    for name in (record.agent_type, *prefixes):
+        row = quotas.row(name)
+        if row >= 0 and not quotas.implicit[row]:
+            return cast("Record", replace(record, agent_type=name))
+    return record
+
+
+def other_matches(state: State, record: Record) -> list[Record]:
+    """Return the forms that the same request may have had before the quotas changed."""
+    if state.rules_version < RULES_2 or not isinstance(record, _HAS_AGENT):
+        return []
+    names = _prefixes(record.agent_id)
+    if record.agent_type not in names:
+        return []
+    return [cast("Record", replace(record, agent_type=name)) for name in names]
+
+
+def _prefixes(agent_id: str) -> list[str]:
+    """Return the ID and its prefixes that end before `_`, `-` or `.`, longest first."""
+    ends = range(len(agent_id) - 1, 0, -1)
+    return [agent_id, *(agent_id[:end] for end in ends if agent_id[end] in "_-.")]
