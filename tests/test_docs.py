@@ -106,7 +106,7 @@ def test_the_readme_example_runs(tmp_path):
         command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
     )
     assert result.returncode == 0, result.stderr
-    assert result.stdout.startswith("True ")
+    assert result.stdout.startswith("granted on ")
 
 
 @each_page

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 _GAP: Final = "  "
 _SECTION_LINES_MIN: Final = 2
+_DETAIL_LINES_MIN: Final = 4
 
 
 def fit_table(table: Table, width: int, optional: Sequence[str] = ()) -> list[Text]:
@@ -56,12 +57,16 @@ def fit_table(table: Table, width: int, optional: Sequence[str] = ()) -> list[Te
     return [Text(_GAP).join(row) for row in zip(*shown, strict=True)]
 
 
-def fit_sections(sections: Sequence[Sequence[Text]], height: int) -> list[Text]:
-    """Stack sections in `height` lines, cutting the longest first and saying how much is hidden."""
+def fit_sections(
+    overview: Sequence[Sequence[Text]], details: Sequence[Sequence[Text]], height: int
+) -> list[Text]:
+    """Stack sections in `height` lines, cutting the details first and saying how much is hidden."""
+    sections = [*overview, *details]
     sizes = [len(section) for section in sections]
     spaced = sum(sizes) + len(sections) - 1 <= height
-    while sum(sizes) > height and max(sizes) > _SECTION_LINES_MIN:
-        sizes[max(reversed(range(len(sizes))), key=sizes.__getitem__)] -= 1
+    for first, minimum in ((len(overview), _DETAIL_LINES_MIN), (0, _SECTION_LINES_MIN)):
+        while sum(sizes) > height and (longest := max(sizes[first:], default=0)) > minimum:
+            sizes[sizes.index(longest, first)] -= 1
     lines: list[Text] = []
     for section, size in zip(sections, sizes, strict=True):
         if lines and spaced:

@@ -1,13 +1,13 @@
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.agent import cgroups
-from raftalloc.agent.devices import UNKNOWN_MODEL, gpu_models
-from raftalloc.agent.machine import cpu_millicores, discover, disk_mib, memory_mib, network_mbps
+from raftalloc.agent import cgroups, host
+from raftalloc.agent.machine import cpu_millicores, discover, disk_mib, memory_mib
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -22,20 +22,28 @@ def write(root: Path, files: dict[str, str]) -> Path:
     return root
 
 
-MEMINFO = {"proc/meminfo": "MemTotal:       16384000 kB\nMemFree:  1 kB\n"}
+def meminfo(total_kb: int, available_kb: int = 1) -> dict[str, str]:
+    sizes = dict.fromkeys(("MemFree", "Buffers", "Cached", "Shmem", "Active", "Inactive"), 1)
+    sizes |= {"MemTotal": total_kb, "MemAvailable": available_kb}
+    return {"proc/meminfo": "".join(f"{name}: {size} kB\n" for name, size in sizes.items())}
 
 
-def test_memory_is_what_the_kernel_says_rounded_down(tmp_path: Path) -> None:
+MEMINFO = meminfo(16_384_000)
+
+
+def test_memory_is_what_the_kernel_says_rounded_down(fake_host, tmp_path: Path) -> None:
     assert memory_mib(write(tmp_path, MEMINFO)) == 16000
-    assert memory_mib(write(tmp_path, {"proc/meminfo": "MemTotal: 2047 kB\n"})) == 1
+    assert memory_mib(write(tmp_path, meminfo(2047))) == 1
 
 
 @pytest.mark.parametrize("text", ["", "MemTotal:\n", "MemTotal: lots kB\n", "\x00\xff"])
-def test_what_cannot_be_told_is_nothing(tmp_path: Path, text: str) -> None:
+def test_what_cannot_be_told_is_nothing(fake_host, tmp_path: Path, text: str) -> None:
     assert memory_mib(write(tmp_path, {"proc/meminfo": text})) == 0
 
 
-def test_the_least_limit_of_a_version_2_group_and_its_ancestors_counts(tmp_path: Path) -> None:
+def test_the_least_limit_of_a_version_2_group_and_its_ancestors_counts(
+    fake_host, tmp_path: Path
+) -> None:
     root = write(
         tmp_path,
         {
@@ -51,7 +59,7 @@ def test_the_least_limit_of_a_version_2_group_and_its_ancestors_counts(tmp_path:
     assert cgroups.cpu_limit_millicores(root) == 1500
 
 
-def test_a_version_1_group_is_read_too_and_no_limit_is_none(tmp_path: Path) -> None:
+def test_a_version_1_group_is_read_too_and_no_limit_is_none(fake_host, tmp_path: Path) -> None:
     root = write(
         tmp_path,
         {
@@ -68,7 +76,7 @@ def test_a_version_1_group_is_read_too_and_no_limit_is_none(tmp_path: Path) -> N
     assert cgroups.cpu_limit_millicores(root) == 333
 
 
-def test_in_a_container_the_mount_is_the_group_itself(tmp_path: Path) -> None:
+def test_in_a_container_the_mount_is_the_group_itself(fake_host, tmp_path: Path) -> None:
     root = write(
         tmp_path,
         {
@@ -79,62 +87,78 @@ def test_in_a_container_the_mount_is_the_group_itself(tmp_path: Path) -> None:
     assert cgroups.cpu_limit_millicores(root) == 500
 
 
-def test_without_limits_there_are_none(tmp_path: Path) -> None:
+def test_without_limits_there_are_none(fake_host, tmp_path: Path) -> None:
     assert cgroups.cpu_limit_millicores(tmp_path) is None
     assert cgroups.memory_limit_bytes(tmp_path) is None
     assert cpu_millicores(tmp_path) == len(os.sched_getaffinity(0)) * 1000
 
 
-def test_a_limit_below_the_cpus_counts_and_one_above_does_not(tmp_path: Path) -> None:
+def test_a_limit_below_the_cpus_counts_and_one_above_does_not(fake_host, tmp_path: Path) -> None:
     root = write(tmp_path, {"sys/fs/cgroup/cpu.max": "10000 100000\n"})
     assert cpu_millicores(root) == 100
     root = write(tmp_path, {"sys/fs/cgroup/cpu.max": "100000000 100000\n"})
     assert cpu_millicores(root) == len(os.sched_getaffinity(0)) * 1000
 
 
-def interface(name: str, speed: str, state: str = "up", *, physical: bool = True) -> dict[str, str]:
-    where = f"sys/class/net/{name}"
-    files = {f"{where}/speed": speed + "\n", f"{where}/operstate": state + "\n"}
-    return {**files, f"{where}/device/vendor": "x"} if physical else files
-
-
-def test_the_network_is_the_physical_interfaces_that_are_up(tmp_path: Path) -> None:
-    files = {
-        **interface("eth0", "10000"),
-        **interface("eth1", "1000"),
-        **interface("eth2", "25000", "down"),
-        **interface("eth3", "-1"),
-        **interface("eth4", "4294967295"),
-        **interface("bond0", "11000", physical=False),
-        **interface("lo", "100000", "unknown", physical=False),
+def test_memory_high_caps_capacity(fake_host, tmp_path: Path) -> None:
+    limits = {
+        "sys/fs/cgroup/memory.max": str(900 << 20),
+        "sys/fs/cgroup/memory.high": str(700 << 20),
     }
-    assert network_mbps(write(tmp_path, files)) == 11000
+    assert memory_mib(write(tmp_path, MEMINFO | limits)) == 700
 
 
-def test_without_a_physical_interface_the_fastest_other_stands_in(tmp_path: Path) -> None:
-    files = {
-        **interface("veth0", "10000", physical=False),
-        **interface("veth1", "1000", physical=False),
+def test_the_network_is_the_physical_interfaces_that_are_up(fake_host, tmp_path: Path) -> None:
+    for number, speed in enumerate((10_000, 1000, 0, 4294967295)):
+        fake_host(f"eth{number}", speed)
+    fake_host("eth9", 25_000, up=False)
+    fake_host("bond0", 11_000, physical=False)
+    machine = discover(root=tmp_path)
+    assert machine.capacity["network"] == 11_000_000
+    assert machine.attributes["network.speed_mbps"] == "10000"
+
+
+def test_without_a_physical_interface_the_fastest_other_stands_in(
+    fake_host, tmp_path: Path
+) -> None:
+    for name, speed in (("veth0", 10_000), ("veth1", 1000), ("lo", 100_000)):
+        fake_host(name, speed, physical=False)
+    assert host.link_speeds_mbps(tmp_path) == {"veth0": 10_000}
+
+
+@pytest.mark.parametrize(
+    ("device", "expected"),
+    [("sda/sda1", "hdd"), ("sdb", "ssd"), ("nvme0n1", "nvme"), ("dm-0", "nvme"), ("gone", None)],
+)
+def test_disk_type_follows_partitions_and_volumes(tmp_path, device, expected):
+    rotational = {"sda": "1", "sdb": "0", "nvme0n1": "0", "dm-0": "0"}
+    write(tmp_path, {f"{name}/queue/rotational": value for name, value in rotational.items()})
+    write(tmp_path, {"sda/sda1/partition": "1"})
+    number = tmp_path.stat().st_dev
+    links = {
+        f"sys/dev/block/{os.major(number)}:{os.minor(number)}": device,
+        "dm-0/slaves/nvme0n1": "nvme0n1",
     }
-    assert network_mbps(write(tmp_path, files)) == 10000
-    assert network_mbps(tmp_path / "nowhere") == 0
+    for link, target in links.items():
+        (tmp_path / link).parent.mkdir(parents=True)
+        (tmp_path / link).symlink_to(tmp_path / target)
+    assert discover(root=tmp_path, disk_path=str(tmp_path)).attributes.get("disk.type") == expected
 
 
-def test_gpus_are_listed_by_model_in_order_of_address(tmp_path: Path) -> None:
-    gpus = "proc/driver/nvidia/gpus"
-    root = write(
-        tmp_path,
-        {
-            f"{gpus}/0000:81:00.0/information": "Model: \t\t NVIDIA H100\nIRQ: 3\n",
-            f"{gpus}/0000:01:00.0/information": "Model: \t NVIDIA A100-SXM4-40GB\n",
-            f"{gpus}/0000:c1:00.0/information": "",
-        },
-    )
-    assert gpu_models(root) == ("NVIDIA A100-SXM4-40GB", "NVIDIA H100", UNKNOWN_MODEL)
-    assert gpu_models(tmp_path / "nowhere") == ()
+@pytest.mark.parametrize(("maximum", "expected"), [(3500.0, 3500), (0.0, 2100)])
+def test_cpu_frequency_prefers_the_maximum(monkeypatch, maximum, expected):
+    monkeypatch.setattr("psutil.cpu_freq", lambda: SimpleNamespace(current=2099.9, max=maximum))
+    assert host.cpu_frequency_mhz.__wrapped__() == expected
 
 
-def test_a_disk_that_is_not_there_is_no_disk(tmp_path: Path) -> None:
+def test_process_start_ticks_match_run_files_of_earlier_versions():
+    with open("/proc/self/stat") as stat:
+        assert host.process_start_ticks(os.getpid()) == int(
+            stat.read().rpartition(")")[2].split()[19]
+        )
+
+
+def test_a_disk_that_is_not_there_is_no_disk(fake_host, tmp_path: Path) -> None:
     assert disk_mib(str(tmp_path)) > 0
     assert disk_mib(str(tmp_path / "nowhere")) == 0
 
@@ -148,6 +172,6 @@ def test_this_machine_has_a_name_a_cpu_and_memory() -> None:
     assert machine.attributes["os"] == "linux"
 
 
-def test_a_kind_that_cannot_be_told_is_left_out(tmp_path: Path) -> None:
+def test_a_kind_that_cannot_be_told_is_left_out(fake_host, tmp_path: Path) -> None:
     machine = discover(root=tmp_path, disk_path=str(tmp_path / "nowhere"))
     assert set(machine.capacity) == {"cpu"}

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.agent.utilization import SMOOTHING_S, UtilizationMeter
-from tests.agent.test_machine import write
+from tests.agent.test_machine import meminfo, write
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -17,17 +17,30 @@ HAS = {"cpu": 4000, "memory": 1000, "network": 1_000_000}
 
 def cpu_time(seconds: float) -> dict[str, str]:
     busy = round(seconds * TICKS)
-    return {"proc/stat": f"cpu  {busy} 0 0 999 999 0 0 0 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n"}
+    return {"proc/stat": f"cpu  1 1 1 1 1 1 1 1 0 0\ncpu0 {busy} 0 0 999 999 0 0 0 0 0\n"}
 
 
-def test_cpu_is_the_mean_since_the_last_look(tmp_path: Path) -> None:
+def test_cpu_is_the_mean_since_the_last_look(fake_host, tmp_path: Path) -> None:
     meter = UtilizationMeter(write(tmp_path, cpu_time(100)), disk_path="/nowhere")
     assert meter.sample(HAS, 10.0) == {}, "one look tells no rate"
     write(tmp_path, cpu_time(120))
     assert meter.sample(HAS, 20.0) == {"cpu": 500}, "20 s of 4 CPUs in 10 s"
 
 
-def test_a_peak_is_smoothed(tmp_path: Path) -> None:
+def test_only_the_agents_own_cpus_count(fake_host, tmp_path: Path) -> None:
+    def stat(seconds):
+        online = [0, *range(2, 32)]
+        lines = [f"cpu{cpu} {seconds * TICKS * (cpu >= 3)}{' 0' * 9}\n" for cpu in online]
+        return {"proc/stat": f"cpu {' 0' * 10}\n" + "".join(lines)}
+
+    write(tmp_path, {"sys/devices/system/cpu/online": "0,2-31\n"})
+    meter = UtilizationMeter(write(tmp_path, stat(0)), disk_path="/nowhere")
+    meter.sample(HAS, 0.0)
+    write(tmp_path, stat(10))
+    assert meter.sample(HAS, 10.0) == {"cpu": 250}, "of CPUs 0 to 3, only the last is busy"
+
+
+def test_a_peak_is_smoothed(fake_host, tmp_path: Path) -> None:
     meter = UtilizationMeter(write(tmp_path, cpu_time(0)), disk_path="/nowhere")
     meter.sample(HAS, 0.0)
     write(tmp_path, cpu_time(0))
@@ -38,7 +51,7 @@ def test_a_peak_is_smoothed(tmp_path: Path) -> None:
     )
 
 
-def test_a_counter_that_began_anew_is_no_negative_use(tmp_path: Path) -> None:
+def test_a_counter_that_began_anew_is_no_negative_use(fake_host, tmp_path: Path) -> None:
     meter = UtilizationMeter(write(tmp_path, cpu_time(100)), disk_path="/nowhere")
     meter.sample(HAS, 0.0)
     write(tmp_path, cpu_time(140))
@@ -47,14 +60,13 @@ def test_a_counter_that_began_anew_is_no_negative_use(tmp_path: Path) -> None:
     assert meter.sample(HAS, 20.0) == {"cpu": 1000}, "as before"
 
 
-def test_memory_is_what_is_not_available(tmp_path: Path) -> None:
-    meminfo = "MemTotal: 1024000 kB\nMemFree: 1 kB\nMemAvailable:  256000 kB\n"
-    assert UtilizationMeter(write(tmp_path, {"proc/meminfo": meminfo}), "/nowhere").sample(
+def test_memory_is_what_is_not_available(fake_host, tmp_path: Path) -> None:
+    assert UtilizationMeter(write(tmp_path, meminfo(1_024_000, 256_000)), "/nowhere").sample(
         HAS, 0.0
     ) == {"memory": 750}
 
 
-def test_within_a_control_group_it_is_the_groups_own(tmp_path: Path) -> None:
+def test_within_a_control_group_it_is_the_groups_own(fake_host, tmp_path: Path) -> None:
     files = {
         "proc/self/cgroup": "0::/pod\n",
         "proc/meminfo": "MemTotal: 1024000 kB\nMemAvailable: 0 kB\n",
@@ -71,7 +83,7 @@ def test_within_a_control_group_it_is_the_groups_own(tmp_path: Path) -> None:
     assert meter.sample(HAS, 10.0) == {"cpu": 250, "memory": 500}
 
 
-def test_a_version_1_group_is_read_too(tmp_path: Path) -> None:
+def test_a_version_1_group_is_read_too(fake_host, tmp_path: Path) -> None:
     group = "sys/fs/cgroup/cpu/job/"
     files = {
         "proc/self/cgroup": "4:memory:/job\n1:cpu,cpuacct:/job\n",
@@ -88,19 +100,19 @@ def test_a_version_1_group_is_read_too(tmp_path: Path) -> None:
     assert meter.sample(HAS, 10.0) == {"cpu": 500, "memory": 250}
 
 
-def test_the_network_is_its_busier_direction(tmp_path: Path) -> None:
-    path = "sys/class/net/eth0/"
-    files = {f"{path}operstate": "up", f"{path}speed": "1000"}
-    counters = {"rx_bytes": "0", "tx_bytes": "0"}
-    root = write(tmp_path, {**files, **{f"{path}statistics/{k}": v for k, v in counters.items()}})
-    meter = UtilizationMeter(root, disk_path="/nowhere")
+def test_the_network_is_its_busier_direction(fake_host, tmp_path: Path) -> None:
+    def traffic(received, sent):
+        return {"proc/net/dev": f"\n\n eth0: {received}{' 0' * 7} {sent}{' 0' * 7}\n"}
+
+    fake_host("eth0", 1000)
+    meter = UtilizationMeter(write(tmp_path, traffic(0, 0)), disk_path="/nowhere")
     assert meter.sample(HAS, 0.0) == {}
-    write(tmp_path, {f"{path}statistics/rx_bytes": "500000000", f"{path}statistics/tx_bytes": "1"})
+    write(tmp_path, traffic(500_000_000, 1))
     assert meter.sample(HAS, 10.0) == {"network": 400}, "4 Gbit in 10 s, of 1000 Mbps"
 
 
 @pytest.mark.parametrize("text", ["", "cpu\n", "cpu x y z 1 2 3 4 5\n", "\x00\xff"])
-def test_what_cannot_be_told_is_left_out(tmp_path: Path, text: str) -> None:
+def test_what_cannot_be_told_is_left_out(fake_host, tmp_path: Path, text: str) -> None:
     meter = UtilizationMeter(
         write(tmp_path, {"proc/stat": text, "proc/meminfo": text}), disk_path="/nowhere"
     )

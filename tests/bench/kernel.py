@@ -66,7 +66,7 @@ class Clock:
 def measure(context: Context) -> None:
     """Each fleet, in batches; and the smallest one by one."""
     if not KERNEL.load():
-        context.say("numba is not installed: pip install raftalloc[fast]")
+        context.say("numba is not installed: run scripts/install")
         return
     for nodes in FLEETS[:2] if context.quick else FLEETS:
         context.say(f"{nodes} nodes")

@@ -40,7 +40,7 @@ _PRINCIPAL: Final = "bench"
 
 def made_ready() -> dict[str, Callable[[], int]]:
     """Each does its work, and answers how many allocations that were, each with its release."""
-    assert KERNEL.load(), "numba is not installed: pip install raftalloc[fast]"
+    assert KERNEL.load(), "numba is not installed: run scripts/install"
     many, single, group = Load(*made(_NODES)), Load(*made(_NODES)), _Group()
 
     def batch() -> int:

@@ -42,7 +42,7 @@ _HOUR_MS: Final = 3_600_000
 def measure(context: Context) -> None:
     """Each number of shapes, with and without durations."""
     if not KERNEL.load():
-        context.say("numba is not installed: pip install raftalloc[fast]")
+        context.say("numba is not installed: run scripts/install")
     nodes, waiting = (100, 2_000) if context.quick else (NODES, WAITING)
     grants = 50 if context.quick else 400
     for _ in range(1 if context.quick else context.runs):

@@ -39,7 +39,7 @@ _ROUNDS: Final = 5
 def measure(context: Context) -> None:
     """Each fleet with as many live allocations, and one fleet with more and more."""
     if not KERNEL.load():
-        context.say("numba is not installed: pip install raftalloc[fast]")
+        context.say("numba is not installed: run scripts/install")
         return
     fleets, lives = (FLEETS[:2], LIVE[:2]) if context.quick else (FLEETS, LIVE)
     for _ in range(context.runs):

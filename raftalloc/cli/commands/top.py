@@ -158,7 +158,7 @@ def render(
     leader = f"leader {cluster_health.leader}" if cluster_health.leader else "NO LEADER"
     head = f"{leader}, {cluster_health.up} of {cluster_health.total} replicas up, {grants_per_s:.0f} grants/s"
     heading = [Text(head, style="bold")]
-    sections = [
+    overview = [
         heading,
         fit_table(replicas_table(view.statuses), width, ("SNAPSHOT", "TERM", "UP")),
     ]
@@ -167,16 +167,17 @@ def render(
     if view.usage is not None:
         heading.append(Text(format_summary(view.usage)))
         usage = usage_table(view.usage, bar_width=min(BAR_WIDTH_MAX, width // 8))
-        sections.append(fit_table(usage, width, ("AVAILABLE", "RESERVED", "", "UNIT")))
+        overview.append(fit_table(usage, width, ("AVAILABLE", "RESERVED", "", "UNIT")))
+    details = []
     if view.waiting is not None and view.waiting.allocations:
         pending = allocation_table(view.waiting.allocations)
         title = Text("Pending requests, oldest first", style="bold")
         optional = ("TOKEN", "STATE", "UNTIL", "WHERE", "WORKFLOW")
-        sections.append([title, *fit_table(pending, width, optional)])
+        details.append([title, *fit_table(pending, width, optional)])
     quotas = view.quotas.quotas if view.quotas is not None else ()
     if busy := [quota for quota in quotas if quota.allocations_count]:
-        sections.append(fit_table(quota_table(busy[:QUOTA_ROWS]), width, ("WEIGHT", "PARENT")))
-    lines = fit_sections(sections, height)
+        details.append(fit_table(quota_table(busy[:QUOTA_ROWS]), width, ("WEIGHT", "PARENT")))
+    lines = fit_sections(overview, details, height)
     for line in lines:
         line.truncate(width, overflow="ellipsis")
     return Group(*lines)

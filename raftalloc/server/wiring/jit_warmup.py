@@ -51,7 +51,15 @@ KERNEL_LOADER: Final = KernelLoader()
 
 
 def _load() -> None:
-    if KERNEL.load():
+    try:
+        loaded = KERNEL.load()
+    except (RuntimeError, OSError) as error:
+        logger.warning(
+            "batches use the slow path; set NUMBA_CACHE_DIR to a writable directory",
+            error=str(error),
+        )
+        return
+    if loaded:
         gc.freeze()  # Compiler objects are permanent and would dominate garbage collection.
         evict_library_pages("llvmlite")  # The compiler's 100 MB are no longer needed.
         logger.info("compiled fast path is enabled")

@@ -121,7 +121,16 @@ class Replayer:
     def _try_load_kernel(self, commands: int) -> bool:
         """Return whether the kernel is available, loading it once enough commands justify it."""
         self._commands += commands
-        return KERNEL.run is not None or (self._commands > KERNEL_LOAD_COMMANDS and KERNEL.load())
+        try:
+            return KERNEL.run is not None or (
+                self._commands > KERNEL_LOAD_COMMANDS and KERNEL.load()
+            )
+        except (
+            RuntimeError,
+            OSError,
+        ):  # numba cannot write its cache. Folding gives the same state.
+            self._redecide = False
+            return False
 
 
 def any_batch(entries: Iterable[bytes]) -> bool:

@@ -59,7 +59,7 @@ def event(kind: str, detail: dict) -> events_pb2.WatchResponse:
 
 
 def test_submit_asks_for_what_was_typed(group, raftalloc):
-    group.answer("Allocate", granted(allocation()))
+    group.answer("Allocate", granted(allocation(), allocation(8)))
     shown = raftalloc(
         *("submit", "cpu=4", "memory=8", "api_quota=1000", "-a", "auditor_01", "-w", "wf"),
         *("-p", "Critical", "--count", "2", "--gang", "--duration", "1h", "--lease", "30s"),
@@ -142,6 +142,17 @@ def test_submit_follow_waits_for_every_member(group, raftalloc):
     shown = raftalloc("submit", "cpu=4", "--count", "3", "--wait", "1m", "--follow", "--json")
     allocations = json.loads(shown.stdout)["granted"]["allocations"]
     assert [each["id"] for each in allocations] == [7, 8, 9]
+
+
+def test_submit_follow_fails_on_a_partial_grant(group, raftalloc):
+    group.answer("Allocate", queued(waiting_count=2))
+    first = event("Granted", {"request_id": 7, "allocation_id": 7})
+    group.stream("Watch", [first, event("Withdrawn", {"request_id": 7, "reason": "DEADLINE"})])
+    group.answer("Get", allocator_pb2.GetResponse(allocation=allocation(7)))
+    shown = raftalloc("submit", "cpu=4", "--count", "2", "--wait", "1m", "--follow", "--json")
+    assert shown.exit_code == Exit.FAILURE
+    assert "only 1 of 2" in shown.stderr
+    assert [each["id"] for each in json.loads(shown.stdout)["granted"]["allocations"]] == [7]
 
 
 def test_ctrl_c_leaves_the_request_in_the_queue_and_says_how_to_withdraw_it(group, raftalloc):

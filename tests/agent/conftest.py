@@ -1,0 +1,24 @@
+"""Fake hardware for the discovery tests."""
+
+import os
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+
+@pytest.fixture
+def fake_host(tmp_path, monkeypatch):
+    """Make psutil read /proc under `tmp_path`, on four CPUs. Return a function that adds a link."""
+    links = {}
+    monkeypatch.setattr(psutil, "PROCFS_PATH", str(tmp_path / "proc"))
+    monkeypatch.setattr(psutil, "net_if_stats", lambda: links)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0, 1, 2, 3})
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+
+    def add_link(name, speed, *, up=True, physical=True):
+        links[name] = SimpleNamespace(speed=speed, isup=up, flags="loopback" * (name == "lo"))
+        if physical:
+            (tmp_path / "sys/class/net" / name / "device").mkdir(parents=True)
+
+    return add_link

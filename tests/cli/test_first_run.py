@@ -1,0 +1,176 @@
+"""A new user's first commands, against an embedded replica."""
+
+import asyncio
+import csv
+import io
+import json
+import os
+import shlex
+import threading
+from datetime import datetime
+from pathlib import Path
+
+import pytest
+
+from raftalloc.cli import connection, output
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.output import Exit
+from raftalloc.client.client import Client
+from raftalloc.config import find_client_tls
+from raftalloc.server.embedded import open_embedded
+
+
+@pytest.fixture
+def cli(tmp_path, monkeypatch, raftalloc):
+    """Run a command line and check its exit code. The replica outlives each command's loop."""
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever, daemon=True)
+    thread.start()
+
+    def submit(coroutine):
+        return asyncio.run_coroutine_threadsafe(coroutine, loop)
+
+    replica = submit(open_embedded(tmp_path / "data")).result()
+
+    class Transport:
+        async def unary(self, *args, **kwargs):
+            return await asyncio.wrap_future(submit(replica.transport.unary(*args, **kwargs)))
+
+        async def close(self):
+            pass
+
+    def run(line, code=Exit.OK):
+        result = raftalloc(*shlex.split(line))
+        assert result.exit_code == code, result.output or result.exception
+        return result
+
+    monkeypatch.setattr(connection, "open_client", lambda *_, **__: Client(transport=Transport()))
+    monkeypatch.chdir(tmp_path)
+    yield run
+    submit(replica.close()).result()
+    loop.call_soon_threadsafe(loop.stop)
+    thread.join()
+    loop.close()
+
+
+def test_an_empty_cluster_says_what_to_register(cli):
+    for demand, problem, remedy in (
+        ("cpu=1", "no node with cpu is registered", "raftalloc node register"),
+        ("gpu=1", "no node with a GPU is registered", "--gpu"),
+        ("api_quota=5", "no provider of api_quota is registered", "--provider"),
+    ):
+        error = cli(f"submit {demand}", Exit.FAILURE).stderr
+        assert problem in error
+        assert remedy in error
+    assert "add --provider" in cli("node register llm api_quota=5", Exit.FAILURE).stderr
+
+
+def test_names_are_printed_as_typed(cli):
+    cli("node register box cpu=4")
+    agent, workflow = "job:fire:1", "[b]a:x:b\\"
+    for line in (
+        f"submit cpu=1 -a {agent} -w '{workflow}'",
+        "events read",
+        f"events history -a {agent}",
+    ):
+        assert {agent, workflow} <= set(cli(line).stdout.split())
+    assert ":fire:" in cli("node show :fire:", Exit.FAILURE).stderr
+
+
+def test_events_name_enums_and_mark_automatic_quotas(cli):
+    cli("node register box cpu=4")
+    cli("quota set batch cpu=2")
+    cli("submit cpu=1 --priority high")
+    cli("cordon box")
+    events = map(json.loads, cli("events read --json").stdout.splitlines())
+    details = {event["type"]: event["detail"] for event in events}
+    assert (details["Granted"]["priority"], details["Granted"]["priority_name"]) == (3, "HIGH")
+    assert details["NodeStateChanged"]["state_name"] == "CORDONED"
+    *_, explicit, implicit = cli("events read --type QuotaSet").stdout.splitlines()
+    assert "automatically" in implicit
+    assert "automatically" not in explicit
+
+
+def test_mistyped_names_get_suggestions(cli):
+    cli("node register worker-1 cpu=4")
+    cli("quota set research cpu=2")
+    for line, hint in (
+        ("node show wroker-1", '"worker-1"?'),
+        ("node cordon WORKER-1", '"worker-1"?'),
+        ("quota show reserch", '"research"?'),
+        ("quota delete reserch", '"research"?'),
+        ("quota set lab cpu=1 --parent reserch", '"research"?'),
+        ("usage reserch", '"research"?'),
+        ("usage reprot", "`usage report`?"),
+    ):
+        assert hint in cli(line, Exit.FAILURE).stderr
+    assert "did you mean" not in cli("node show zzz", Exit.FAILURE).stderr
+
+
+def test_kubectl_habits(cli):
+    cli("node register box cpu=4")
+    for line in ("get nodes -o json", "-ojson node status", "node ls -o=json", "--json get nodes"):
+        assert json.loads(cli(line).stdout)["nodes"][0]["node_id"] == "box"
+    assert "use json" in cli("get nodes -o xml", Exit.USAGE).stderr
+    Path("q.toml").write_text("[quotas.batch]\nlimits = { cpu = 2 }\n")
+    cli("quota apply -f q.toml --yes")
+    assert "batch" in cli("get quotas").stdout
+    assert cli("version").stdout.startswith("raftalloc ")
+    assert "--deadline" in cli("help drain").stdout
+
+
+def test_a_dry_run_allocates_nothing(cli):
+    cli("node register box cpu=4")
+    assert "would be placed on box" in cli("submit cpu=4 --dry-run").stdout
+    cli("submit cpu=5 --dry-run", Exit.FAILURE)
+    assert json.loads(cli("alloc list --json").stdout)["allocations"] == []
+
+
+@pytest.mark.slow
+def test_a_time_before_the_cluster_existed_is_explained(cli):
+    assert "did not exist yet" in cli("at utilization --time -10m").stderr
+    cli("node register box cpu=4")
+    registered = json.loads(cli("events read --type NodeRegistered --json").stdout)
+    assert cli(f"at nodes --time '{output.format_time(registered['at_ms'])}'").stderr == ""
+
+
+@pytest.mark.slow
+def test_reports_have_costs_and_a_period(cli):
+    cli("node register box cpu=4")
+    cli("submit cpu=4")
+    Path("rates.toml").write_text("[rates]\ncpu = 1000\n")
+    assert "Period: 20" in cli("usage report").stdout
+    rows = list(csv.DictReader(io.StringIO(cli("usage report --csv --rates rates.toml").stdout)))
+    assert {(row["kind"], bool(row["cost"])) for row in rows} == {("cpu", False), ("cost", True)}
+    for row in rows:
+        assert datetime.fromisoformat(row["from"]) < datetime.fromisoformat(row["to"])
+
+
+def test_a_subdirectory_finds_only_the_users_own_cluster(tmp_path, monkeypatch):
+    cluster = LocalCluster.create(tmp_path / "local", replicas=1, any_ports=True)
+    cluster._write_run_file()
+    (tmp_path / "src/app").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "src/app")
+    assert connection.resolve_endpoints(None) == tuple(cluster.endpoints)
+    assert find_client_tls(cluster.endpoints, {}) == cluster.tls
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    assert connection.resolve_endpoints(None) == connection.DEFAULT_ENDPOINTS
+
+
+@pytest.mark.slow
+@pytest.mark.cluster
+def test_up_with_register_is_ready_for_a_first_grant(tmp_path, monkeypatch, raftalloc):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
+    try:
+        started = raftalloc("up", "--detach", "--register", "--any-ports", "-n", "1")
+        assert started.exit_code == Exit.OK, started.output
+        assert "LIVE" in raftalloc("submit", "cpu=0.1").stdout
+    finally:
+        raftalloc("down")
+
+
+def test_the_agent_command_previews_its_registration(cli):
+    node = json.loads(cli("agent --show --json -a zone=a --capacity disk=2").stdout)
+    assert (node["capacity"]["disk"], node["attributes"]["zone"]) == (2048, "a")
+    assert "--disk-path" in cli("agent --disk-path missing", Exit.USAGE).stderr
