@@ -150,7 +150,8 @@ class SystemDisk:
             holder = os.read(descriptor, 32).decode("ascii", "replace").strip() or "unknown"
             os.close(descriptor)
             raise DataDirectoryError(
-                f"{Path(path).parent}: in use by pid {holder}; stop that process, or use another directory"
+                f"{Path(path).parent}: in use by pid {holder}; stop that process, or share one "
+                "allocator between processes: run `raftalloc up` and set RAFTALLOC_ENDPOINTS"
             ) from error
         try:
             os.ftruncate(descriptor, 0)
@@ -158,7 +159,12 @@ class SystemDisk:
         except OSError:
             os.close(descriptor)
             raise
-        return lambda: os.close(descriptor)
+
+        def unlock() -> None:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # A forked child may share the descriptor.
+            os.close(descriptor)
+
+        return unlock
 
 
 def open_with_retry(path: str, flags: int, mode: int = 0) -> int:

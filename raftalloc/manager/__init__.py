@@ -1,7 +1,7 @@
 """The high-level Python API, backed by a cluster or by an embedded replica.
 
-Start with `ResourceManager` in `asynchronous`. Its quota methods are in `quotas`, and `explain` and
-`what_if` are in `diagnostics`. `synchronous` wraps it for code without an event loop.
+`asynchronous` assembles `ResourceManager` from one mixin for each group of methods, and `synchronous`
+wraps it for code without an event loop. `base`, `connection` and `backend` open and close it.
 """
 
 from __future__ import annotations

@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from raftalloc.api.v1 import allocator_pb2, simulation_pb2
 from raftalloc.client.model.requests import ResourceRequest
 from raftalloc.client.model.times import Timestamp, parse_index_or_time
-
-if TYPE_CHECKING:
-    from raftalloc.client.client import Client
+from raftalloc.manager.base import ManagerBase
 
 
-class DiagnosticsMixin:
+class DiagnosticsMixin(ManagerBase):
     """Mixin that provides `explain` and `what_if`."""
-
-    @property
-    def client(self) -> Client:
-        """The RPC client, provided by `ResourceManager`."""
-        raise NotImplementedError
 
     async def explain(
         self, what: ResourceRequest | int, *, at: int | Timestamp | None = None

@@ -13,20 +13,14 @@ from raftalloc.client.model.queue import parse_weight
 from raftalloc.client.model.results import QuotaUsage, parents_first
 from raftalloc.client.model.times import Duration, Timestamp, parse_index_or_time, to_duration_ms
 from raftalloc.client.stubs import quotas
+from raftalloc.manager.base import ManagerBase
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.client.client import Client
 
-
-class QuotaMixin:
+class QuotaMixin(ManagerBase):
     """Mixin that provides quota management. `ResourceManager` documents units and errors."""
-
-    @property
-    def client(self) -> Client:
-        """The RPC client, provided by `ResourceManager`."""
-        raise NotImplementedError
 
     async def set_quota(
         self,

@@ -14,24 +14,16 @@ from raftalloc.client.model.rate_limits import (
     check_limit_key,
 )
 from raftalloc.client.model.requests import Priority
+from raftalloc.manager.base import ManagerBase
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.client.client import Client
     from raftalloc.client.throttle.limiter import RateLimiter
-    from raftalloc.client.throttle.registry import LimiterRegistry
 
 
-class RateLimitMixin:
+class RateLimitMixin(ManagerBase):
     """Mixin that provides rate limits. `ResourceManager` documents units and errors."""
-
-    _limiters: LimiterRegistry
-
-    @property
-    def client(self) -> Client:
-        """The RPC client, provided by `ResourceManager`."""
-        raise NotImplementedError
 
     def rate_limiter(
         self,
@@ -54,8 +46,7 @@ class RateLimitMixin:
         Returns:
             The limiter. An unknown `name` is reported by its `acquire`.
         """
-        _ = self.client  # Raises unless the manager is open.
-        return self._limiters.limiter(name, agent_id, agent_type, priority)
+        return self._session().limiters.limiter(name, agent_id, agent_type, priority)
 
     async def set_rate_limit(
         self,
@@ -116,7 +107,7 @@ class RateLimitMixin:
             adaptive=adaptive,
         )
         response = await self.client.throttle.set_limit(request)
-        self._limiters.refresh(name)
+        self._connect().refresh_limiters(name)
         return RateLimit.of(response.status)
 
     async def get_rate_limit(self, name: str, *, quota: str = "", agent_id: str = "") -> RateLimit:
@@ -141,7 +132,7 @@ class RateLimitMixin:
         """
         request = throttle_pb2.DeleteLimitRequest(**check_limit_key(name, quota, agent_id))
         await self.client.throttle.delete_limit(request)
-        self._limiters.refresh(name)
+        self._connect().refresh_limiters(name)
 
     async def resume_provider(self, name: str) -> None:
         """Clear a provider's billing block and pause, close its breaker and restore its rate.
@@ -151,4 +142,4 @@ class RateLimitMixin:
         """
         request = throttle_pb2.ResumeProviderRequest(name=check_name(name, field="name"))
         await self.client.throttle.resume_provider(request)
-        self._limiters.refresh(name)
+        self._connect().refresh_limiters(name)

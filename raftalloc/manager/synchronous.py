@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import atexit
 import functools
-import threading
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from raftalloc.client.client import TIMEOUT_S
-from raftalloc.client.handles.acquire import CLEANUP_TIMEOUT_S
+from raftalloc.client.handles.allocation import discard
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import SyncRateLimiter
 from raftalloc.errors import InvalidRequest
@@ -35,8 +32,6 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-SHUTDOWN_TIMEOUT_S: Final = 10.0
 
 
 def _blocking(
@@ -66,8 +61,8 @@ def _blocking_reservation(
 class SyncResourceManager:
     """A `ResourceManager` for code without an event loop.
 
-    Methods block, with the same arguments, units and errors as their asynchronous versions. Use
-    `with`, or call `initialize` and `close`. Threads may share an instance.
+    Methods block, with the same arguments, units and errors as their asynchronous versions. It
+    connects on first use. Use `with`, or call `close` when done. Threads may share an instance.
 
     A background thread runs the event loop, so lease renewals and heartbeats continue while the
     caller is busy. Ctrl-C during a call cancels it and withdraws its pending request.
@@ -84,7 +79,7 @@ class SyncResourceManager:
         endpoints: Sequence[str] | None = None,
         data_dir: str | None = None,
         tls: TlsFiles | str | None = None,
-        timeout: float = TIMEOUT_S,
+        timeout: Duration = TIMEOUT_S,
     ) -> None:
         """Wrap an existing manager, or create one from the `ResourceManager` arguments.
 
@@ -106,11 +101,8 @@ class SyncResourceManager:
         self.asynchronous = manager or ResourceManager(
             config_path, endpoints=endpoints, data_dir=data_dir, tls=tls, timeout=timeout
         )
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
-        self._loop_lock = threading.Lock()
+        self.asynchronous._is_blocking = True
 
-    initialize = _blocking(ResourceManager.initialize)
     start_resource_tracking = _blocking(ResourceManager.start_resource_tracking)
     stop_resource_tracking = _blocking(ResourceManager.stop_resource_tracking)
     set_quota = _blocking(ResourceManager.set_quota)
@@ -138,9 +130,29 @@ class SyncResourceManager:
     register_node = _blocking(ResourceManager.register_node)
     reserve_resources = _blocking_reservation(ResourceManager.reserve_resources)
 
+    def initialize(self) -> None:
+        """Connect now rather than on first use. See `ResourceManager.initialize`."""
+        manager = self.asynchronous
+        manager._is_closed = False
+        if manager._connection is not None:
+            manager._connect()  # Raises in a forked child.
+            return
+        try:
+            self.run(self.client.usage.utilization())
+        except BaseException:
+            self.close()
+            manager._is_closed = False
+            raise
+
+    def acquire(
+        self, resources: Mapping[str, Amount] | ResourceRequest | None = None, **options: Any
+    ) -> SyncAllocation:
+        """Hold resources under a lease, for use in `with`. See `ResourceManager.acquire`."""
+        return self._allocate(self.asynchronous.acquire(resources, **options))
+
     def allocate_resources(self, request: ResourceRequest) -> SyncAllocation:
         """Allocate resources. See `ResourceManager.allocate_resources`."""
-        return SyncAllocation(self, self.run(self.asynchronous.allocate_resources(request)))
+        return self._allocate(self.asynchronous.allocate_resources(request))
 
     def allocate_many(self, requests: Sequence[ResourceRequest]) -> list[SyncAllocation]:
         """Submit several requests concurrently. See `ResourceManager.allocate_many`."""
@@ -184,50 +196,14 @@ class SyncResourceManager:
         Raises:
             RuntimeError: The caller is on the manager's own loop and would deadlock.
         """
-        loop = self._ensure_loop()
-        done = threading.Event()
-
-        async def run_and_signal() -> T:
-            try:
-                return await coroutine
-            finally:
-                done.set()
-
-        if threading.current_thread() is self._thread:
-            coroutine.close()
-            raise RuntimeError(
-                "cannot block on the manager's own loop; await manager.asynchronous methods instead"
-            )
-        future = asyncio.run_coroutine_threadsafe(run_and_signal(), loop)
-        try:
-            return future.result()
-        except KeyboardInterrupt:
-            future.cancel()
-            done.wait(CLEANUP_TIMEOUT_S + 1)
-            raise
+        return self._run(coroutine)
 
     def close(self) -> None:
-        """Close the manager and stop its thread. Allocations are not released."""
-        with self._loop_lock:
-            loop, thread = self._loop, self._thread
-            self._loop = self._thread = None
-        if loop is None or thread is None:
-            return
-        atexit.unregister(self.close)
-        try:
-            asyncio.run_coroutine_threadsafe(self.asynchronous.close(), loop).result(
-                SHUTDOWN_TIMEOUT_S
-            )
-        finally:
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join(SHUTDOWN_TIMEOUT_S)
+        """Close the manager and stop its thread. See `ResourceManager.close`."""
+        self.asynchronous._close_blocking()
 
     def __enter__(self) -> Self:
-        try:
-            self.initialize()
-        except BaseException:
-            self.close()
-            raise
+        self.initialize()
         return self
 
     def __exit__(
@@ -238,28 +214,20 @@ class SyncResourceManager:
     ) -> None:
         self.close()
 
-    def _ensure_loop(self) -> asyncio.AbstractEventLoop:
-        """Return the event loop, starting its thread on first use."""
-        with self._loop_lock:
-            if self._loop is None:
-                self._loop = asyncio.new_event_loop()
-                self._thread = threading.Thread(
-                    target=_run_loop, args=(self._loop,), name="raftalloc-manager", daemon=True
-                )
-                self._thread.start()
-                # Close cleanly before interpreter exit kills the daemon thread.
-                atexit.register(self.close)
-            return self._loop
+    def _allocate(self, coroutine: Coroutine[Any, Any, Allocation]) -> SyncAllocation:
+        return SyncAllocation(self, self._run(coroutine, discard))
 
-
-def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """Run the loop until it is stopped, then close it."""
-    asyncio.set_event_loop(loop)
-    try:
-        loop.run_forever()
-    finally:
-        loop.run_until_complete(loop.shutdown_asyncgens())
-        loop.close()
+    def _run(
+        self,
+        coroutine: Coroutine[Any, Any, T],
+        undo: Callable[[T], Coroutine[Any, Any, None]] | None = None,
+    ) -> T:
+        try:
+            connection = self.asynchronous._connect()
+        except BaseException:
+            coroutine.close()
+            raise
+        return connection.thread.block_on(coroutine, undo)
 
 
 class SyncAllocation:
@@ -293,6 +261,9 @@ class SyncAllocation:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.asynchronous, name)
+
+    def __bool__(self) -> bool:
+        return self.success
 
     def __repr__(self) -> str:
         return repr(self.asynchronous)
@@ -332,7 +303,8 @@ class SyncAllocation:
 
     def release(self) -> None:
         """Release the resources. See `Allocation.release`."""
-        self._manager.run(self.asynchronous.release())
+        if not self.asynchronous._is_released:
+            self._manager.run(self.asynchronous.release())
 
     def __enter__(self) -> Self:
         return self
@@ -343,7 +315,8 @@ class SyncAllocation:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._manager.run(self.asynchronous.__aexit__(kind, error, traceback))
+        if self.asynchronous._releases_on_exit:
+            self._manager.run(self.asynchronous.__aexit__(kind, error, traceback))
 
 
 class SyncReservation:
@@ -368,6 +341,9 @@ class SyncReservation:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.asynchronous, name)
+
+    def __bool__(self) -> bool:
+        return self.success
 
     def __repr__(self) -> str:
         return repr(self.asynchronous)

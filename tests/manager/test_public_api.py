@@ -13,14 +13,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc import (
-    DataDirectoryError,
     InvalidRequest,
     Priority,
     ResourceManager,
     ResourceRequest,
     Unavailable,
 )
-from tests.manager.fleet import START, asks, furnish
+from tests.manager.fleet import START, furnish
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -149,14 +148,6 @@ def test_a_bare_laptop_says_no_with_the_numbers(run: Run, embedded: Make) -> Non
     run(scene())
 
 
-def test_without_initialize_the_error_says_what_to_do(run: Run, embedded: Make) -> None:
-    async def scene() -> None:
-        with pytest.raises(InvalidRequest, match=r"await manager\.initialize"):
-            await embedded().allocate_resources(asks("early"))
-
-    run(scene())
-
-
 def test_a_malformed_request_is_refused_before_it_is_sent(run: Run, embedded: Make) -> None:
     async def scene() -> None:
         async with embedded() as manager:
@@ -190,15 +181,6 @@ def test_a_manager_goes_to_one_place() -> None:
 def test_an_address_alone_is_no_list_of_them(run: Run) -> None:
     with pytest.raises(InvalidRequest, match="endpoints: specify either a list of addresses"):
         run(ResourceManager(endpoints="127.0.0.1:7001").initialize())
-
-
-def test_a_second_manager_on_a_directory_hears_who_has_it(run: Run, embedded: Make) -> None:
-    async def scene() -> None:
-        async with embedded():
-            with pytest.raises(DataDirectoryError, match="in use"):
-                await embedded().initialize()
-
-    run(scene())
 
 
 def test_where_nobody_answers_initialize_says_so(

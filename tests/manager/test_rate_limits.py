@@ -17,7 +17,6 @@ from raftalloc import (
     NoLeader,
     RateLimited,
     Rejected,
-    ResourceManager,
     ResourceRequest,
     SyncResourceManager,
     Unavailable,
@@ -247,9 +246,12 @@ def test_limiters_are_shared_and_idle_ones_are_collected(manager):
     assert get("kept")._driver is kept._driver
 
 
-def test_limiter_needs_an_open_manager():
-    with pytest.raises(InvalidRequest, match="not initialized"):
-        ResourceManager().rate_limiter("openai")
+def test_limiter_opens_the_manager_but_does_not_reopen_it(embedded):
+    manager = embedded().sync
+    assert manager.rate_limiter("openai").name == "openai"
+    manager.close()
+    with pytest.raises(InvalidRequest, match="is closed"):
+        manager.rate_limiter("openai")
 
 
 def test_one_call_acquire_gets_a_new_permit_each_time(manager, name):

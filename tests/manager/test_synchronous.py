@@ -72,8 +72,10 @@ def parameters(function):
 @pytest.mark.parametrize(
     ("async_class", "sync_class"), [(ResourceManager, SyncResourceManager), *HANDLES]
 )
-def test_every_coroutine_method_has_a_blocking_equivalent(async_class, sync_class):
-    for name, method in public_members(async_class, inspect.iscoroutinefunction).items():
+def test_every_method_has_a_blocking_equivalent(async_class, sync_class):
+    for name, method in public_members(async_class, inspect.isfunction).items():
+        if method is Allocation.keep:  # Only the manager calls it.
+            continue
         blocking = getattr(sync_class, name)
         assert blocking.__name__ == name
         assert not inspect.iscoroutinefunction(blocking), name

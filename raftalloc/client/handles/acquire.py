@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
+from raftalloc.client.handles.keepalive import RENEWALS_PER_TTL, build_renew_request
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import Compacted, OutcomeUnknown, RaftallocError, Rejected, Unavailable
@@ -76,11 +77,14 @@ class Acquirer:
         """Wait until a queued request is granted, withdrawn or timed out."""
         started_at = loop_time()
         cancel_index = 0
+        renewals = asyncio.create_task(self._renew_early_members(request, queued.request_id))
         try:
             async with asyncio.timeout(request.wait_ms / 1000):
                 await self._watch(request.agent_id, queued, response)
         except TimeoutError:
             cancel_index = await self._withdraw(queued.request_id, request.agent_id)
+        finally:
+            renewals.cancel()
         allocations = await self._live_members(queued.request_id, request.agent_id)
         waited = loop_time() - started_at
         if len(allocations) >= max(request.count, 1):
@@ -90,6 +94,20 @@ class Acquirer:
             queued, waited, len(allocations), max(request.count, 1)
         )
         return Decision(allocations, refusal, waited, cancel_index or response.index)
+
+    async def _renew_early_members(
+        self, request: allocator_pb2.AllocateRequest, request_id: int
+    ) -> None:
+        """Renew the granted members of an array, which has no handle while the rest are pending."""
+        if not request.lease_ttl_ms or request.count <= 1 or request.gang:
+            return
+        while True:
+            await asyncio.sleep(request.lease_ttl_ms / 1000 / RENEWALS_PER_TTL)
+            with contextlib.suppress(RaftallocError):  # The final List shows what has ended.
+                members = await self._live_members(request_id, request.agent_id)
+                await asyncio.gather(
+                    *(self._client.allocator.renew(build_renew_request(each)) for each in members)
+                )
 
     async def _watch(
         self,

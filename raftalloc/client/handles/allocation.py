@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import logging
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.client.handles.acquire import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.granted_rates import GrantedRates
 from raftalloc.client.handles.tracking import (
     ENDED_CODES,
@@ -19,18 +21,19 @@ from raftalloc.client.model.quantities import Amount, parse_resources, vector_to
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.model.results import Refusal
 from raftalloc.client.model.times import Duration, to_datetime, to_duration_ms
-from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
+from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Rejected, Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Coroutine, Mapping, Sequence
     from datetime import datetime
     from types import TracebackType
     from typing import Self
 
-    from raftalloc.client.client import Client
-    from raftalloc.client.handles.keepalive import KeepAlive
+    from raftalloc.client.handles.session import Session
     from raftalloc.client.throttle.limiter import RateLimiter
-    from raftalloc.client.throttle.registry import LimiterRegistry
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -48,15 +51,29 @@ def check_extendable(allocation: types_pb2.Allocation, *, field: str) -> None:
         )
 
 
+def _on_session_loop(
+    method: Callable[Concatenate[Allocation, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Allocation, P], Coroutine[Any, Any, T]]:
+    """Run a method on the loop that owns the handle's state, which may not be the caller's."""
+
+    @functools.wraps(method)
+    async def call(self: Allocation, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self._session.call(method(self, *args, **kwargs))
+
+    return call
+
+
 class Allocation:
     """The result of a resource request, and a handle to the granted resources.
 
-    Check `success` first: after a rejection the properties are 0, empty or None. With `count` above
+    A rejected allocation is falsy, and its properties are 0, empty or None. With `count` above
     1, properties describe the first member and methods act on all members. `async with` releases
     the allocation on exit. The handle is usable while its manager is open.
 
-    After a migration, the ID, node, devices and fencing token switch to the replacement at the next
-    lease renewal or during `wait_moved`.
+    After a migration, the ID, node, devices and fencing token switch to the replacement.
+
+    A handle with a lease, or from `acquire`, polls for preemption, migration and loss every second.
+    Other handles notice them only during a `wait_` method.
 
     Attributes:
         success: Whether at least one member was granted.
@@ -64,24 +81,20 @@ class Allocation:
         refusal: The structured form of `reason`, or None.
         waited: Seconds spent in the queue.
         members: One handle per granted member.
-        lost: Why the cluster ended a member, or None. Its `code` is the reason in the `Ended`
-            event. Without a lease, a loss is detected only while waiting (`wait_lost`) or by
-            `release`.
     """
 
     def __init__(
         self,
-        client: Client,
-        keep_alive: KeepAlive,
-        limiters: LimiterRegistry,
+        session: Session,
         messages: Sequence[types_pb2.Allocation],
         *,
         refusal: Refusal | None = None,
         waited: float = 0.0,
     ) -> None:
         """Wrap the live members in `messages`. Called by `ResourceManager`."""
-        self._client = client
-        self._rates = GrantedRates(limiters)
+        self._session = session
+        self._client = session.client
+        self._rates = GrantedRates(session.limiters)
         self._changed = asyncio.Event()
         self._moves: deque[Move] = deque()
         self._tracker: AllocationTracker | None = None
@@ -90,18 +103,16 @@ class Allocation:
         self.refusal = refusal
         self.reason = "" if refusal is None else str(refusal)
         self.waited = waited
-        self.lost: RaftallocError | None = None
+        self._loss: RaftallocError | None = None
         self.members: tuple[Allocation, ...] = ()
         if len(messages) > 1:
-            self.members = tuple(
-                Allocation(client, keep_alive, limiters, [message]) for message in messages
-            )
+            self.members = tuple(Allocation(session, [message]) for message in messages)
             for member in self.members:
                 member._parent = self
         elif messages:
             self._tracker = AllocationTracker(
-                client,
-                keep_alive,
+                session.client,
+                session.keep_alive,
                 messages[0],
                 on_update=self._notify_waiters,
                 on_move=self._on_move,
@@ -117,6 +128,29 @@ class Allocation:
         tracker = self.members[0]._tracker
         assert tracker is not None, "every member has a tracker"
         return tracker.message
+
+    @property
+    def _trackers(self) -> list[AllocationTracker]:
+        return [member._tracker for member in self.members if member._tracker is not None]
+
+    @property
+    def _is_released(self) -> bool:
+        return all(tracker.released for tracker in self._trackers)
+
+    @property
+    def _releases_on_exit(self) -> bool:
+        """False in a forked child that leaves the block, because the allocation is the parent's."""
+        thread = self._session.thread
+        return not (self._is_released or (thread is not None and thread.is_inherited))
+
+    @property
+    def lost(self) -> RaftallocError | None:
+        """Why the resources must no longer be used, or None.
+
+        Its `code` is the reason in a member's `Ended` event, or LEASE_UNCONFIRMED if no renewal has
+        succeeded for `lease_ttl`. The latter clears if the lease turns out to have survived.
+        """
+        return self._loss or next(filter(None, (each.unconfirmed for each in self._trackers)), None)
 
     @property
     def id(self) -> int:
@@ -194,13 +228,16 @@ class Allocation:
     @property
     def preempt_at(self) -> datetime | None:
         """The earliest known preemption deadline of any member, or None."""
-        deadlines = [handle._message.preempt_ms for handle in self.members if handle.lost is None]
+        deadlines = [handle._message.preempt_ms for handle in self.members if handle._loss is None]
         return to_datetime(min(filter(None, deadlines), default=0))
 
     @property
     def index(self) -> int:
         """The log index of the grant."""
         return self._message.index
+
+    def __bool__(self) -> bool:
+        return self.success
 
     def __repr__(self) -> str:
         if not self.success:
@@ -228,6 +265,7 @@ class Allocation:
             )
         return self._rates.limiter(self._message, kind)
 
+    @_on_session_loop
     async def renew(self, extension: Duration | None = None) -> None:
         """Renew every member's lease for another `lease_ttl` from now.
 
@@ -252,6 +290,7 @@ class Allocation:
             )
             member._update((await self._client.allocator.renew(request)).allocation)
 
+    @_on_session_loop
     async def resize(self, resources: Mapping[str, Amount]) -> None:
         """Resize every member in place.
 
@@ -276,6 +315,7 @@ class Allocation:
             )
             member._update((await self._client.allocator.resize(request)).allocation)
 
+    @_on_session_loop
     async def wait_moved(self) -> Move:
         """Wait for the next migration of any member.
 
@@ -291,6 +331,7 @@ class Allocation:
         await self._wait_until(lambda: bool(self._moves))
         return self._moves.popleft()
 
+    @_on_session_loop
     async def wait_preempting(self) -> datetime:
         """Wait until any member has a preemption notice.
 
@@ -310,6 +351,7 @@ class Allocation:
             raise self.lost
         return self.preempt_at
 
+    @_on_session_loop
     async def finish_move(self) -> None:
         """Release the old allocation of every migrated member, once its work has moved.
 
@@ -327,19 +369,12 @@ class Allocation:
             Rejected: The cluster had already ended a member (LEASE_EXPIRED, ALREADY_ENDED). The
                 other members are still released.
         """
-        first_error: Rejected | None = None
-        for member in self.members:
-            member._rates.stop()
-            try:
-                if member._tracker is not None:
-                    await member._tracker.release()
-            except Rejected as error:
-                first_error = first_error or error
-        if first_error is not None:
-            raise first_error
+        if not self._is_released:
+            await self._release()
 
+    @_on_session_loop
     async def wait_lost(self) -> RaftallocError:
-        """Wait until the cluster ends any member. Calling `release` does not count as a loss.
+        """Wait until the cluster ends any member or its lease is unconfirmed, but not for `release`.
 
         Returns:
             The error in `lost`.
@@ -351,11 +386,12 @@ class Allocation:
         assert self.lost is not None
         return self.lost
 
-    def keep(self) -> None:
-        """Start renewing all members' leases in the background. Called by the manager."""
-        for member in self.members:
-            if member._tracker is not None:
-                member._tracker.start_renewing()
+    def keep(self, *, monitor: bool = False) -> None:
+        """Renew and monitor the members with a lease, or monitor all. Called by the manager."""
+        for tracker in self._trackers:
+            tracker.start_renewing()
+            if monitor or tracker.message.lease_ttl_ms:
+                self._session.monitor.add(tracker)
 
     async def __aenter__(self) -> Self:
         return self
@@ -366,12 +402,33 @@ class Allocation:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        if not self._releases_on_exit:
+            return
         try:
             await self.release()
+        except (Unavailable, OutcomeUnknown) as failure:
+            if not (self in self._session.acquired and self.expires_at):
+                raise
+            _log.warning("could not release allocation %d, which will expire: %s", self.id, failure)
         except Rejected as rejected:
             if rejected.code not in ENDED_CODES:
                 raise
             _log.warning("allocation %d ended before it was released: %s", self.id, rejected)
+
+    @_on_session_loop
+    async def _release(self) -> None:
+        for tracker in self._trackers:
+            tracker.stop()  # All leases must lapse even if the first release fails.
+        first_error: Rejected | None = None
+        for member in self.members:
+            member._rates.stop()
+            try:
+                if member._tracker is not None:
+                    await member._tracker.release()
+            except Rejected as error:
+                first_error = first_error or error
+        if first_error is not None:
+            raise first_error
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         """Track the members' events until `condition` is true."""
@@ -379,8 +436,7 @@ class Allocation:
             raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
         if condition():
             return
-        trackers = [handle._tracker for handle in self.members if handle._tracker is not None]
-        watch_task = asyncio.ensure_future(watch_allocations(self._client, trackers))
+        watch_task = asyncio.ensure_future(watch_allocations(self._client, self._trackers))
         watch_task.add_done_callback(lambda _: self._changed.set())
         try:
             while not condition():
@@ -412,5 +468,17 @@ class Allocation:
         self._rates.stop(error)
         for handle in (self, self._parent):
             if handle is not None:
-                handle.lost = handle.lost or error
+                handle._loss = handle._loss or error
         self._notify_waiters()
+
+
+async def discard(allocation: Allocation) -> None:
+    """Release an allocation during cleanup, which must neither fail nor take long."""
+    try:
+        async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+            await allocation.release()
+    except (RaftallocError, TimeoutError) as error:
+        if not (isinstance(error, Rejected) and error.code in ENDED_CODES):
+            _log.warning(
+                "could not release allocation %d: %s", allocation.id, str(error) or "timed out"
+            )

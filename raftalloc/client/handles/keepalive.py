@@ -1,8 +1,9 @@
 """Renew leases in the background, three times per TTL.
 
 Renewal continues through transient errors: leases do not expire without a leader, because the next
-leader extends them by the outage. Only a definite error (expired, ended, wrong owner) counts as a
-loss.
+leader extends them by the outage. Only a definite error (expired, ended, wrong owner) stops it. A
+client cannot tell an outage from its own isolation, however, so the holder is warned once a full TTL
+has passed since the last successful renewal was sent.
 """
 
 from __future__ import annotations
@@ -39,15 +40,18 @@ class KeepAlive:
         *,
         on_renewal: Callable[[types_pb2.Allocation], None],
         on_loss: Callable[[RaftallocError], None],
+        on_unconfirmed: Callable[[], None] = lambda: None,
     ) -> None:
         """Start renewing the allocation's lease, if it has one.
 
         `on_renewal` receives each result. `on_loss` is called once if the lease is lost.
+        `on_unconfirmed` is called when the lease may have expired; renewal then continues.
         """
         if not allocation.lease_ttl_ms or allocation.id in self._tasks:
             return
         task = asyncio.get_running_loop().create_task(
-            self._run(allocation, on_renewal, on_loss), name=f"keep-alive-{allocation.id}"
+            self._run(allocation, on_renewal, on_loss, on_unconfirmed),
+            name=f"keep-alive-{allocation.id}",
         )
         self._tasks[allocation.id] = task
         task.add_done_callback(lambda _: self._tasks.pop(allocation.id, None))
@@ -76,23 +80,39 @@ class KeepAlive:
         allocation: types_pb2.Allocation,
         on_renewal: Callable[[types_pb2.Allocation], None],
         on_loss: Callable[[RaftallocError], None],
+        on_unconfirmed: Callable[[], None],
     ) -> None:
         """Renew one lease until it is lost or the task is cancelled."""
         ttl_s = allocation.lease_ttl_ms / 1000
-        request = allocator_pb2.RenewRequest(
-            allocation_id=allocation.id,
-            fencing_token=allocation.fencing_token,
-            agent_id=allocation.agent_id,
-        )
-        while True:
-            await asyncio.sleep(ttl_s / RENEWALS_PER_TTL)
-            try:
-                response = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
-            except (Unavailable, OutcomeUnknown) as error:
-                _log.warning("could not renew allocation %d, will retry: %s", allocation.id, error)
-            except RaftallocError as error:
-                _log.warning("allocation %d is lost: %s", allocation.id, error)
-                on_loss(error)
-                return
-            else:
-                on_renewal(response.allocation)
+        request = build_renew_request(allocation)
+        loop = asyncio.get_running_loop()
+        sent_at = loop.time()
+        expiry = loop.call_later(ttl_s, on_unconfirmed)
+        try:
+            while True:
+                await asyncio.sleep(sent_at + ttl_s / RENEWALS_PER_TTL - loop.time())
+                sent_at = loop.time()
+                try:
+                    response = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
+                except (Unavailable, OutcomeUnknown) as error:
+                    _log.warning(
+                        "could not renew allocation %d, will retry: %s", allocation.id, error
+                    )
+                except RaftallocError as error:
+                    _log.warning("allocation %d is lost: %s", allocation.id, error)
+                    on_loss(error)
+                    return
+                else:
+                    expiry.cancel()
+                    expiry = loop.call_at(sent_at + ttl_s, on_unconfirmed)
+                    on_renewal(response.allocation)
+        finally:
+            expiry.cancel()
+
+
+def build_renew_request(allocation: types_pb2.Allocation) -> allocator_pb2.RenewRequest:
+    return allocator_pb2.RenewRequest(
+        allocation_id=allocation.id,
+        fencing_token=allocation.fencing_token,
+        agent_id=allocation.agent_id,
+    )

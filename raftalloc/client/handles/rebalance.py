@@ -65,12 +65,19 @@ class Plan:
         before: Current imbalance, in millionths.
         after: Imbalance after all moves, in millionths.
         moves: Migrations in execution order.
+        applied: The result of each move, or None if the plan was not applied.
     """
 
     index: int
     before: int
     after: int
     moves: tuple[Move, ...]
+    applied: tuple[MoveResult, ...] | None = None
+
+    @property
+    def rejected(self) -> tuple[MoveResult, ...]:
+        """The moves that the cluster rejected when the plan was applied."""
+        return tuple(result for result in self.applied or () if result.refused)
 
 
 @dataclass(frozen=True, slots=True)

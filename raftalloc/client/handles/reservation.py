@@ -84,6 +84,9 @@ class Reservation:
         """When the window closes and its allocations end; None if rejected."""
         return to_datetime(self._message.end_ms)
 
+    def __bool__(self) -> bool:
+        return self.success
+
     def __repr__(self) -> str:
         if not self.success:
             return f"Reservation(success=False, reason={self.reason!r})"

@@ -1,8 +1,8 @@
 """Track an allocation through migration, preemption and loss.
 
-Changes arrive with lease renewals, other calls on the handle, or `watch_allocations`. An `Ended`
-event is used directly where possible, because looking up an ended allocation requires a server-side
-search and many may end at once.
+Changes arrive with lease renewals, other calls on the handle, the `monitor` or `watch_allocations`.
+An `Ended` event is used directly where possible, because looking up an ended allocation requires a
+server-side search and many may end at once.
 
 Migration is make-before-break: the cluster grants a replacement, then ends the original on release
 or at a deadline. The tracker switches to the replacement and keeps the original alive so that work
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from raftalloc.client.handles.keepalive import KeepAlive
 
 ENDED_CODES: Final = ("ALREADY_ENDED", "LEASE_EXPIRED", "UNKNOWN_ALLOCATION")
+LEASE_UNCONFIRMED: Final = "LEASE_UNCONFIRMED"
 _ENDED: Final = "Ended"
 _PREEMPTION_EVENTS: Final = ("Preempting", "Spared")
 _MIGRATION_REASONS: Final = ("MIGRATED", "MIGRATION_UNDONE")
@@ -91,12 +92,21 @@ class AllocationTracker:
         self.released = False
         self._release_requested = False
         """Set once the holder calls `release`, even if the RPC fails. A later end is not a loss."""
+        self._has_ended = False
+        self.unconfirmed: Rejected | None = None
+        """Set while the lease has not been confirmed for a TTL."""
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the holder still wants the allocation, and it is not known to have ended."""
+        return not (self._release_requested or self._has_ended)
 
     def start_renewing(self) -> None:
         allocation_id = self.message.id
         self._keep_alive.start(
             self.message,
-            on_renewal=self.update,
+            on_renewal=self._on_renewal,
+            on_unconfirmed=self._on_unconfirmed,
             on_loss=lambda error: self._on_renewal_failure(allocation_id, error),
         )
 
@@ -165,15 +175,20 @@ class AllocationTracker:
             self._keep_alive.stop(previous.id)
             await self._release(previous, ignore_ended=True)
 
+    def stop(self) -> None:
+        """Stop renewing and following the allocation, before its release."""
+        self._release_requested = True
+        for task in self._tasks:
+            task.cancel()
+        for message in filter(None, (self.previous, self.message)):
+            self._keep_alive.stop(message.id)
+
     async def release(self) -> None:
         """Release the allocation and any replacement. Raises `Rejected` if already ended."""
         if self.released:
             return
-        self._release_requested = True
-        for task in self._tasks:
-            task.cancel()
+        self.stop()
         await self.finish_move()
-        self._keep_alive.stop(self.message.id)
         try:
             replacement = await self._release(self.message)
         except Rejected as error:
@@ -222,7 +237,22 @@ class AllocationTracker:
     ) -> None:
         """Stop renewing and report that the allocation ended without a replacement."""
         self._keep_alive.stop(self.message.id)
+        self._has_ended = True
         self._on_loss(_loss_error(ended, fallback))
+
+    def _on_renewal(self, message: types_pb2.Allocation) -> None:
+        self.unconfirmed = None
+        self.update(message)
+
+    def _on_unconfirmed(self) -> None:
+        self.unconfirmed = Rejected(
+            LEASE_UNCONFIRMED,
+            f"the lease of allocation {self.message.id} has not been confirmed for "
+            f"{self.message.lease_ttl_ms / 1000:g} s and may have expired",
+            remedy="stop using the resources",
+        )
+        _log.warning("%s", self.unconfirmed)
+        self._on_update()
 
     def _on_renewal_failure(self, allocation_id: int, error: RaftallocError) -> None:
         if self.previous is not None and allocation_id == self.previous.id:

@@ -14,6 +14,7 @@ from urllib.parse import unquote
 import grpc
 from google.protobuf.message import Message
 
+from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.status import from_rpc_error, parse_trailers
 from raftalloc.errors import ConfigError, Unavailable
 from raftalloc.security.contexts import PemReloader
@@ -135,6 +136,7 @@ class GrpcTransport:
         metadata: Sequence[tuple[str, str]] = (),
     ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Return the response and trailing metadata of a unary call."""
+        FORK_GUARD.check()
         if method not in self._unary:
             self._unary[method] = self._get_channel().unary_unary(
                 method,
@@ -248,8 +250,10 @@ class SecureChannels:
 
     def current(self) -> grpc.aio.Channel:
         """Return the newest channel, opening it if needed. Bad TLS files raise `ConfigError`."""
+        FORK_GUARD.check()
         if not self._channels:
             self._channels.append(self._open())
+            FORK_GUARD.track(self._channels[0])
         return self._channels[-1]
 
     def reload_if_changed(self) -> bool:

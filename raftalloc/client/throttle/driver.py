@@ -14,9 +14,11 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.client.rpc.fork import forked_error
+from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.throttle.feedback import CallOutcome
 from raftalloc.client.throttle.state import DRAW_TIMEOUT_S, LimiterState
-from raftalloc.errors import InvalidRequest, RaftallocError, Unavailable
+from raftalloc.errors import RaftallocError, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -134,16 +136,6 @@ class Driver:
         if task.cancelled() and not self._is_closed:
             with self.update() as state:
                 state.on_error(Unavailable("the draw was cancelled"), clock())
-
-
-def closed_error() -> InvalidRequest:
-    return InvalidRequest("manager", "is closed", "get a rate limiter from an open manager")
-
-
-def forked_error() -> InvalidRequest:
-    return InvalidRequest(
-        "manager", "belongs to the parent process", "create a new manager after forking"
-    )
 
 
 def _disown_all() -> None:

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import throttle_pb2, types_pb2
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import Priority
-from raftalloc.client.throttle.driver import Driver, closed_error, forked_error
+from raftalloc.client.rpc.fork import forked_error
+from raftalloc.client.rpc.loop_thread import closed_error
+from raftalloc.client.throttle.driver import Driver
 from raftalloc.client.throttle.limiter import RateLimiter
 from raftalloc.client.throttle.state import LimiterState
 from raftalloc.values.keywords import parse_enum

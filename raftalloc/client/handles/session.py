@@ -1,0 +1,120 @@
+"""A client and the background work for its handles, on one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.client.handles.acquire import Acquirer, Decision
+from raftalloc.client.handles.allocation import Allocation, discard
+from raftalloc.client.handles.holders import name_holders
+from raftalloc.client.handles.keepalive import KeepAlive
+from raftalloc.client.handles.monitor import AllocationMonitor
+from raftalloc.client.model.results import Refusal
+from raftalloc.client.rpc.retry import loop_time
+from raftalloc.client.throttle.registry import LimiterRegistry
+from raftalloc.errors import Rejected
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+    from raftalloc.client.client import Client
+    from raftalloc.client.rpc.loop_thread import LoopThread
+
+T = TypeVar("T")
+
+DEFAULT_LEASE_TTL_S: Final = 30
+HOLDER_LOOKUP_INTERVAL_S: Final = 1.0
+"""Limits the reads that a stream of rejections adds to a full cluster."""
+
+
+class Session:
+    """Creates allocation handles and keeps them current. Create and use it on one loop."""
+
+    def __init__(self, client: Client, *, timeout: float, thread: LoopThread | None = None) -> None:
+        """Pass `thread` if it runs the current loop, to make handles usable from any loop."""
+        self.client = client
+        self.keep_alive = KeepAlive(
+            lambda request, seconds: client.allocator.renew(request, timeout=seconds)
+        )
+        self.monitor = AllocationMonitor(client)
+        self.limiters = LimiterRegistry(client.throttle, outage_timeout=timeout)
+        self.thread = thread
+        self.acquired: weakref.WeakSet[Allocation] = weakref.WeakSet()
+        """The handles that `close` releases. The monitor references those that are still held."""
+        self._acquirer = Acquirer(client)
+        self._pending: set[asyncio.Task[Any]] = set()
+        self._next_holder_lookup = 0.0
+
+    async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Await a coroutine on the session's loop."""
+        return await (coroutine if self.thread is None else self.thread.call(coroutine))
+
+    async def allocate(self, request: allocator_pb2.AllocateRequest) -> Allocation:
+        """Submit a request and return its handle, whether granted or not."""
+        decision = await self._decide(request)
+        allocation = Allocation(
+            self, decision.allocations, refusal=decision.refusal, waited=decision.waited
+        )
+        allocation.keep()
+        return allocation
+
+    async def acquire(self, request: allocator_pb2.AllocateRequest) -> Allocation:
+        """Return a full grant that `close` releases, or raise `Rejected` and hold nothing."""
+        allocation = await self.allocate(request)
+        granted, needed = len(allocation.members), request.terms.gang_min or max(request.count, 1)
+        if granted < needed:
+            await discard(allocation)
+            refusal = allocation.refusal or Refusal(
+                "NO_CAPACITY",
+                f"only {granted} of {needed} allocations could be granted",
+                remedy="request fewer, or wait",
+            )
+            raise Rejected(**asdict(refusal))
+        if not request.lease_ttl_ms:
+            allocation.keep(monitor=True)
+        self.acquired.add(allocation)
+        return allocation
+
+    async def allocations_of(self, agent_id: str, *, keep_alive: bool) -> list[Allocation]:
+        request = allocator_pb2.ListRequest(
+            agent_id=agent_id, state=types_pb2.Allocation.STATE_LIVE
+        )
+        allocations = [
+            Allocation(self, [message]) async for message in self.client.allocator.list_all(request)
+        ]
+        for allocation in allocations if keep_alive else ():
+            allocation.keep()
+        return allocations
+
+    async def close(self) -> None:
+        """Withdraw pending requests, release what `acquire` returned, and close the client."""
+        try:
+            if pending := [task for task in self._pending if task.cancel()]:
+                await asyncio.wait(pending)
+            await asyncio.gather(*(discard(allocation) for allocation in list(self.acquired)))
+            await self.monitor.close()
+            await self.keep_alive.close()
+            await self.limiters.close()
+        finally:
+            await self.client.close()
+
+    async def _decide(self, request: allocator_pb2.AllocateRequest) -> Decision:
+        task = asyncio.current_task()
+        assert task is not None
+        if self.thread is not None:  # On any other loop, the task is the application's.
+            self._pending.add(task)
+        try:
+            decision = await self._acquirer.acquire(request)
+        finally:
+            self._pending.discard(task)
+        refusal = decision.refusal
+        if decision.allocations or refusal is None or refusal.code != "NO_CAPACITY":
+            return decision
+        if loop_time() < self._next_holder_lookup:
+            return decision
+        self._next_holder_lookup = loop_time() + HOLDER_LOOKUP_INTERVAL_S
+        return replace(decision, refusal=await name_holders(self.client, refusal))

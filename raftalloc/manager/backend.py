@@ -1,0 +1,150 @@
+"""Choose and open what a manager talks to: a cluster, or a replica in this process.
+
+Either comes with a background thread. An embedded replica runs on that thread, so that it keeps
+renewing leases while the application's loop is blocked. Opening and closing block.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, ClassVar, Final
+
+import psutil
+
+from raftalloc.client.client import Client
+from raftalloc.client.rpc.fork import FORK_GUARD
+from raftalloc.client.rpc.loop_thread import LoopThread
+from raftalloc.client.rpc.threaded import ThreadedTransport
+from raftalloc.config import find_client_tls, load_config
+from raftalloc.config.clients import find_local_directory
+from raftalloc.errors import DataDirectoryError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.security.files import TlsFiles
+
+ENDPOINTS_VARIABLE: Final = "RAFTALLOC_ENDPOINTS"
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The connection arguments of `ResourceManager`."""
+
+    config_path: str | None
+    endpoints: Sequence[str] | None
+    data_dir: str | None
+    tls: TlsFiles | str | None
+
+
+def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
+    """Open the explicit target, else the cluster in the environment, else the default directory."""
+    if target.config_path is not None:
+        config = load_config(target.config_path)
+        return ClusterBackend(config.endpoints(), target.tls or config.tls_files("client"))
+    if target.data_dir is not None:
+        return EmbeddedBackend.share(target.data_dir)
+    endpoints = target.endpoints
+    if endpoints is None:
+        endpoints = os.environ.get(ENDPOINTS_VARIABLE, "").replace(",", " ").split() or None
+    if endpoints is not None:
+        return ClusterBackend(endpoints, target.tls or find_client_tls(endpoints))
+    # Import lazily, so that remote clients do not load Raft and RocksDB.
+    from raftalloc.server.embedded import default_data_directory
+
+    _warn_about_local_cluster()
+    return EmbeddedBackend.share(default_data_directory())
+
+
+class ClusterBackend:
+    """Replicas that are reached over gRPC."""
+
+    def __init__(self, endpoints: Sequence[str], tls: TlsFiles | str | None) -> None:
+        FORK_GUARD.check()
+        self._endpoints = endpoints
+        self._tls = tls
+        self.thread = LoopThread()
+
+    def create_client(self, timeout: float) -> Client:
+        return Client(self._endpoints, tls=self._tls, timeout=timeout)
+
+    def close(self) -> None:
+        self.thread.stop()
+
+
+class EmbeddedBackend:
+    """A replica that all managers of one data directory in this process share."""
+
+    _open: ClassVar[dict[tuple[int, Path], EmbeddedBackend]] = {}
+    """By process ID and directory: a forked child cannot use its parent's replicas."""
+    _lock: ClassVar = threading.Lock()
+
+    @classmethod
+    def share(cls, data_dir: str | Path) -> EmbeddedBackend:
+        """Return the directory's replica, opening it if needed. Match each call with `close`."""
+        directory = Path(data_dir).resolve()
+        with cls._lock:
+            backend = cls._open.get((os.getpid(), directory))
+            if backend is None:
+                backend = cls._open[os.getpid(), directory] = cls(directory)
+            elif not directory.exists():
+                raise DataDirectoryError(
+                    f"{directory}: was deleted while open; close the earlier manager, or restart Python"
+                )
+            backend._users += 1
+            return backend
+
+    def __init__(self, directory: Path) -> None:
+        from raftalloc.server.embedded import EmbeddedReplica, open_embedded
+
+        self._directory = directory
+        self._users = 0
+        self.thread = LoopThread()
+        try:
+            self._replica = self.thread.block_on(open_embedded(directory), EmbeddedReplica.close)
+        except BaseException:
+            self.thread.stop()
+            raise
+
+    def create_client(self, timeout: float) -> Client:
+        """Create a client for the current event loop."""
+        direct = self._replica.transport
+        transport = direct if self.thread.is_current else ThreadedTransport(direct, self.thread)
+        return Client(transport=transport, timeout=timeout)
+
+    def close(self) -> None:
+        with self._lock:
+            self._users -= 1
+            if self._users:
+                return
+            del self._open[os.getpid(), self._directory]
+            try:
+                self.thread.block_on(self._replica.close())
+            finally:
+                self.thread.stop()
+
+
+def _warn_about_local_cluster() -> None:
+    """Warn if `raftalloc up` is running here, because the CLI then talks to another allocator."""
+    directory = find_local_directory()
+    try:
+        record = json.loads((directory / "run.json").read_text(encoding="utf-8"))
+        is_running = any(psutil.pid_exists(row["pid"]) for row in record["replicas"].values())
+        config_path = record["config"]
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return
+    if is_running:
+        _log.warning(
+            "this manager uses a private embedded allocator, not the cluster that is running in "
+            "%s; to use the cluster, pass config_path=%r or set %s",
+            directory,
+            config_path,
+            ENDPOINTS_VARIABLE,
+        )

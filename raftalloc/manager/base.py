@@ -1,0 +1,159 @@
+"""The lifecycle of `ResourceManager`, on which its groups of methods build."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import threading
+from typing import TYPE_CHECKING
+
+from raftalloc.client.client import TIMEOUT_S, Client
+from raftalloc.client.handles.session import Session
+from raftalloc.client.model.times import (
+    Duration,
+)
+from raftalloc.client.rpc.fork import forked_error
+from raftalloc.client.rpc.loop_thread import closed_error
+from raftalloc.errors import InvalidRequest
+from raftalloc.manager.backend import Target
+from raftalloc.manager.connection import Connection
+from raftalloc.values.times import to_seconds
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from types import TracebackType
+    from typing import Self
+
+    from raftalloc.security.files import TlsFiles
+
+
+class ManagerBase:
+    """Opens a `Connection` on first use."""
+
+    def __init__(
+        self,
+        config_path: str | None = None,
+        *,
+        endpoints: Sequence[str] | None = None,
+        data_dir: str | None = None,
+        tls: TlsFiles | str | None = None,
+        timeout: Duration = TIMEOUT_S,
+    ) -> None:
+        """Configure the manager. Nothing is opened until its first use.
+
+        Without `config_path`, `endpoints` or `data_dir`, the manager uses the cluster in
+        `RAFTALLOC_ENDPOINTS`. If that is not set, it runs a durable replica in this process.
+
+        Args:
+            config_path: Path of a cluster.toml that lists the replicas to connect to.
+            endpoints: Replica addresses, as "host:port".
+            data_dir: Data directory of the embedded replica. Defaults to ./raftalloc-data/local.
+            tls: Client certificate files, or the directory containing them. Defaults to those of
+                the configuration file, the `RAFTALLOC_TLS_*` variables or the cluster in ./local.
+            timeout: Deadline for each RPC in seconds, including retries.
+
+        Raises:
+            InvalidRequest: More than one of `config_path`, `endpoints` and `data_dir` is set.
+        """
+        if sum(option is not None for option in (config_path, endpoints, data_dir)) > 1:
+            raise InvalidRequest(
+                "ResourceManager",
+                "conflicting connection options",
+                "pass only one of config_path, endpoints and data_dir",
+            )
+        self._target = Target(config_path, endpoints, data_dir, tls)
+        self._timeout = to_seconds(timeout, field="timeout")
+        self._connection: Connection | None = None
+        self._lock = threading.Lock()
+        self._is_closed = False
+        self._is_blocking = False
+        """Whether a `SyncResourceManager` runs every call on the background thread."""
+
+    async def initialize(self) -> None:
+        """Connect now rather than on first use, or reopen after `close`. Idempotent.
+
+        Raises:
+            ConfigError: The configuration or the TLS files are invalid.
+            DataDirectoryError: The data directory is in use, corrupt or incompatible.
+            Unavailable: The cluster did not respond within the timeout.
+        """
+        self._is_closed = False
+        if self._connection is not None:
+            self._connect()  # Raises in a forked child.
+            return
+        try:
+            await asyncio.to_thread(self._connect)
+            await self.client.usage.utilization()
+        except BaseException:
+            await self.close()
+            self._is_closed = False
+            raise
+
+    async def close(self) -> None:
+        """Stop heartbeats and lease renewal, then disconnect or close the embedded replica.
+
+        Allocations from `acquire` are released; others stay active until they are released or
+        expire. Rate limiters fail their waiting calls, and unsettled permits are charged at their
+        estimates. A manager that is still open when the program exits is closed then.
+        """
+        if connection := self._detach():
+            await connection.aclose()
+
+    @property
+    def client(self) -> Client:
+        """The low-level RPC client of the running loop, as in `await manager.client.fleet.drain(...)`.
+
+        Raises:
+            InvalidRequest: The manager is closed, or it is not initialized and no loop is running.
+        """
+        if self._connection is None and not self._is_blocking:
+            try:
+                asyncio.get_running_loop()
+            except RuntimeError:
+                raise InvalidRequest(
+                    "client", "needs a running event loop", "use it in a coroutine"
+                ) from None
+        return self._session().client
+
+    async def __aenter__(self) -> Self:
+        await self.initialize()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self.close()
+
+    def _session(self) -> Session:
+        connection = self._connect()
+        return connection.background if self._is_blocking else connection.session()
+
+    def _connect(self) -> Connection:
+        """Return the connection. The first call blocks while an embedded replica starts."""
+        connection = self._connection
+        if connection is None:
+            with self._lock:
+                if self._is_closed:
+                    raise closed_error()
+                if self._connection is None:
+                    self._connection = Connection(self._target, self._timeout)
+                    atexit.register(self._close_blocking)
+                connection = self._connection
+        if connection.thread.is_inherited:
+            raise forked_error()
+        return connection
+
+    def _detach(self) -> Connection | None:
+        """Mark the manager closed, and return the connection if this process must close it."""
+        with self._lock:
+            connection, self._connection = self._connection, None
+            self._is_closed = True
+        atexit.unregister(self._close_blocking)
+        return None if connection is None or connection.thread.is_inherited else connection
+
+    def _close_blocking(self) -> None:
+        if connection := self._detach():
+            connection.close()

@@ -1,0 +1,99 @@
+"""The open state of a manager: its backend, and one session for each event loop in use.
+
+Leases and heartbeats belong to the background session, so that they do not depend on the
+application's loop. All other calls stay on the caller's loop, which saves two thread switches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from raftalloc.agent.node import NodeAgent
+from raftalloc.agent.utilization import UtilizationMeter
+from raftalloc.client.handles.session import Session
+from raftalloc.manager.backend import Target, open_backend
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class Connection:
+    """Construction and `close` block."""
+
+    def __init__(self, target: Target, timeout: float) -> None:
+        self._timeout = timeout
+        self._backend = open_backend(target)
+        self._sessions: dict[asyncio.AbstractEventLoop, Session] = {}
+        self._agent: NodeAgent | None = None
+        self._agent_lock = asyncio.Lock()
+        self.thread = self._backend.thread
+        try:
+            self.background = self.thread.block_on(self._open_background())
+        except BaseException:
+            self._backend.close()
+            raise
+
+    def session(self) -> Session:
+        """Return the running loop's session. Outside a loop, return the latest one."""
+        if self.thread.is_current:
+            return self.background
+        try:
+            loop = asyncio.get_running_loop()
+        except RuntimeError:
+            self._drop_closed_loops()
+            return [self.background, *self._sessions.values()][-1]
+        if loop not in self._sessions:
+            self._drop_closed_loops()
+            client = self._backend.create_client(self._timeout)
+            self._sessions[loop] = Session(client, timeout=self._timeout)
+        return self._sessions[loop]
+
+    def refresh_limiters(self, name: str) -> None:
+        for session in (self.background, *self._sessions.values()):
+            session.limiters.refresh(name)
+
+    async def start_agent(self, node_id: str, attributes: Mapping[str, str] | None) -> str:
+        """Start the node agent unless it is running. Run this on `thread`."""
+        async with self._agent_lock:
+            if self._agent is None:
+                agent = NodeAgent(
+                    self.background.client,
+                    node_id=node_id,
+                    attributes=attributes,
+                    sample_utilization=UtilizationMeter().sample,
+                )
+                await agent.start()
+                self._agent = agent
+            return self._agent.node_id
+
+    async def stop_agent(self) -> None:
+        """Stop the node agent. Run this on `thread`."""
+        agent, self._agent = self._agent, None
+        if agent is not None:
+            await agent.stop()
+
+    async def aclose(self) -> None:
+        """Close the running loop's session, and then everything else."""
+        loop = asyncio.get_running_loop()
+        try:
+            if session := self._sessions.pop(loop, None):
+                await session.close()
+        finally:
+            await asyncio.shield(loop.run_in_executor(None, self.close))
+
+    def close(self) -> None:
+        try:
+            self.thread.block_on(self.stop_agent())
+            self.thread.block_on(self.background.close())
+        finally:
+            self._backend.close()
+
+    async def _open_background(self) -> Session:
+        client = self._backend.create_client(self._timeout)
+        return Session(client, timeout=self._timeout, thread=self.thread)
+
+    def _drop_closed_loops(self) -> None:
+        for loop in list(self._sessions):
+            if loop.is_closed():
+                self._sessions.pop(loop, None)

@@ -1,0 +1,143 @@
+"""The node and migration methods of `ResourceManager`."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1 import (
+    allocator_pb2,
+    fleet_pb2,
+)
+from raftalloc.client.handles import rebalance
+from raftalloc.client.model.names import check_name
+from raftalloc.client.model.quantities import Amount, parse_limits
+from raftalloc.client.model.requests import (
+    check_names,
+)
+from raftalloc.client.model.times import (
+    Duration,
+    to_duration_ms,
+)
+from raftalloc.manager.base import ManagerBase
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftalloc.client.handles.rebalance import Plan
+
+_log = logging.getLogger(__name__)
+
+
+class FleetMixin(ManagerBase):
+    """`ResourceManager` documents the units and errors of these methods."""
+
+    async def register_node(
+        self,
+        node_id: str,
+        resources: Mapping[str, Amount],
+        *,
+        provider: bool = False,
+        devices: Sequence[str] = (),
+        attributes: Mapping[str, str] | None = None,
+        static: bool = True,
+    ) -> None:
+        """Register a node or a cluster-wide provider, or update an existing one.
+
+        Args:
+            node_id: ID of the node or provider.
+            resources: Capacity by resource kind, such as `{"cpu": 16, "memory": 64}`.
+            provider: Whether this is a provider of `api_quota`, `db_connections` or
+                `query_capacity` rather than a node.
+            devices: The model name of each GPU.
+            attributes: Node attributes for placement constraints to match.
+            static: Whether the node stays ready without heartbeats.
+
+        Raises:
+            Rejected: `WRONG_SCOPE` if a node lists a provider resource, or the reverse.
+        """
+        request = fleet_pb2.RegisterNodeRequest(
+            node_id=check_name(node_id, field="node_id"),
+            provider=provider,
+            capacity=parse_limits(resources),
+            devices=check_names(devices, "devices"),
+            attributes=dict(attributes or {}),
+            static=static,
+        )
+        await self.client.fleet.register_node(request)
+
+    async def start_resource_tracking(
+        self, *, node_id: str = "", attributes: Mapping[str, str] | None = None
+    ) -> str:
+        """Register this machine as a node and send heartbeats in the background.
+
+        Capacity is discovered automatically, and heartbeats include measured utilization. If
+        tracking is already running, the arguments are ignored.
+
+        Args:
+            node_id: The ID to register. Defaults to the hostname.
+            attributes: Node attributes that extend or override the discovered ones (`hostname`,
+                `os`, `arch` and `kernel`).
+
+        Returns:
+            The node ID.
+
+        Raises:
+            Rejected: The cluster rejected the registration.
+        """
+        connection = self._connect()
+        return await connection.thread.call(connection.start_agent(node_id, attributes))
+
+    async def stop_resource_tracking(self) -> None:
+        """Stop sending heartbeats. The node is marked lost after the heartbeat timeout."""
+        if self._connection is not None:
+            await self._connection.thread.call(self._connection.stop_agent())
+
+    async def migrate(
+        self, allocation_id: int, *, to: str = "", deadline: Duration = 300
+    ) -> allocator_pb2.MigrateResponse:
+        """Move a live allocation to another node, granting the replacement first.
+
+        The original ends when its holder releases it or the deadline passes. The holder can find
+        the replacement with `allocations_of`.
+
+        Args:
+            allocation_id: The allocation to move.
+            to: Destination node ID. By default, the placement policy chooses.
+            deadline: Duration the holder has to move; 0 means no deadline.
+
+        Returns:
+            A protobuf message with the original `allocation` and its `replacement`.
+
+        Raises:
+            Rejected: The allocation cannot be moved. It is left unchanged.
+        """
+        grace_ms = to_duration_ms(deadline, field="deadline")
+        request = allocator_pb2.MigrateRequest(
+            allocation_id=allocation_id, to_node_id=to, grace_ms=grace_ms
+        )
+        return await self.client.allocator.migrate(request)
+
+    async def rebalance(self, *, max_moves: int = 10, apply: bool = False) -> Plan:
+        """Plan migrations that even out node utilization, and optionally start them.
+
+        Args:
+            max_moves: Maximum number of migrations to propose.
+            apply: Whether to start the migrations, each with a five-minute deadline. They are
+                checked again against the current state, and rejected ones are skipped.
+
+        Returns:
+            The proposed `moves` with their gains, and the imbalance `before` and `after` them, in
+            millionths. With `apply`, `applied` has the result of each move, and `rejected` has the
+            skipped ones, whose gains `after` then excludes.
+        """
+        plan = await rebalance.plan(self.client, max_moves=max_moves)
+        if not apply:
+            return plan
+        plan = replace(plan, applied=tuple(await rebalance.apply(self.client, plan.moves)))
+        for result in plan.rejected:
+            _log.warning(
+                "allocation %d was not moved: %s", result.move.allocation_id, result.refused
+            )
+        return replace(plan, after=plan.after + sum(each.move.gain for each in plan.rejected))

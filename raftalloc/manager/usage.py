@@ -1,0 +1,152 @@
+"""The utilization, cost and history methods of `ResourceManager`."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import (
+    events_pb2,
+    usage_pb2,
+)
+from raftalloc.client.model.names import check_name
+from raftalloc.client.model.quantities import Amount
+from raftalloc.client.model.results import HistoryRecord, UtilizationMetrics
+from raftalloc.client.model.times import (
+    Duration,
+    Timestamp,
+    parse_index_or_time,
+    to_duration_ms,
+    to_epoch_ms,
+)
+from raftalloc.client.model.usage import UsageReport, build_report_request
+from raftalloc.errors import InvalidRequest
+from raftalloc.manager.base import ManagerBase
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+HISTORY_MAX: Final = 1000
+
+
+class UsageMixin(ManagerBase):
+    """`ResourceManager` documents the units and errors of these methods."""
+
+    async def get_utilization_metrics(
+        self, *, at: int | Timestamp | None = None, stale: bool = False
+    ) -> UtilizationMetrics:
+        """Get the capacity and usage of the whole fleet.
+
+        Args:
+            at: Log index or timestamp to read at. Defaults to the current state.
+            stale: Read from any replica, even without a quorum. Recent changes may be missing.
+
+        Returns:
+            Metrics by resource kind. `utilization` is a fraction, not a percentage.
+
+        Raises:
+            Compacted: `at` is older than the retained history.
+        """
+        at_index, at_time_ms = parse_index_or_time(at, field="at")
+        request = usage_pb2.UtilizationRequest(at_index=at_index, at_time_ms=at_time_ms)
+        return UtilizationMetrics(await self.client.usage.utilization(request, stale=stale))
+
+    async def usage_report(
+        self,
+        by: str = "team",
+        *,
+        since: Duration | Timestamp = "24h",
+        until: Timestamp | None = None,
+        level: int = 1,
+        rates: Mapping[str, Amount | Mapping[str, Amount]] | None = None,
+        billing: str = "sum",
+    ) -> UsageReport:
+        """Report resource usage and cost over a time range.
+
+        Args:
+            by: Field to group by: "team", "agent_type", "agent", "workflow", "node", "kind" or
+                "cause".
+            since: Start of the range: a timestamp, or a duration before now.
+            until: Timestamp that ends the range. Defaults to now.
+            level: Depth in the quota tree that defines a team; 1 means the children of the root.
+            rates: Price per unit-hour by resource kind, optionally split by node class with "" as
+                the fallback: `{"cpu": "0.04", "gpu": {"": 2, "a100": "3.5"}}`. Without rates, no
+                costs are computed.
+            billing: "sum" charges for every resource, "max" for an allocation's most expensive node
+                resource, and "max_gpu" for GPUs plus the most expensive other node resource.
+                Provider resources are always charged.
+
+        Returns:
+            A report whose lines add up exactly to capacity multiplied by time.
+
+        Raises:
+            Compacted: The range starts before the retained history.
+        """
+        start: Timestamp | int
+        if isinstance(since, datetime) or (isinstance(since, str) and "-" in since):
+            start = since
+        else:
+            start, _ = await self._resolve_range_ms(since)
+        request = build_report_request(by, start, until, level=level, rates=rates, billing=billing)
+        return UsageReport.of(by, await self.client.usage.report(request))
+
+    async def get_allocation_history(
+        self,
+        time_range: Duration | tuple[Timestamp, Timestamp] = "24h",
+        *,
+        agent_id: str = "",
+        workflow_id: str = "",
+        limit: int = HISTORY_MAX,
+    ) -> list[HistoryRecord]:
+        """Get the allocation history of an agent or a workflow.
+
+        Args:
+            time_range: A duration before now, or a `(start, end)` tuple of timestamps.
+            agent_id: The agent to look up.
+            workflow_id: The workflow to look up.
+            limit: Maximum number of records. Must be positive.
+
+        Returns:
+            The records, newest first.
+
+        Raises:
+            InvalidRequest: Neither `agent_id` nor `workflow_id` is set.
+        """
+        if not (agent_id or workflow_id):
+            raise InvalidRequest("agent_id", "is missing", "pass agent_id or workflow_id")
+        if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
+            raise InvalidRequest("limit", "must be a positive integer", f"e.g. {HISTORY_MAX}")
+        from_ms, to_ms = await self._resolve_range_ms(time_range)
+        request = events_pb2.HistoryRequest(
+            agent_id=check_name(agent_id, field="agent_id", optional=True),
+            workflow_id=check_name(workflow_id, field="workflow_id", optional=True),
+            from_ms=from_ms,
+            to_ms=to_ms,
+            page_size=min(limit, HISTORY_MAX),
+        )
+        records: list[HistoryRecord] = []
+        async for row in self.client.events.history_all(request):
+            if len(records) >= limit:
+                break
+            records.append(HistoryRecord.of(row))
+        return records
+
+    async def _resolve_range_ms(
+        self, time_range: Duration | tuple[Timestamp, Timestamp]
+    ) -> tuple[int, int]:
+        """Resolve a time range to (start, end) on the cluster clock. An end of 0 means now."""
+        if isinstance(time_range, tuple):
+            if len(time_range) != 2:
+                raise InvalidRequest(
+                    "time_range",
+                    "must have exactly two elements",
+                    'pass (start, end), or a duration such as "24h"',
+                )
+            return (
+                to_epoch_ms(time_range[0], field="time_range[0]"),
+                to_epoch_ms(time_range[1], field="time_range[1]"),
+            )
+        window_ms = to_duration_ms(time_range, field="time_range")
+        now_ms = (await self.client.usage.utilization(usage_pb2.UtilizationRequest())).at_ms
+        return max(0, now_ms - window_ms), 0
