@@ -71,6 +71,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
             "submit",
             "Request resources from nodes and providers atomically.",
         ),
+        "run": CommandSpec("run", "run", "Run a command while holding resources on this machine."),
         "watch": CommandSpec(
             "watch",
             "watch",

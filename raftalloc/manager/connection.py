@@ -78,14 +78,14 @@ class Connection:
         loop = asyncio.get_running_loop()
         try:
             if session := self._sessions.pop(loop, None):
-                await session.close()
+                await session.aclose()
         finally:
             await asyncio.shield(loop.run_in_executor(None, self.close))
 
     def close(self) -> None:
         try:
             self.thread.block_on(self.stop_agent())
-            self.thread.block_on(self.background.close())
+            self.thread.block_on(self.background.aclose())
         finally:
             self._backend.close()
 

@@ -44,7 +44,7 @@ class Session:
         self.limiters = LimiterRegistry(client.throttle, outage_timeout=timeout)
         self.thread = thread
         self.acquired: weakref.WeakSet[Allocation] = weakref.WeakSet()
-        """The handles that `close` releases. The monitor references those that are still held."""
+        """The handles that `aclose` releases. The monitor references those that are still held."""
         self._acquirer = Acquirer(client)
         self._pending: set[asyncio.Task[Any]] = set()
         self._next_holder_lookup = 0.0
@@ -63,7 +63,7 @@ class Session:
         return allocation
 
     async def acquire(self, request: allocator_pb2.AllocateRequest) -> Allocation:
-        """Return a full grant that `close` releases, or raise `Rejected` and hold nothing."""
+        """Return a full grant that `aclose` releases, or raise `Rejected` and hold nothing."""
         allocation = await self.allocate(request)
         granted, needed = len(allocation.members), request.terms.gang_min or max(request.count, 1)
         if granted < needed:
@@ -90,7 +90,7 @@ class Session:
             allocation.keep()
         return allocations
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         """Withdraw pending requests, release what `acquire` returned, and close the client."""
         try:
             if pending := [task for task in self._pending if task.cancel()]:

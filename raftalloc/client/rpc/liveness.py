@@ -5,12 +5,16 @@ timeout. After `PROBE_AFTER_S` of silence with calls in flight, the client queri
 replicas. If they report a different leader, the calls are aborted and retried there with the same
 idempotency. Otherwise they keep waiting: the replica may just be busy, and retries would add load.
 
-The periodic check runs only while calls are in flight.
+Silence on a stream is normal, so after `STREAM_IDLE_S` the client first queries the replica itself.
+The stream moves only if that replica is unresponsive or leaderless and another one names a leader.
+
+The periodic check runs only while calls or streams are in flight.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from google.protobuf.message import Message
@@ -19,21 +23,24 @@ from raftalloc.api.v1 import admin_pb2
 from raftalloc.errors import OutcomeUnknown, RaftallocError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
     from raftalloc.client.rpc.routing import Router
     from raftalloc.client.rpc.transport import Transport
 
 Response = TypeVar("Response", bound=Message)
+T = TypeVar("T")
 
 CHECK_INTERVAL_S: Final = 0.1
 PROBE_AFTER_S: Final = 0.3
 PROBE_TIMEOUT_S: Final = 0.5
+STREAM_IDLE_S: Final = 0.7
+_RESUMABLE_STREAMS: Final = ("/Watch", "/WatchMany", "/AllocateStream")
 _STATUS: Final = "/raftalloc.api.v1.Admin/Status"
 
 
 class LivenessProbe:
-    """Creates transports and monitors their unary calls. Bound to one event loop."""
+    """Creates transports and monitors their calls. Bound to one event loop."""
 
     def __init__(self, connect: Callable[[str], Transport], now: Callable[[], float]) -> None:
         """Take a factory for the underlying transports and a monotonic clock in seconds."""
@@ -42,6 +49,7 @@ class LivenessProbe:
         self._router: Router | None = None
         self._transports: dict[str, Transport] = {}
         self._in_flight: dict[str, dict[asyncio.Timeout, float]] = {}
+        self._stream_reads: dict[str, dict[asyncio.Timeout, float]] = {}
         self._last_response_at: dict[str, float] = {}
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -56,19 +64,25 @@ class LivenessProbe:
         inner = self._transports[address] = self._connect(address)
         return _MonitoredTransport(self, address, inner)
 
-    def on_call_start(self, address: str, scope: asyncio.Timeout) -> None:
-        """Register a call. Expiring `scope` aborts it."""
-        self._in_flight.setdefault(address, {})[scope] = self._now()
-        if self._timer is None and not self._closed:
-            self._timer = asyncio.get_running_loop().call_later(
-                CHECK_INTERVAL_S, self._check_stalled
-            )
-
-    def on_call_end(self, address: str, scope: asyncio.Timeout) -> None:
-        """Unregister a call, whatever its outcome."""
-        del self._in_flight[address][scope]
-        if not scope.expired():
-            self._last_response_at[address] = self._now()
+    async def monitor(
+        self, address: str, start: Callable[[], Awaitable[T]], *, is_stream: bool = False
+    ) -> T:
+        """Await a call or a stream's next message. Raises `OutcomeUnknown` if it is aborted."""
+        waits = (self._stream_reads if is_stream else self._in_flight).setdefault(address, {})
+        try:
+            async with asyncio.timeout(None) as scope:
+                waits[scope] = self._now()
+                self._schedule_check()
+                try:
+                    return await start()
+                finally:
+                    del waits[scope]
+                    if not scope.expired():
+                        self._last_response_at[address] = self._now()
+        except TimeoutError as error:
+            raise OutcomeUnknown(
+                f"{address} is not responding and another replica is now the leader"
+            ) from error
 
     async def close(self) -> None:
         """Stop probing, even if calls are still in flight."""
@@ -78,23 +92,39 @@ class LivenessProbe:
             self._timer = None
         await _cancel_and_wait(list(self._probes.values()))
 
-    def _check_stalled(self) -> None:
-        """Start a probe for each replica whose oldest call has stalled."""
-        self._timer = None
-        now = self._now()
-        for address, calls in self._in_flight.items():
-            started_at = next(iter(calls.values()), now)
-            silent = now - max(started_at, self._last_response_at.get(address, 0.0))
-            if silent > PROBE_AFTER_S and address not in self._probes:
-                task = asyncio.create_task(
-                    self._probe_peers(address), name=f"liveness-probe-{address}"
-                )
-                self._probes[address] = task
-                task.add_done_callback(lambda _, done=address: self._probes.pop(done))  # type: ignore[misc]
-        if any(self._in_flight.values()):
+    def _schedule_check(self) -> None:
+        if self._timer is None and not self._closed:
             self._timer = asyncio.get_running_loop().call_later(
                 CHECK_INTERVAL_S, self._check_stalled
             )
+
+    def _check_stalled(self) -> None:
+        """Start a probe for each replica whose oldest call or stream has stalled."""
+        self._timer = None
+        now = self._now()
+        for by_address, limit_s, probe in (
+            (self._in_flight, PROBE_AFTER_S, self._probe_peers),
+            (self._stream_reads, STREAM_IDLE_S, self._probe_idle),
+        ):
+            for address, waits in by_address.items():
+                started_at = next(iter(waits.values()), now)
+                silent = now - max(started_at, self._last_response_at.get(address, 0.0))
+                if silent > limit_s and address not in self._probes:
+                    task = asyncio.create_task(probe(address), name=f"liveness-probe-{address}")
+                    self._probes[address] = task
+                    task.add_done_callback(lambda _, done=address: self._probes.pop(done))  # type: ignore[misc]
+                if waits:
+                    self._schedule_check()
+
+    async def _probe_idle(self, address: str) -> None:
+        """Check whether the replica behind an idle stream is still part of a working cluster."""
+        assert self._router is not None
+        if self._router.endpoints == (address,):
+            return
+        if await self._query_leader(address, PROBE_AFTER_S):
+            self._last_response_at[address] = self._now()
+        else:
+            await self._probe_peers(address)
 
     async def _probe_peers(self, silent: str) -> None:
         """Abort calls to the silent replica if a peer reports a different leader."""
@@ -112,7 +142,7 @@ class LivenessProbe:
         finally:
             await _cancel_and_wait(queries)
 
-    async def _query_leader(self, address: str) -> str:
+    async def _query_leader(self, address: str, timeout: float = PROBE_TIMEOUT_S) -> str:
         """Return the leader address known to a replica; empty if unknown or unreachable."""
         assert self._router is not None
         if address not in self._transports:
@@ -120,7 +150,7 @@ class LivenessProbe:
         request = admin_pb2.StatusRequest()
         try:
             status, _ = await self._transports[address].unary(
-                _STATUS, request, admin_pb2.StatusResponse, timeout=PROBE_TIMEOUT_S
+                _STATUS, request, admin_pb2.StatusResponse, timeout=timeout
             )
         except RaftallocError:
             return ""
@@ -128,8 +158,9 @@ class LivenessProbe:
 
     def _abort_calls(self, address: str) -> None:
         now = asyncio.get_running_loop().time()
-        for scope in list(self._in_flight.get(address, ())):
-            scope.reschedule(now)
+        for scope in (*self._in_flight.get(address, ()), *self._stream_reads.get(address, ())):
+            if not scope.expired():
+                scope.reschedule(now)
 
 
 async def _cancel_and_wait(tasks: Sequence[asyncio.Task[Any]]) -> None:
@@ -144,7 +175,7 @@ def unmonitored(transport: Transport) -> Transport:
 
 
 class _MonitoredTransport:
-    """A `Transport` that monitors unary calls. Streams are exempt, as they are often idle."""
+    """A `Transport` that monitors unary calls, and the streams that can resume elsewhere."""
 
     def __init__(self, probe: LivenessProbe, address: str, inner: Transport) -> None:
         self._probe = probe
@@ -161,20 +192,12 @@ class _MonitoredTransport:
         metadata: Sequence[tuple[str, str]] = (),
     ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Send a unary call. Raises `OutcomeUnknown` if the probe aborts it."""
-        scope = asyncio.timeout(None)
-        try:
-            async with scope:
-                self._probe.on_call_start(self._address, scope)
-                try:
-                    return await self.inner.unary(
-                        method, request, response_type, timeout=timeout, metadata=metadata
-                    )
-                finally:
-                    self._probe.on_call_end(self._address, scope)
-        except TimeoutError as error:
-            raise OutcomeUnknown(
-                f"{self._address} is not responding and another replica is now the leader"
-            ) from error
+        return await self._probe.monitor(
+            self._address,
+            lambda: self.inner.unary(
+                method, request, response_type, timeout=timeout, metadata=metadata
+            ),
+        )
 
     def stream(
         self,
@@ -185,7 +208,10 @@ class _MonitoredTransport:
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncIterator[Response]:
-        return self.inner.stream(method, request, response_type, timeout=timeout, metadata=metadata)
+        responses = self.inner.stream(
+            method, request, response_type, timeout=timeout, metadata=metadata
+        )
+        return self._monitor(responses) if method.endswith(_RESUMABLE_STREAMS) else responses
 
     def duplex(
         self,
@@ -196,10 +222,21 @@ class _MonitoredTransport:
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncIterator[Response]:
-        return self.inner.duplex(
+        responses = self.inner.duplex(
             method, requests, response_type, timeout=timeout, metadata=metadata
         )
+        return self._monitor(responses) if method.endswith(_RESUMABLE_STREAMS) else responses
 
     async def close(self) -> None:
         await self._probe.close()
         await self.inner.close()
+
+    async def _monitor(self, responses: AsyncIterator[Response]) -> AsyncIterator[Response]:
+        try:
+            while True:
+                yield await self._probe.monitor(self._address, responses.__anext__, is_stream=True)
+        except StopAsyncIteration:
+            return
+        finally:
+            if isinstance(responses, AsyncGenerator):
+                await responses.aclose()

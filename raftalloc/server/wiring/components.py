@@ -169,7 +169,7 @@ class ComponentBuilder:
         self.exit_stack.push_async_callback(event_repair.close)
         proposer = self._build_proposer(engine, consensus, cluster_clock)
         ticker = self._build_ticker(engine, consensus, proposer, cluster_clock, verifier)
-        watches = self._build_watches(engine)
+        watches = self._build_watches(engine, consensus)
         for close in (ticker.close, proposer.close, consensus.stop, watches.close):
             quarantine.add_cleanup(close)
         consensus.on_leader_ready = ticker.wake
@@ -341,13 +341,14 @@ class ComponentBuilder:
         self.exit_stack.push_async_callback(ticker.close)
         return ticker
 
-    def _build_watches(self, engine: Engine) -> WatchHub:
+    def _build_watches(self, engine: Engine, consensus: InstrumentedReplica) -> WatchHub:
         watches = WatchHub(
             engine=engine,
             store=engine.history,
             clock=self.ports.clock,
             watchers_max=self.config.limits.watchers,
             buffer_entries=self.config.limits.watch_buffer_entries,
+            leaderless_seconds=lambda: consensus.leaderless_seconds,
         )
         self.exit_stack.callback(watches.close)
         return watches

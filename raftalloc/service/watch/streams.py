@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.codec import entries
-from raftalloc.errors import Compacted, Overloaded, ReplicaFailed, Unavailable
+from raftalloc.errors import Compacted, NoLeader, Overloaded, ReplicaFailed, Unavailable
 from raftalloc.service.watch.subscriptions import (
     BufferedMatches,
     FilterChange,
@@ -23,9 +23,9 @@ from raftalloc.service.watch.subscriptions import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 
-    from raftalloc.ports import Clock, EventReader
+    from raftalloc.ports import Clock, EventReader, Timer
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.watch.subscriptions import EventFilter, FilterMatch, LoggedEvent
 
@@ -35,6 +35,9 @@ SUBSCRIBE_LAG_MAX: Final = 256
 UNTHROTTLED_WATCHERS: Final = 64
 MESSAGES_PER_SECOND_MAX: Final = 250
 THROTTLE_SECONDS_MAX: Final = 1.0
+LEADERLESS_SECONDS_MAX: Final = 0.5
+"""Without a leader for longer, the replica may be cut off, and its silence would mislead watchers."""
+LEADER_CHECK_SECONDS: Final = 0.2
 SNAPSHOT_INSTALLED: Final = (
     "this replica caught up from a snapshot; resume on another replica after the last index"
 )
@@ -100,6 +103,7 @@ class WatchHub:
         watchers_max: int = 1024,
         buffer_entries: int = 4096,
         keepalive_seconds: float = 5.0,
+        leaderless_seconds: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """Subscribe to the engine. A watcher may fall up to `buffer_entries` entries behind."""
         self._engine = engine
@@ -108,6 +112,8 @@ class WatchHub:
         self._watchers_max = watchers_max
         self._buffer_entries = buffer_entries
         self._keepalive_seconds = keepalive_seconds
+        self._leaderless_seconds = leaderless_seconds
+        self._leader_check: Timer | None = None
         self._streams: set[StreamBuffer] = set()
         self._subscriptions = SubscriptionIndex()
         self._closed = False
@@ -127,6 +133,7 @@ class WatchHub:
 
         Raises:
             Compacted: The next index to deliver has been pruned, at the start or during catch-up.
+            NoLeader: The replica has no leader, so it may be missing events.
             Overloaded: There are too many watchers, or this one reads too slowly.
             ReplicaFailed: The replica is stopping.
         """
@@ -141,6 +148,8 @@ class WatchHub:
         """
         self._check_open()
         installs = self._snapshot_installs
+        if error := self._no_leader_error():
+            raise error
         if len(self._streams) >= self._watchers_max:
             raise Overloaded(
                 f"the limit of {len(self._streams)} watchers has been reached; close one and try again"
@@ -148,6 +157,8 @@ class WatchHub:
         buffer = StreamBuffer(self._clock, self._buffer_entries)
         filters = StreamFilters(buffer, initial)
         self._streams.add(buffer)
+        if self._leader_check is None:
+            self._check_leader()
         update_task: asyncio.Task[None] | None = None
         sent_at = self._clock.monotonic()
         try:
@@ -192,6 +203,9 @@ class WatchHub:
             if update_task is not None:
                 update_task.cancel()
             self._streams.remove(buffer)
+            if not self._streams and self._leader_check is not None:
+                self._leader_check.cancel()
+                self._leader_check = None
             filters.detach()
             buffer.close()
 
@@ -229,6 +243,22 @@ class WatchHub:
             self._unsubscribe()
             for buffer in self._streams:
                 buffer.end(ReplicaFailed(STOPPING))
+
+    def _check_leader(self) -> None:
+        """End the streams if there is no leader. Repeats while any stream is open."""
+        self._leader_check = self._clock.call_later(LEADER_CHECK_SECONDS, self._check_leader)
+        if error := self._no_leader_error():
+            for buffer in self._streams:
+                buffer.end(error)
+
+    def _no_leader_error(self) -> NoLeader | None:
+        seconds = self._leaderless_seconds()
+        if seconds <= LEADERLESS_SECONDS_MAX:
+            return None
+        return NoLeader(
+            "this replica has no leader; resume on another replica after the last index",
+            leaderless_for=seconds,
+        )
 
     def _deliver(self, applied: AppliedEntry) -> None:
         try:
