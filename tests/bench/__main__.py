@@ -35,6 +35,8 @@ from tests.bench import (
     replay,
     restart,
     scale,
+    stall_cases,
+    stalls,
     steady,
     stream,
     throttle,
@@ -76,6 +78,7 @@ BENCHES: Final[dict[str, Bench]] = {
         preemption,
         quota,
         throttle,
+        stalls,
         guard,
     )
 }
@@ -106,6 +109,7 @@ def main() -> int:
         peers=arguments.peers,
         quick=arguments.quick,
         say=say,
+        cases=tuple(arguments.case),
     )
     benches = [BENCHES[name] for name in arguments.benches]
     try:
@@ -173,6 +177,13 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument("--json", default="", metavar="FILE", help="the figures; - is stdout")
     parser.add_argument("--peers", action="store_true", help="others beside us, where they are")
+    parser.add_argument(
+        "--case",
+        action="append",
+        default=[],
+        choices=stall_cases.CASES,
+        help="run only this case of `stalls`; repeatable",
+    )
     parser.add_argument("--quick", action="store_true", help="one short run of each")
     parser.add_argument("--runs", type=int, default=RUNS, help=f"of each case (default {RUNS})")
     parser.add_argument(

@@ -31,6 +31,7 @@ class Context:
     peers: bool
     quick: bool
     say: Callable[[str], None]
+    cases: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
