@@ -23,18 +23,25 @@ class StatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WITH_DIGEST_FIELD_NUMBER: _builtins.int
+    DIGEST_AT_MS_FIELD_NUMBER: _builtins.int
     with_digest: _builtins.bool
-    """Whether to compute the digest of the entire state and check its invariants. This takes
-    milliseconds per 10,000 allocations.
+    """Whether to compute the digest of the entire state and check its invariants. Other calls to
+    this replica wait meanwhile, for a few tenths of a second per 10,000 allocations.
+    """
+    digest_at_ms: _builtins.int
+    """With `with_digest`, take the digests at the first log entry at or after this cluster time, so
+    that replicas report the same `digest_index` under writes. If that entry is already applied or
+    does not arrive within two seconds, the current state is used.
     """
     def __init__(
         self,
         *,
         with_digest: _builtins.bool = ...,
+        digest_at_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_digest", b"with_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest_at_ms", b"digest_at_ms", "with_digest", b"with_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

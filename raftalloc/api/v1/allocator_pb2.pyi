@@ -340,6 +340,12 @@ class AllocateBatchRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REQUESTS_FIELD_NUMBER: _builtins.int
+    LARGEST_FIRST_FIELD_NUMBER: _builtins.int
+    largest_first: _builtins.bool
+    """Whether to decide the requests by descending priority and then size, which packs nodes more
+    tightly, instead of in the given order. Size is the largest share of the fleet's capacity that
+    one member, or a whole gang, needs of any resource. Responses keep the given order.
+    """
     @_builtins.property
     def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___AllocateRequest]:
         """Required. 1 to 10,000 requests, with at most 10,000 members in total."""
@@ -348,10 +354,11 @@ class AllocateBatchRequest(_message.Message):
         self,
         *,
         requests: _abc.Iterable[Global___AllocateRequest] | None = ...,
+        largest_first: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["largest_first", b"largest_first", "requests", b"requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
