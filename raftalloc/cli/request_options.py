@@ -86,7 +86,7 @@ class RequestOptions:
             "--constraint",
             "-c",
             metavar="KEY=A,B",
-            help="Required node attribute, such as zone=a,b or 'zone notin (c)' or 'generation>=3' or nvme; repeatable.",
+            help="Node selector, such as zone=a,b or 'zone notin (c)' or 'generation>=3' or nvme; repeatable.",
             rich_help_panel=_PANEL,
         ),
     ] = None

@@ -13,7 +13,6 @@ from raftalloc.api.v1 import (
 from raftalloc.client.handles.allocation import Allocation, discard
 from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import Amount
 from raftalloc.client.model.requests import (
     ResourceRequest,
 )
@@ -21,6 +20,7 @@ from raftalloc.core.model.quantities import BASE_KINDS
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.base import ManagerBase
 from raftalloc.values.keywords import suggest
+from raftalloc.values.quantities import Amount
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Sequence

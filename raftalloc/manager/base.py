@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING
 
 from raftalloc.client.client import TIMEOUT_S, Client
 from raftalloc.client.handles.session import Session
-from raftalloc.client.model.times import (
-    Duration,
-)
 from raftalloc.client.rpc.fork import forked_error
 from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.backend import Target
 from raftalloc.manager.connection import Connection
-from raftalloc.values.times import to_seconds
+from raftalloc.values.times import (
+    Duration,
+    to_seconds,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftalloc.api.v1 import allocator_pb2, simulation_pb2
 from raftalloc.client.model.requests import ResourceRequest
-from raftalloc.client.model.times import Timestamp, parse_index_or_time
 from raftalloc.manager.base import ManagerBase
+from raftalloc.values.times import Timestamp, parse_index_or_time
 
 
 class DiagnosticsMixin(ManagerBase):

@@ -12,15 +12,15 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.handles import rebalance
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import Amount, parse_limits
 from raftalloc.client.model.requests import (
     check_names,
 )
-from raftalloc.client.model.times import (
+from raftalloc.manager.base import ManagerBase
+from raftalloc.values.quantities import Amount, parse_limits
+from raftalloc.values.times import (
     Duration,
     to_duration_ms,
 )
-from raftalloc.manager.base import ManagerBase
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

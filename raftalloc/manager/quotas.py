@@ -8,12 +8,13 @@ from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.client.model.budgets import Delegation, new_token, parse_caps, parse_unit_seconds
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import Amount, check_kind, parse_limits
 from raftalloc.client.model.queue import parse_weight
 from raftalloc.client.model.results import QuotaUsage, parents_first
-from raftalloc.client.model.times import Duration, Timestamp, parse_index_or_time, to_duration_ms
 from raftalloc.client.stubs import quotas
 from raftalloc.manager.base import ManagerBase
+from raftalloc.values.kinds import parse_kind
+from raftalloc.values.quantities import Amount, parse_limits
+from raftalloc.values.times import Duration, Timestamp, parse_index_or_time, to_duration_ms
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -155,7 +156,7 @@ class QuotaMixin(ManagerBase):
             agent_id=check_name(agent_id, field="agent_id"),
             agent_type=check_name(agent_type, field="agent_type", optional=True),
             amounts_unit_s={
-                check_kind(kind, "amounts"): parse_unit_seconds(
+                parse_kind(kind, "amounts"): parse_unit_seconds(
                     kind, str(amount), f"amounts.{kind}"
                 )
                 for kind, amount in amounts.items()

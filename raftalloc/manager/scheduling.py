@@ -8,7 +8,6 @@ from raftalloc.api.v1 import (
     admin_pb2,
 )
 from raftalloc.client.handles.reservation import Reservation
-from raftalloc.client.model.quantities import Amount
 from raftalloc.client.model.queue import QueueSettings, build_set_queue_request
 from raftalloc.client.model.requests import (
     Constraint,
@@ -16,12 +15,13 @@ from raftalloc.client.model.requests import (
     build_reserve_request,
 )
 from raftalloc.client.model.results import Refusal
-from raftalloc.client.model.times import (
+from raftalloc.errors import Rejected
+from raftalloc.manager.base import ManagerBase
+from raftalloc.values.quantities import Amount
+from raftalloc.values.times import (
     Duration,
     Timestamp,
 )
-from raftalloc.errors import Rejected
-from raftalloc.manager.base import ManagerBase
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from raftalloc.client.handles.allocation import Allocation
     from raftalloc.client.handles.reservation import Reservation
     from raftalloc.client.handles.tracking import Move
-    from raftalloc.client.model.quantities import Amount
     from raftalloc.client.model.requests import ResourceRequest
     from raftalloc.client.model.results import Refusal
-    from raftalloc.client.model.times import Duration
     from raftalloc.errors import RaftallocError
     from raftalloc.security.files import TlsFiles
+    from raftalloc.values.quantities import Amount
+    from raftalloc.values.times import Duration
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -10,18 +10,18 @@ from raftalloc.api.v1 import (
     usage_pb2,
 )
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import Amount
 from raftalloc.client.model.results import HistoryRecord, UtilizationMetrics
-from raftalloc.client.model.times import (
+from raftalloc.client.model.usage import UsageReport, build_report_request
+from raftalloc.errors import InvalidRequest
+from raftalloc.manager.base import ManagerBase
+from raftalloc.values.quantities import Amount
+from raftalloc.values.times import (
     Duration,
     Timestamp,
     parse_index_or_time,
     to_duration_ms,
     to_epoch_ms,
 )
-from raftalloc.client.model.usage import UsageReport, build_report_request
-from raftalloc.errors import InvalidRequest
-from raftalloc.manager.base import ManagerBase
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

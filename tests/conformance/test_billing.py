@@ -16,12 +16,12 @@ from raftalloc.core.model.events import (
     ReservationOpened,
 )
 
-MICRO = 1_000_000
+PICO = 10**12
 WEIGHTS = {
-    ("cpu", ""): MICRO,
-    ("memory", ""): MICRO // 4,
-    ("gpu", ""): 2 * MICRO,
-    ("api_quota.licence", ""): MICRO * 3 // 2,
+    ("cpu", ""): PICO,
+    ("memory", ""): PICO // 4,
+    ("gpu", ""): 2 * PICO,
+    ("api_quota.licence", ""): PICO * 3 // 2,
 }
 
 
@@ -84,7 +84,7 @@ def test_slurm_two_who_may_use_a_reservation_and_do_not_are_charged_half_each():
 
 
 def test_by_the_dearest_kind_a_class_of_nodes_may_have_a_rate_of_its_own():
-    rates = {("cpu", ""): MICRO, ("cpu", "big"): 5 * MICRO}
+    rates = {("cpu", ""): PICO, ("cpu", "big"): 5 * PICO}
     for mode in MODES:
         assert to_billing_units(Rates(rates, mode).bill([("cpu", "big", 1000)])) == 5
         assert to_billing_units(Rates(rates, mode).bill([("cpu", "small", 1000)])) == 1

@@ -17,11 +17,11 @@ from raftalloc.client.handles.tracking import (
     Move,
     watch_allocations,
 )
-from raftalloc.client.model.quantities import Amount, parse_resources, vector_to_whole_units
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.model.results import Refusal
-from raftalloc.client.model.times import Duration, to_datetime, to_duration_ms
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Rejected, Unavailable
+from raftalloc.values.quantities import Amount, parse_resources, vector_to_whole_units
+from raftalloc.values.times import Duration, to_datetime, to_duration_ms
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence

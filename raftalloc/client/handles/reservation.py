@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
-from raftalloc.client.model.quantities import vector_to_whole_units
 from raftalloc.client.model.requests import Priority
-from raftalloc.client.model.times import to_datetime
+from raftalloc.values.quantities import vector_to_whole_units
+from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

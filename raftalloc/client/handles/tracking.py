@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.client.handles.acquire import build_release_request
-from raftalloc.client.model.times import to_datetime
 from raftalloc.errors import Compacted, OutcomeUnknown, RaftallocError, Rejected, Unavailable
+from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence

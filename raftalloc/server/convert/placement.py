@@ -16,6 +16,7 @@ from raftalloc.core.model.placement_spec import (
 )
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
+from raftalloc.values.keywords import find_keyword
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -90,13 +91,18 @@ def _check_gang(message: types_pb2.Terms, count: int, *, gang: bool) -> None:
 
 
 def _parse_scorers(scorers: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
-    for name, weight in scorers.items():
+    weights = {
+        find_keyword(name, commands.POLICY_NUMBERS) or name: scorers[name] for name in scorers
+    }
+    if len(weights) < len(scorers):
+        raise InvalidRequest("terms.scorers", "names a policy twice", "list each policy once")
+    for name, weight in weights.items():
         if name not in commands.POLICY_NUMBERS:
             choices = ", ".join(commands.POLICY_NUMBERS)
             problem = f"{validation.quote(name)} is not a valid policy"
             raise InvalidRequest("terms.scorers", problem, f"use one of: {choices}")
         validation.int_in_range(f"terms.scorers.{name}", weight, 1, WEIGHT_MAX)
-    return tuple(sorted(scorers.items()))
+    return tuple(sorted(weights.items()))
 
 
 def _parse_labels(labels: Mapping[str, str]) -> tuple[placement_spec.Label, ...]:

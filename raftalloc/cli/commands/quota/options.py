@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
+from raftalloc.cli.arguments import split_amounts
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -103,19 +104,10 @@ def _parse_budgets(words: Sequence[str], *, field: str) -> dict[str, list[str]]:
 
 
 def parse_pairs(words: Sequence[str], *, field: str) -> dict[str, str]:
-    """Split `key=value` arguments, leaving values unparsed. `["none"]` gives an empty dict."""
+    """Split `kind=amount` arguments, leaving values unparsed. `["none"]` gives an empty dict."""
     if list(words) == [NONE]:
         return {}
-    parsed: dict[str, str] = {}
-    for word in words:
-        kind, sign, text = word.partition("=")
-        if not (kind and sign):
-            remedy = "use kind=amount, e.g. cpu=4, or none"
-            raise InvalidRequest(field, f"{word!r:.40} has no amount", remedy)
-        if kind in parsed:
-            raise InvalidRequest(f"{field}.{kind}", "is specified twice", "specify each kind once")
-        parsed[kind] = text
-    return parsed
+    return split_amounts(words, field=field)
 
 
 def _parse_count(word: str, *, field: str) -> int:
