@@ -15,7 +15,7 @@ from raftalloc.core.model.commands import BEST_FIT, COUNT_MAX
 from raftalloc.replay.offline.runner import OfflineReplay
 from raftalloc.replay.report import build_report
 from raftalloc.replay.traces.fleet import read_fleet
-from raftalloc.replay.traces.tasks import read_trace
+from raftalloc.replay.traces.formats import read_trace
 from raftalloc.replay.traces.workload import make_workload
 from tests.bench.kernel import made
 from tests.bench.registry import Bench, Context

@@ -42,7 +42,8 @@ from raftalloc.replay.offline.comparison import wasted_minutes
 from raftalloc.replay.report import build_report
 from raftalloc.replay.traces import sampling
 from raftalloc.replay.traces.fleet import read_fleet
-from raftalloc.replay.traces.tasks import read_trace
+from raftalloc.replay.traces.formats import read_trace
+from raftalloc.replay.traces.mismatches import find_mismatches
 from raftalloc.replay.traces.workload import make_workload
 
 if TYPE_CHECKING:
@@ -64,6 +65,17 @@ _SPARKLINE_CHARS: Final = " ▁▂▃▄▅▆▇█"
 _SPARKLINE_WIDTH: Final = 48
 
 BENCHMARK_POLICIES = (FIRST_FIT, BEST_FIT, BALANCED, FGD, LEAST_WASTE)
+_IGNORED_BY_PROTOCOL: Final = (
+    "gangs",
+    "load",
+    "speed",
+    "order",
+    "backfill",
+    "preemption",
+    "verify",
+    "keep",
+    "picture",
+)
 
 
 class Protocol(StrEnum):
@@ -87,7 +99,8 @@ class ReplayOptions:
     nodes: Annotated[
         str,
         typer.Option(
-            metavar="FILE|uniform:N,cpu=C,memory=G", help="Fleet file, or N identical nodes."
+            metavar="FILE|uniform:N,cpu=C,memory=G",
+            help="CSV file with the columns node_id, cpu_milli and memory_mib, or N identical nodes.",
         ),
     ]
     embedded: Annotated[
@@ -100,7 +113,10 @@ class ReplayOptions:
             help="Trace seconds per real second (cluster only). Default: fit the trace into ten minutes.",
         ),
     ] = None
-    policy: Annotated[Policy, typer.Option(help="Placement policy.")] = Policy.BEST_FIT
+    policy: Annotated[
+        Policy | None,
+        typer.Option(help="Placement policy. Default: best_fit, or five policies with --protocol."),
+    ] = None
     order: Annotated[
         Order | None,
         typer.Option(help="Queue order (simulation only). Default: that of a new cluster."),
@@ -172,12 +188,22 @@ class ReplayOptions:
         ),
     ] = None
 
+    @property
+    def placement(self) -> Policy:
+        """The policy of a single run."""
+        return self.policy or Policy.BEST_FIT
+
 
 @cluster_command
 def replay(
     connection: Connection,
     trace: Annotated[
-        str, typer.Argument(metavar="TRACE.csv", help="Trace file (see docs/guides/replay.md).")
+        str,
+        typer.Argument(
+            metavar="TRACE",
+            help="CSV file with the columns job_id, submit_time_s, duration_s, cpu_milli and memory_mib; "
+            "Standard Workload Format; or `sacct -P` output. May be gzipped.",
+        ),
     ],
     options: ReplayOptions,
 ) -> None:
@@ -187,19 +213,23 @@ def replay(
     immediately.
     """
     _validate_options(options)
-    fleet = sampling.sample_every(read_fleet(options.nodes), options.nodes_every)
+    fleet = sampling.sample_every(read_fleet(options.nodes, warn=_warn), options.nodes_every)
     tasks = _load_tasks(trace, options, fleet)
     if options.protocol is not None:
-        run_protocol(connection, fleet, tasks, seeds=options.seeds)
+        for name in _IGNORED_BY_PROTOCOL:
+            if getattr(options, name):
+                _warn(f"--{name} has no effect with --protocol")
+        policies = [int(options.policy.message)] if options.policy else BENCHMARK_POLICIES
+        run_protocol(connection, fleet, tasks, policies, seeds=options.seeds)
         return
     if options.table:
-        base = baseline_variant(int(options.policy.message), _queue_settings(options))
+        base = baseline_variant(int(options.placement.message), _queue_settings(options))
         sample = _describe_sample(trace, options, tasks, fleet)
         run_table(connection, fleet, tasks, base, gangs=options.gangs, sample=sample)
         return
     workload = make_workload(
         tasks,
-        policy=int(options.policy.message),
+        policy=int(options.placement.message),
         gangs=options.gangs,
         members_max=COUNT_MAX if options.embedded else pacing.MEMBERS_MAX,
         requeue=options.on_preempt is PreemptAction.REQUEUE,
@@ -225,6 +255,10 @@ def replay(
         )
         options.picture.write_text(svg, encoding="utf-8")
     _report_and_exit(connection, report, failure)
+
+
+def _warn(message: str) -> None:
+    output.print_line(f"warning: {message}", error=True)
 
 
 def _validate_options(options: ReplayOptions) -> None:
@@ -259,7 +293,9 @@ def _validate_options(options: ReplayOptions) -> None:
 
 def _load_tasks(trace: str, options: ReplayOptions, fleet: list[NodeSpec]) -> list[Task]:
     """Read the trace, then apply sampling and load scaling."""
-    tasks = list(read_trace(trace, limit=options.limit))
+    tasks = list(read_trace(trace, limit=options.limit, warn=_warn))
+    for message in find_mismatches(tasks, fleet):
+        _warn(message)
     if options.every > 1:
         tasks = sampling.sample_every(sampling.sort_by_submit_time(tasks), options.every)
     return tasks if options.load is None else sampling.scale_to_load(tasks, fleet, options.load)
@@ -309,7 +345,7 @@ def _run_embedded(
         progress_bar.show("replaying", submitted, workload.members, note)
 
     finished = run.run(progress, lambda: progress_bar.stopped)
-    return build_report(run.tally, run.run_info(policy=str(options.policy), finished=finished))
+    return build_report(run.tally, run.run_info(policy=str(options.placement), finished=finished))
 
 
 def _run_on_cluster(
@@ -337,7 +373,7 @@ def _run_on_cluster(
                 if isinstance(error, InvalidRequest) and not run.started:
                     raise  # Nothing has run, so there is no report.
                 failure = error
-            facts = run.run_info(policy=str(options.policy), finished=finished)
+            facts = run.run_info(policy=str(options.placement), finished=finished)
             return build_report(run.verifier.tally, facts), failure
 
     return asyncio.run(run_replay())
@@ -553,14 +589,24 @@ def _format_waits(waits: Mapping[str, float] | None) -> str:
 
 
 def run_protocol(
-    connection: Connection, fleet: list[NodeSpec], tasks: Sequence[Task], *, seeds: int
+    connection: Connection,
+    fleet: list[NodeSpec],
+    tasks: Sequence[Task],
+    policies: Sequence[int],
+    *,
+    seeds: int,
 ) -> None:
     """Run the FGD benchmark for each policy with seeds 1 to `seeds`, and print the results."""
-    from raftalloc.replay.offline.fgd_benchmark import PUBLISHED, run_packing, summarize_runs
+    from raftalloc.replay.offline.fgd_benchmark import (
+        PUBLISHED,
+        PUBLISHED_FOR,
+        run_packing,
+        summarize_runs,
+    )
 
     rows: list[dict[str, Any]] = []
     with ProgressBar() as progress_bar:
-        for policy in BENCHMARK_POLICIES:
+        for policy in policies:
             runs = []
             for seed in range(1, seeds + 1):
                 if progress_bar.stopped:
@@ -579,6 +625,7 @@ def run_protocol(
         "protocol": "fgd",
         "ties": "registration order, permuted once per seed",
         "published": published,
+        "published_for": PUBLISHED_FOR,
         "policies": rows,
     }
     if connection.as_json:
@@ -598,3 +645,4 @@ def run_protocol(
     title = f"GPUs allocated, percent; {seeds} seeds"
     columns = ("", "policy", "mean#", "min#", "max#")
     output.console().print(output.table(title, columns, table_rows))
+    output.print_line(f"The published figures apply only to {PUBLISHED_FOR}.")

@@ -1,8 +1,10 @@
 """GPU packing benchmark of Weng et al., "Beware of Fragmentation", USENIX ATC'23, section 6.
 
-The trace is shuffled by seed, then extended by sampling with replacement until GPU demand reaches
-1.3 times capacity. Tasks arrive one at a time as ordinary Allocate commands and never leave; those
-that do not fit are dropped. The metric is the share of GPU capacity allocated at the end.
+The trace is shuffled by seed, then trimmed, or extended by sampling with replacement, so that GPU
+demand just reaches 1.3 times capacity.
+
+Tasks arrive one at a time as ordinary Allocate commands and never leave; those that do not fit are
+dropped. The metric is the share of GPU capacity allocated at the end.
 
 Placement ties go to the earliest registered node, so registration order is shuffled per seed, as in
 the paper. Also as in the paper, `fgd` is given the trace's demand mix in advance; `least_waste`
@@ -44,6 +46,10 @@ PUBLISHED: Final = (
     ("FGD", 95.39),
 )
 """Percentage of 6,212 GPUs allocated on the paper's `default` trace; mean of ten seeds."""
+PUBLISHED_FOR: Final = (
+    "the default trace of Alibaba's cluster-trace-gpu-v2023 (8,152 pods, 1,213 nodes, 6,212 GPUs)"
+)
+TASKS_MAX: Final = 1_000_000
 
 _TARGET_LOAD_TENTHS: Final = 13
 _COVERED_PERCENT: Final = 95
@@ -95,7 +101,10 @@ def run_packing(
 ) -> PackingResult:
     """Benchmark one policy and seed. Raise InvalidRequest if fleet or trace has no GPUs."""
     capacity = sum(dict(node.capacity).get(GPU, 0) for node in fleet)
-    pods = [task for task in tasks if task.demand]
+    if sum(task.count for task in tasks) > TASKS_MAX:
+        problem = f"supports at most {TASKS_MAX:,} tasks"
+        raise InvalidRequest("protocol", problem, "sample the trace with --every or --limit")
+    pods = [task for task in tasks if task.demand for _ in range(task.count)]
     if not capacity or not any(dict(task.demand).get(GPU) for task in pods):
         raise InvalidRequest(
             "protocol",
@@ -126,12 +135,13 @@ def run_packing(
 
 
 def inflate_workload(pods: Sequence[Task], capacity: int, rng: _SplitMix64) -> list[int]:
-    """Return indices into `pods`: a shuffle, then samples until demand is 1.3 x capacity."""
+    """Return indices into `pods`: a shuffle, trimmed or extended to 1.3 x capacity."""
     gpu = [dict(pod.demand).get(GPU, 0) for pod in pods]
-    order = rng.shuffled(range(len(pods)))
-    requested = sum(gpu)
+    shuffled = rng.shuffled(range(len(pods)))
+    order: list[int] = []
+    requested = 0
     while requested * 10 < capacity * _TARGET_LOAD_TENTHS:
-        drawn = rng.below(len(pods))
+        drawn = shuffled[len(order)] if len(order) < len(pods) else rng.below(len(pods))
         order.append(drawn)
         requested += gpu[drawn]
     return order

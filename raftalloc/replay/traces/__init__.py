@@ -1,1 +1,1 @@
-"""Read task and node CSV files and build workloads. Start with `tasks`, then `workload`."""
+"""Read trace and node files and build workloads. Start with `formats`, then `workload`."""

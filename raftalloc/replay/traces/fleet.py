@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
-from decimal import Decimal, InvalidOperation
 from typing import Final
 
 from raftalloc.core.model.quantities import (
-    AMOUNT_MAX,
     DEVICE_UNITS,
     DEVICES_PER_NODE_MAX,
     GPU,
@@ -16,13 +15,21 @@ from raftalloc.core.model.quantities import (
     Vector,
     is_valid_kind,
     kind_scope,
-    unit_scale,
 )
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.traces.csv_reader import Row, open_csv
+from raftalloc.replay.traces.csv_reader import read_table
+from raftalloc.replay.traces.header import Schema
+from raftalloc.replay.traces.rows import Row
+from raftalloc.replay.traces.text_file import Warn, open_lines
+from raftalloc.values.keywords import find_keyword
+from raftalloc.values.kinds import parse_kind
+from raftalloc.values.quantities import parse_amount
 
-REQUIRED: Final = ("node_id", "cpu_milli", "memory_mib")
-OPTIONAL: Final = ("num_gpu", "gpu_model")
+SCHEMA: Final = Schema(
+    required=("node_id", "cpu_milli", "memory_mib"),
+    optional=("num_gpu", "gpu_model"),
+    numeric=("cpu_milli", "memory_mib", "num_gpu"),
+)
 NODES_MAX: Final = 1 << 20
 UNIFORM: Final = "uniform:"
 MODEL_UNKNOWN: Final = "gpu"
@@ -38,18 +45,24 @@ class NodeSpec:
     devices: tuple[str, ...] = ()
 
 
-def read_fleet(source: str) -> list[NodeSpec]:
+def read_fleet(source: str, *, warn: Warn = warnings.warn) -> list[NodeSpec]:
     """Read nodes in order from a CSV path or `uniform:` spec. Raise InvalidRequest if invalid."""
-    nodes = _parse_uniform(source) if source.startswith(UNIFORM) else _from_file(source)
+    if source.lower().startswith(UNIFORM):
+        try:
+            return _parse_uniform(source)
+        except InvalidRequest as error:
+            raise InvalidRequest(source, error.problem, error.remedy) from None
+    nodes = _from_file(source, warn)
     if not nodes:
         raise InvalidRequest(source, "has no nodes", "add at least one row")
     return nodes
 
 
-def _from_file(path: str) -> list[NodeSpec]:
+def _from_file(path: str, warn: Warn) -> list[NodeSpec]:
     nodes: list[NodeSpec] = []
     lines: dict[str, int] = {}
-    with open_csv(path, required=REQUIRED, optional=OPTIONAL) as rows:
+    with open_lines(path, warn) as text:
+        _, table, rows = read_table(path, text, [SCHEMA], warn)
         for row in rows:
             spec = _parse_node(row)
             first = lines.setdefault(spec.node_id, row.line)
@@ -60,18 +73,21 @@ def _from_file(path: str) -> list[NodeSpec]:
                     "use unique node ids",
                 )
             nodes.append(spec)
+    table.report(warn)
     return nodes
 
 
 def _parse_node(row: Row) -> NodeSpec:
     amounts = [
-        ("cpu", row.integer("cpu_milli", low=0, high=AMOUNT_MAX)),
-        ("memory", row.integer("memory_mib", low=0, high=AMOUNT_MAX)),
+        ("cpu", row.amount("cpu_milli", "cpu")),
+        ("memory", row.amount("memory_mib", "memory")),
     ]
     device_count = row.integer("num_gpu", default=0, low=0, high=DEVICES_PER_NODE_MAX)
     devices: tuple[str, ...] = ()
     if device_count:
         devices = (row.name("gpu_model", MODEL_UNKNOWN),) * device_count
+    elif row.value("gpu_model"):
+        row.note("gpu_model was ignored, because num_gpu is 0 or missing")
     return NodeSpec(row.name("node_id"), _build_capacity(amounts, device_count), devices)
 
 
@@ -81,12 +97,13 @@ def _build_capacity(amounts: Sequence[tuple[str, int]], device_count: int) -> Ve
 
 
 def _parse_uniform(source: str) -> list[NodeSpec]:
-    count_text, *pairs = source.removeprefix(UNIFORM).split(",")
+    count_text, *pairs = source[len(UNIFORM) :].split(",")
     count = _parse_count(source, "the number of nodes", count_text, NODES_MAX)
     amounts: dict[str, int] = {}
     model, device_count = MODEL_UNKNOWN, 0
     for pair in pairs:
-        kind, equals, value = pair.strip().partition("=")
+        name, equals, value = map(str.strip, pair.partition("="))
+        kind = find_keyword(name, ["gpu_model"]) or parse_kind(name, source)
         if kind in amounts or (kind == GPU and device_count):
             raise InvalidRequest(source, f"duplicate resource {kind}", "list each resource once")
         if kind == "gpu_model" and value:
@@ -94,7 +111,7 @@ def _parse_uniform(source: str) -> list[NodeSpec]:
         elif kind == GPU:
             device_count = _parse_count(source, GPU, value, DEVICES_PER_NODE_MAX)
         elif equals and is_valid_kind(kind) and kind_scope(kind) == NODE:
-            amounts[kind] = _parse_amount(source, kind, value)
+            amounts[kind] = parse_amount(kind, value, field=source, round_down=True)
         else:
             raise InvalidRequest(
                 source,
@@ -116,18 +133,3 @@ def _parse_count(source: str, label: str, text: str, high: int) -> int:
             source, f"invalid value {text!r} for {label}", f"use an integer from 1 to {high}"
         )
     return int(text)
-
-
-def _parse_amount(source: str, kind: str, text: str) -> int:
-    """Convert whole units to canonical units, rounding down as for any capacity."""
-    try:
-        value = Decimal(text)
-    except InvalidOperation:
-        value = Decimal("NaN")
-    if value.is_finite() and value.adjusted() < 18:
-        amount = int(value * unit_scale(kind))
-        if 0 < amount <= AMOUNT_MAX:
-            return amount
-    raise InvalidRequest(
-        source, f"{kind}={text} is not a valid amount", f"use a positive number, e.g. {kind}=64"
-    )

@@ -79,7 +79,7 @@ def make_workload(
     workload = Workload(rows=len(ordered))
     origin_ms = ordered[0].submit_ms if ordered else 0
     for task in ordered:
-        gang = gangs and task.count > 1
+        gang = (gangs or task.gang) and task.count > 1
         if not task.demand:
             workload.skipped[NO_DEMAND] += task.count
         elif gang and task.count > COUNT_MAX:

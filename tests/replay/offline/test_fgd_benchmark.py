@@ -14,7 +14,8 @@ from raftalloc.replay.offline.fgd_benchmark import (
     summarize_runs,
 )
 from raftalloc.replay.traces.fleet import NodeSpec, read_fleet
-from raftalloc.replay.traces.tasks import Task, read_trace
+from raftalloc.replay.traces.formats import read_trace
+from raftalloc.replay.traces.tasks import Task
 from tests.trace_files import TRACES
 
 NODES = [

@@ -6,7 +6,8 @@ from raftalloc.core.model.commands import BEST_FIT, FIRST_FIT, LOW, WORST_FIT
 from raftalloc.replay.offline.runner import OfflineReplay
 from raftalloc.replay.report import build_report
 from raftalloc.replay.traces.fleet import NodeSpec, read_fleet
-from raftalloc.replay.traces.tasks import Task, read_trace
+from raftalloc.replay.traces.formats import read_trace
+from raftalloc.replay.traces.tasks import Task
 from raftalloc.replay.traces.workload import make_workload
 from tests.trace_files import TRACES
 

@@ -4,7 +4,8 @@ import pytest
 
 from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, MEDIUM
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.traces.tasks import DEFAULT_USER, Task, read_trace
+from raftalloc.replay.traces.formats import read_trace
+from raftalloc.replay.traces.tasks import DEFAULT_USER, Task
 
 GOOD = "j1,10.5,3.0004,ann,9,class3,4,1500,2048,1,460,T4|P100,FINISH"
 
