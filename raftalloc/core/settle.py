@@ -46,7 +46,7 @@ from raftalloc.core.quota import adjustment, burst, delegation
 from raftalloc.core.scheduler.admission import admit
 from raftalloc.core.scheduler.backfill import drop_infeasible_starts, drop_missed_starts
 from raftalloc.core.scheduler.requeue import build_requeued_request
-from raftalloc.core.state import deadlines, queue_buckets
+from raftalloc.core.state import deadlines
 from raftalloc.core.state.deadlines import Timer
 from raftalloc.core.state.delegations import EXPIRED
 from raftalloc.core.state.matrix import WEIGHT_UNIT
@@ -161,7 +161,7 @@ def due_ms(state: State) -> int:
         times.append(adjustment_ms)
     if state.quotas.history_reset_ms():
         times.append(state.quotas.history_reset_ms())
-    plan_deadlines = [plan.event.start_ms + 1 for plan in state.planned_starts.by_id.values()]
+    plan_deadlines = [plan.missed_ms for plan in state.planned_starts.by_id.values()]
     times += [max(at_ms, state.now_ms) for at_ms in plan_deadlines]
     if (state.freed.any() and state.queue.requests) or state.planned_starts.unchecked:
         times.append(state.now_ms)
@@ -258,21 +258,8 @@ def _finish_drain(state: State, node_id: str) -> Generator[Event, None, None]:
 
 
 def _admit(state: State) -> Generator[Event, None, None]:
-    """Run an admission pass and record each bucket's blocker.
-
-    Writing outside `evolve` is safe here because these fields are derived.
-    """
-    if not state.queue.requests:
-        state.freed.clear()
-        return
-    blocked, finished = yield from admit(state)
-    in_use = state.queue.buckets.all_slots()
-    for slot, blocker in blocked.items():
-        if not in_use[slot]:
-            continue  # The bucket's last request was withdrawn after it was blocked.
-        status = queue_buckets.UNKNOWN if blocker.has_other_causes else blocker.reason
-        state.queue.buckets.block(slot, status, blocker.quota_row)
-    if finished:
+    """Run an admission pass. `freed` is derived, so it may be cleared outside `evolve`."""
+    if not state.queue.requests or (yield from admit(state)):
         state.freed.clear()
 
 

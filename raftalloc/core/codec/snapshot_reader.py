@@ -236,6 +236,12 @@ def _unpack_queue(state: State, packed: Sequence[Any], strings: Sequence[str]) -
     for event, *rest in zip(queued, *columns, strict=True):
         pending = PendingRequest(event, *rest)
         state.queue.add(pending, *state.split_demand(event.demand))
+    state.queue.long_running_ms, holds = trailing[1] if len(trailing) > 1 else (0, [])
+    check_types("holds", (state.queue.long_running_ms, int))
+    for hold in holds:
+        check_list("hold", hold, int)
+        pending = state.queue.requests[hold[0]]
+        _, pending.long_running_ms, pending.expired_holds = hold
     for created in _unpack_records(Promised, planned_starts, strings) if planned_starts else ():
         state.planned_starts.add(created)
     state.planned_starts.mark_all_unchecked()

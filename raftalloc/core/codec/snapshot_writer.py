@@ -50,6 +50,7 @@ from raftalloc.core.model.nested import encode_nested
 from raftalloc.core.model.quota_spec import QuotaBurst
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.state.lending import NO_LIMIT
+from raftalloc.core.state.queue import NOT_OVERDUE_YET
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import OutcomeBatch, Sessions, StoredOutcome
 from raftalloc.core.state.usage_history import UsageHistory
@@ -372,6 +373,12 @@ def _pack_usage_history(history: UsageHistory) -> list[Any]:
 def _encode_queue(state: State, strings: StringTableBuilder) -> Chunks:
     pending = list(state.queue.requests.values())
     recheck_times = [item.next_plan_ms for item in pending]
+    holds = [
+        [item.queued.request_id, item.long_running_ms, item.expired_holds]
+        for item in pending
+        if item.long_running_ms != NOT_OVERDUE_YET
+    ]
+    has_holds = bool(holds or state.queue.long_running_ms)
     return _encode_array(
         _encode_records(Queued, [item.queued for item in pending], strings),
         _encode_now([item.started for item in pending]),
@@ -385,7 +392,8 @@ def _encode_queue(state: State, strings: StringTableBuilder) -> Chunks:
             Promised, [item.event for item in state.planned_starts.by_id.values()], strings
         ),
         _encode_now([[name, hour, count] for name, (hour, count) in state.preemptions.items()]),
-        *([_encode_now(recheck_times)] if any(recheck_times) else []),
+        *([_encode_now(recheck_times)] if has_holds or any(recheck_times) else []),
+        *([_encode_now([state.queue.long_running_ms, holds])] if has_holds else []),
     )
 
 

@@ -87,6 +87,7 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaOverrun, QuotaPassed
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.model.throttle_events import ThrottleEvent
+from raftalloc.core.scheduler.overdue import is_overdue
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.queue import PendingRequest
 from raftalloc.core.state.reservations import Reservation
@@ -267,6 +268,8 @@ def _apply_withdrawn(state: State, event: Withdrawn) -> None:
 
 def _apply_aged(state: State, event: Aged) -> None:
     state.queue.age(event.request_id, event.level)
+    if is_overdue(state, pending := state.queue.requests[event.request_id]):
+        state.queue.defer_planning(pending, 0)
     state.schedule_head_timers(event.request_id)
     on_order_changed(state)
 

@@ -6,6 +6,7 @@ from typing import assert_never
 
 from raftalloc.core.fairshare.drf import ranks_interact
 from raftalloc.core.fairshare.hierarchy import is_flat
+from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import (
     HOUR_MS,
     Migrating,
@@ -19,6 +20,9 @@ from raftalloc.core.model.events import (
     Stayed,
     Unpromised,
 )
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.scheduler import overdue
+from raftalloc.core.state.queue import NOT_OVERDUE_YET
 from raftalloc.core.state.root import State
 from raftalloc.core.state.usage_history import SAMPLE_INTERVAL_MS
 
@@ -30,6 +34,8 @@ def on_order_changed(state: State, agent_type: str = "") -> None:
     """
     if agent_type and state.queue.buckets.agent_type_count() == 1 and is_flat(state):
         return  # All pending requests share one type, so their order is unchanged.
+    if state.rules_version >= RULES_2 and state.queue.settings.reclaim != NO_RECLAIM:
+        agent_type = ""  # An owner that begins to borrow yields to guaranteed requests.
     for request_id in state.planned_starts.by_id:
         owner_type = state.queue.requests[request_id].queued.agent_type
         if not agent_type or ranks_interact(state, owner_type, agent_type):
@@ -42,11 +48,15 @@ def apply_scheduling_event(
     """Apply a backfill or preemption event."""
     match event:
         case Promised():
+            if state.rules_version >= RULES_2:
+                _before_plan(state, event)
             state.planned_starts.add(event)
         case PromiseDropped():
+            _record_expired_hold(state, event.request_id)
             drop_planned_start(state, event.request_id)
         case Unpromised():
-            state.queue.requests[event.request_id].next_plan_ms = event.next_ms
+            _record_attempt(state, event.request_id)
+            state.queue.defer_planning(state.queue.requests[event.request_id], event.next_ms)
         case Sought():
             state.queue.requests[event.request_id].next_search_ms = event.next_ms
             state.schedule_head_timers(event.request_id)
@@ -70,6 +80,40 @@ def apply_migration_event(state: State, event: Migrating | Stayed) -> None:
     else:
         state.allocations.set_migration(row, 0, 0)
     state.allocations.update_deadline(row)
+
+
+def _before_plan(state: State, event: Promised) -> None:
+    """Retry the requests that a new plan can unblock."""
+    state.mark_plan_freed(event.request_id)
+    if event.held:  # A preemptor no longer yields to other plans.
+        state.queue.buckets.clear_blocker(state.queue.requests[event.request_id].queued)
+        state.freed.plans = True
+    else:
+        _record_attempt(state, event.request_id)
+
+
+def _record_attempt(state: State, request_id: int) -> None:
+    pending = state.queue.requests[request_id]
+    if pending.long_running_ms == NOT_OVERDUE_YET and overdue.may_hold(state, pending):
+        pending.long_running_ms = state.queue.long_running_ms
+
+
+def _record_expired_hold(state: State, request_id: int) -> None:
+    """Stop waiting for the allocations that outlasted a hold."""
+    plan, queue = state.planned_starts.by_id.get(request_id), state.queue
+    if plan is not None and plan.is_hold and plan.missed_ms <= state.now_ms:
+        pending = queue.requests[request_id]
+        pending.expired_holds += 1
+        pending.long_running_ms = plan.event.start_ms + 1
+        queue.long_running_ms = max(queue.long_running_ms, pending.long_running_ms)
+
+
+def _record_abandoned_hold(state: State, request_id: int) -> None:
+    """Keep a series of requests with short waits from holding resources indefinitely."""
+    plan, queue = state.planned_starts.by_id.get(request_id), state.queue
+    if plan is not None and plan.is_hold:
+        since_ms = state.now_ms - queue.hold_ms(queue.requests[request_id])
+        queue.long_running_ms = max(queue.long_running_ms, since_ms)
 
 
 def drop_planned_start(state: State, request_id: int) -> None:
@@ -100,6 +144,7 @@ def _count_preemption(state: State, row: int) -> None:
 
 def dequeue(state: State, request_id: int) -> None:
     """Remove a pending request and schedule the timers of its bucket's new head."""
+    _record_abandoned_hold(state, request_id)
     drop_planned_start(state, request_id)
     state.unplannable.pop(request_id, None)
     new_head = state.queue.remove(request_id)

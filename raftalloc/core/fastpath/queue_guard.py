@@ -18,12 +18,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from functools import cached_property
+from itertools import tee
 from typing import Final
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import drf
+from raftalloc.core.fastpath import plan_guard
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.kernel_arrays import (
     EMPTY_GUARD,
@@ -66,6 +69,7 @@ def queue_allows_fast_path(state: State) -> bool:
         or plans.held
         or queue.buckets.topology_request_count
         or np.count_nonzero(queue.buckets.status == queue_buckets.CAPACITY) > BUCKETS_MAX
+        or plan_guard.pending_may_need_planned_quota(state)
         or _pending_fits_planned_capacity(state)
     )
 
@@ -144,6 +148,7 @@ def build_queue_guard(state: State, run: Run) -> QueueGuard:
         )
     blocking_quotas = np.zeros(len(state.quotas.parents), np.bool_)
     blocking_quotas[buckets.quota_row[buckets.status == queue_buckets.QUOTA]] = True
+    blocking_quotas[plan_guard.awaited_quotas(state)] = True
     kinds, needs = buckets.capacity_blocked_demands()
     return QueueGuard(
         no_grant,
@@ -205,16 +210,24 @@ def _build_planned_nodes(state: State, run: Run) -> PlannedNodes:
 
 
 def count_before_overtaking(state: State, run: Run) -> int:
-    """Count the commands before the first that might overtake a request owed a planned start."""
-    owed = backfill.unplanned_heads(state) if state.queue.requests else []
+    """Count the commands before the first that might take planned quota or require a new plan."""
     grants = np.flatnonzero(~run.is_release)
-    if not owed or not len(grants):
+    if not state.queue.requests or not len(grants):
         return len(run.is_release)
-    order = _OrderBounds(state, run)
-    ahead = _evaluate_per_grant(
-        run, lambda quota, priority: all(order.is_ahead(quota, priority, each) for each in owed)
-    )
-    return len(run.is_release) if ahead.all() else int(grants[ahead.argmin()])
+    order, contested = _OrderBounds(state, run), plan_guard.contested_quotas(state, run)
+    keys, firsts = np.unique(run.inputs.quotas * OVERDUE + run.inputs.priority, return_index=True)
+    # Heads are listed lazily, because the first one often stops the first grant.
+    (heads,) = tee(backfill.unplanned_heads(state), 1)
+    for first, key in sorted(zip(firsts.tolist(), keys.tolist(), strict=True)):
+        quota, priority = divmod(key, OVERDUE)
+        path = dict.fromkeys(state.quotas.chain(quota)).keys()
+        if not path.isdisjoint(contested) or any(
+            (rows is None or not path.isdisjoint(rows))
+            and not order.is_ahead(quota, priority, head)
+            for head, rows in work.counted(copy(heads), 5)
+        ):
+            return int(grants[first])
+    return len(run.is_release)
 
 
 def ranks_behind_planned(state: State, run: Run) -> Mask:
@@ -223,7 +236,7 @@ def ranks_behind_planned(state: State, run: Run) -> Mask:
         return np.ones(len(run.inputs.quotas), np.bool_)
     order, requests = _OrderBounds(state, run), state.queue.requests
     holders = [requests[request_id].queued for request_id in state.planned_starts.by_id]
-    return _evaluate_per_grant(
+    return ~plan_guard.may_pass_holds(state, run) & _evaluate_per_grant(
         run, lambda quota, priority: all(order.is_behind(quota, priority, each) for each in holders)
     )
 

@@ -151,6 +151,9 @@ class Promised:
         nodes: Node of each member; empty for a member that uses only providers.
         suppliers: Node or provider for each kind in `demand`, concatenated by member.
         devices: GPU numbers and amounts, concatenated by member.
+        expires_ms: Nonzero for a hold, which also waits for allocations that have no end time. Freed
+            resources are kept for the request from `start_ms` until this time. A hold without
+            `suppliers` keeps only quota.
     """
 
     request_id: int
@@ -162,6 +165,7 @@ class Promised:
     nodes: tuple[str, ...]
     suppliers: tuple[str, ...]
     devices: Vector
+    expires_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

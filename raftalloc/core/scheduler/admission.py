@@ -17,9 +17,12 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass, replace
 
+import numpy as np
+
+from raftalloc.core import work
 from raftalloc.core.fairshare.drf import ranks_interact
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import COUNT_MAX
+from raftalloc.core.model.commands import COUNT_MAX, NO_RECLAIM
 from raftalloc.core.model.events import (
     GANG_REDUCED,
     Event,
@@ -30,16 +33,18 @@ from raftalloc.core.model.events import (
     WorkloadSet,
 )
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.model.saved_request import NO_REQUEUE, build_saved_request
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import fits_devices
 from raftalloc.core.placement.fragmentation import typical_shapes
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.quota import checks
-from raftalloc.core.scheduler import backfill, ordering
+from raftalloc.core.scheduler import backfill, ordering, pruning
 from raftalloc.core.scheduler.feasibility import Blocked, compile_request, end_time_ms, try_start
 from raftalloc.core.scheduler.requeue import build_requeue_spec
 from raftalloc.core.state import queue_buckets
+from raftalloc.core.state.queue import PendingRequest
 from raftalloc.core.state.queue_buckets import QueueBucket, SlotMask
 from raftalloc.core.state.quotas import DEFAULT, QUOTAS_MAX
 from raftalloc.core.state.root import State
@@ -159,30 +164,53 @@ def start_members(
 # Pending requests
 
 
-def admit(state: State) -> Generator[Event, None, tuple[dict[int, Blocked], bool]]:
-    """Start pending requests, stopping after `ADMITTED_MAX` grants.
+def admit(state: State) -> Generator[Event, None, bool]:
+    """Start pending requests, up to `ADMITTED_MAX` grants. Return whether the pass completed.
 
-    Only the current request of each bucket that freed resources could help is tried. Return the
-    blockers by bucket slot, and whether the pass completed.
+    Only the current request of each bucket that freed resources could help is tried. Blockers are
+    recorded in the buckets, which are derived state.
     """
-    blocked: dict[int, Blocked] = {}
-    cursors = BucketCursors(state)
-    buckets, admitted = state.queue.buckets, 0
-    candidates = retry_candidates(state)
-    while admitted < ADMITTED_MAX:
-        slot = ordering.next_slot(state, candidates)
-        if slot < 0:
-            break
-        bucket = buckets.at(slot)
-        pending = state.queue.requests[cursors.current(bucket)]
-        queued, before = pending.queued, pending.started
-        demand = compile_request(state, queued)
-        assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
-        if not _may_be_unblocked(state, slot, demand):
-            candidates[slot] = False
-            continue
-        waited_ms = state.now_ms - pending.queued_ms
-        planned_count = len(state.planned_starts.by_id)
+    admission = _AdmissionPass(state)
+    while admission.admitted < ADMITTED_MAX and admission.candidates.any():
+        yield from admission.scan()
+    admission.cursors.reset()
+    return admission.admitted < ADMITTED_MAX
+
+
+class _AdmissionPass:
+    """The progress of one pass: `candidates` is the mask of buckets still to try."""
+
+    def __init__(self, state: State) -> None:
+        self._state, self._buckets = state, state.queue.buckets
+        self.admitted = 0
+        self.cursors = BucketCursors(state)
+        self._blocked = np.zeros(len(self._buckets.status), np.bool_)
+        self._select_candidates()
+
+    def _select_candidates(self) -> None:
+        self.candidates: SlotMask = retry_candidates(self._state) & ~self._blocked
+        pruning.prune_oversized(self._state, self.candidates)
+        self._failures: dict[int, int] = {}
+
+    def scan(self) -> Generator[Event, None, None]:
+        """Try the candidates in order, until the order or the candidates change."""
+        state = self._state
+        for slot in work.counted(ordering.take_in_order(state, self.candidates)):
+            pending = state.queue.requests[self.cursors.current(self._buckets.at(slot))]
+            demand = compile_request(state, pending.queued)
+            assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
+            may_start = _may_be_unblocked(state, slot, demand)
+            if may_start and (yield from self._attempt(pending, demand)):
+                return
+            self.candidates[slot] = False
+            self._prune_behind(pending)
+
+    def _attempt(self, pending: PendingRequest, demand: Demand) -> Generator[Event, None, bool]:
+        """Try to start a request. Return False if its bucket is blocked and nothing changed."""
+        state, bucket = self._state, self._buckets.at(pending.slot)
+        queued, before, plans = pending.queued, pending.started, state.planned_starts
+        waited_ms, planned_count = state.now_ms - pending.queued_ms, len(plans.by_id)
+        dropped_count = plans.dropped_count
         # Under fair share, each grant can move another agent type to the front.
         limit = 1 if state.queue.uses_shares() else queued.count
         started, blocker = yield from start_members(state, queued, demand, before, waited_ms, limit)
@@ -191,31 +219,33 @@ def admit(state: State) -> Generator[Event, None, tuple[dict[int, Blocked], bool
             yield Withdrawn(
                 queued.request_id, GANG_REDUCED, left, queued.agent_id, queued.workflow_id
             )
-        blocker = cursors.advance(bucket, queued, demand, blocker)
-        if blocker is not None:
-            blocked[slot] = blocker
-            candidates[slot] = False
-        if started > before:
-            if _affects_planned_starts(state, queued, planned_count):
-                blocked.clear()
-                cursors.reset()
-                cursors = BucketCursors(state)
-            # The grant consumed capacity, so recompute the candidates.
-            admitted += started - before
-            candidates = retry_candidates(state)
+        blocker = self.cursors.advance(bucket, queued, demand, blocker)
+        if blocker is not None and bucket.requests:
+            self._buckets.block(bucket.slot, blocker.status, blocker.quota_row)
             # A new allocation can satisfy a topology rule, so those buckets stay candidates.
-            still_blocked = [
-                blocked_slot
-                for blocked_slot, reason in blocked.items()
-                if not reason.has_other_causes
-            ]
-            candidates[still_blocked] = False
-    cursors.reset()
-    return blocked, admitted < ADMITTED_MAX
+            self._blocked[bucket.slot] = not blocker.has_other_causes
+        has_dropped = state.rules_version >= RULES_2 and plans.dropped_count > dropped_count
+        if started == before and not has_dropped:
+            return blocker is None
+        if has_dropped or _affects_planned_starts(state, queued, planned_count):
+            self._blocked[:] = False
+            self.cursors.reset()
+        self.admitted += started - before
+        self._select_candidates()
+        return True
+
+    def _prune_behind(self, failed: PendingRequest) -> None:
+        """Prune a family after 2, 4, 8, ... failures, which bounds the cost of useless probes."""
+        family = self._buckets.family.item(failed.slot)
+        count = self._failures[family] = self._failures.get(family, 0) + 1
+        if count > 1 and count.bit_count() == 1:
+            pruning.prune_family(self._state, self.candidates, failed.queued, self.cursors.slots())
 
 
 def _affects_planned_starts(state: State, queued: Queued, planned_count: int) -> bool:
     """Return whether a grant consumed a planned start or may have demoted its owner."""
+    if state.freed.plans and state.queue.settings.reclaim != NO_RECLAIM:
+        return True  # See `precedence`.
     requests = state.queue.requests
     return len(state.planned_starts.by_id) < planned_count or any(
         ranks_interact(state, requests[request_id].queued.agent_type, queued.agent_type)
@@ -306,6 +336,11 @@ class BucketCursors:
         for cursor in self._cursors.values():
             if cursor.bucket.requests:
                 self._state.queue.buckets.set_candidate(cursor.bucket.slot, cursor.bucket.head)
+        self._cursors.clear()
+
+    def slots(self) -> list[int]:
+        """Return the buckets that have moved past their first request."""
+        return list(self._cursors)
 
     def _probe_shortest_run(
         self, bucket: QueueBucket, queued: Queued, demand: Demand, blocker: Blocked
@@ -323,7 +358,7 @@ class BucketCursors:
         if not isinstance(probe, Blocked):
             return None
         same = (probe.reason, probe.quota_row) == (blocker.reason, blocker.quota_row)
-        return blocker if same else _MIXED_BLOCKERS
+        return blocker if same and probe.held_for == blocker.held_for else _MIXED_BLOCKERS
 
     def _new_cursor(self, bucket: QueueBucket, queued: Queued) -> _Cursor:
         remaining = iter(

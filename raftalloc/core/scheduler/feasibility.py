@@ -7,13 +7,14 @@ suffice.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import IMPLIED_LABELS, PlacementSpec
 from raftalloc.core.model.rejections import NODE_THROTTLED, Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand, compile_demand
 from raftalloc.core.placement.filters import max_members_when_empty
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
@@ -21,7 +22,8 @@ from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
-from raftalloc.core.scheduler import ordering
+from raftalloc.core.scheduler import ordering, planned_quota
+from raftalloc.core.scheduler.planned_topology import exclude_planned_domains
 from raftalloc.core.scheduler.rejections import (
     capacity_rejection,
     quota_rejection,
@@ -46,6 +48,7 @@ class Blocked:
         has_other_causes: Whether an alternative or a topology rule may have a blocker that the
             bucket does not track.
         shortfall: The violated quota rule, unless it is a resource limit.
+        held_for: The request whose planned start needs the headroom under that rule, or 0.
     """
 
     reason: int
@@ -55,6 +58,12 @@ class Blocked:
     booked: int = 0
     has_other_causes: bool = False
     shortfall: Shortfall | None = None
+    held_for: int = 0
+
+    @property
+    def status(self) -> int:
+        """The status to record for the bucket. `UNKNOWN` is retried after every change."""
+        return queue_buckets.UNKNOWN if self.has_other_causes or self.held_for else self.reason
 
 
 def end_time_ms(state: State, queued: Queued) -> int:
@@ -135,12 +144,31 @@ def try_start(
     `extra_starts` are planned starts to respect in addition to those in the state.
     """
     capacity = FreeCapacity(state)
+    plans: list[PlannedStart] = []
     if state.planned_starts.by_id or extra_starts:
-        capacity.planned_starts = ordering.ProtectedStarts(state, queued, extra_starts)
-    result = _try_option(state, capacity, queued, demand)
-    if isinstance(result, Blocked) and not queued.terms.is_simple:
+        protected = capacity.planned_starts = ordering.ProtectedStarts(state, queued, extra_starts)
+        if state.rules_version >= RULES_2 and (
+            state.queue.buckets.topology_request_count
+            or planned_quota.bounded_quotas(state, queued.agent_type)
+        ):
+            plans = protected.without_claims()
+    return try_around(state, capacity, queued, demand, plans)
+
+
+def try_around(
+    state: State,
+    capacity: FreeCapacity,
+    queued: Queued,
+    demand: Demand,
+    plans: Sequence[PlannedStart],
+) -> list[Placement] | Blocked:
+    """Try each option on `capacity`, respecting the quota and topology needs of `plans`."""
+    narrowed = exclude_planned_domains(state, capacity, queued, plans)
+    capacity = narrowed or capacity
+    result = _try_option(state, capacity, queued, demand, plans)
+    if isinstance(result, Blocked) and (narrowed or not queued.terms.is_simple):
         for number, option in enumerate(compile_options(state, queued, demand)[1:], 1):
-            other = _try_option(state, capacity, queued, option)
+            other = _try_option(state, capacity, queued, option, plans)
             if not isinstance(other, Blocked):
                 return [replace(placement, alternative=number) for placement in other]
         return replace(result, has_other_causes=True)
@@ -161,33 +189,60 @@ def try_relocate(
 
 
 def _try_option(
-    state: State, capacity: FreeCapacity, queued: Queued, demand: Demand
+    state: State,
+    capacity: FreeCapacity,
+    queued: Queued,
+    demand: Demand,
+    plans: Sequence[PlannedStart],
 ) -> list[Placement] | Blocked:
-    members = members_allowed(state, queued, demand)
+    members = members_allowed(state, queued, demand, plans)
     if isinstance(members, Blocked):
         return members
     placements = place_members(state, capacity, queued, demand, end_time_ms(state, queued), members)
     return Blocked(queue_buckets.CAPACITY, members) if placements is None else placements
 
 
-def members_allowed(state: State, queued: Queued, demand: Demand) -> int | Blocked:
+def members_allowed(
+    state: State, queued: Queued, demand: Demand, plans: Sequence[PlannedStart] = ()
+) -> int | Blocked:
     """Return how many members quotas allow at once, bisecting for an elastic gang."""
     members = queued.count if queued.gang else 1
-    blocked = quota_blocker(state, queued, demand, members)
+    blocked = _quota_or_plan_blocker(state, queued, demand, members, plans)
     allowed = queued.terms.gang_min if queued.gang else 0
     if blocked is None or not allowed:
         return members if blocked is None else blocked
     too_many = members
-    blocked = quota_blocker(state, queued, demand, allowed)
+    blocked = _quota_or_plan_blocker(state, queued, demand, allowed, plans)
     if blocked is not None:
         return blocked
     while too_many - allowed > 1:
         middle = (allowed + too_many) // 2
-        if quota_blocker(state, queued, demand, middle) is None:
+        if _quota_or_plan_blocker(state, queued, demand, middle, plans) is None:
             allowed = middle
         else:
             too_many = middle
     return allowed
+
+
+def _quota_or_plan_blocker(
+    state: State, queued: Queued, demand: Demand, members: int, plans: Sequence[PlannedStart]
+) -> Blocked | None:
+    blocked = quota_blocker(state, queued, demand, members)
+    if blocked is not None or not plans:
+        return blocked
+    charge = build_charge(queued, demand, members, end_time_ms(state, queued))
+    conflict = planned_quota.find_conflict(state, charge, plans)
+    if conflict is None:
+        return None
+    plan, rule = conflict
+    return Blocked(
+        queue_buckets.QUOTA,
+        members,
+        rule.row,
+        rule.column,
+        shortfall=rule,
+        held_for=plan.event.request_id,
+    )
 
 
 def place_members(
@@ -301,4 +356,17 @@ def known_options(state: State, queued: Queued) -> Iterator[tuple[Queued, Demand
     """Yield the options whose resource kinds are all registered."""
     for _, option, demand in request_options(state, queued):
         if isinstance(demand, Demand):
+            yield option, demand
+
+
+def required_members(state: State, queued: Queued) -> int:
+    """Return the members that a plan needs quota for. Rules 1 ignore an elastic gang's minimum."""
+    minimum = queued.terms.gang_min if state.rules_version >= RULES_2 else 0
+    return (minimum or queued.count) if queued.gang else 1
+
+
+def options_within_quota(state: State, queued: Queued) -> Iterator[tuple[Queued, Demand]]:
+    """Yield the options that quotas allow now."""
+    for option, demand in known_options(state, queued):
+        if quota_blocker(state, option, demand, required_members(state, option)) is None:
             yield option, demand

@@ -21,10 +21,14 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.fairshare import drf
 from raftalloc.core.model.commands import CRITICAL, FAIR_SHARE, FAIR_TREE, FIFO
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import KINDS_MAX
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.scheduler.precedence import may_pass
+from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.planned_starts import PlannedStart
 from raftalloc.core.state.queue import OVERDUE, PendingRequest
 from raftalloc.core.state.queue_buckets import SlotMask
@@ -33,6 +37,8 @@ from raftalloc.core.state.shares import compare_share_paths
 
 SortKey = tuple[int, int, int]
 """`(-class, share rank, request ID)`. The lowest key is served first."""
+_SELECTED_MAX = 4
+"""Slots that `take_in_order` selects one by one before it sorts the rest."""
 
 
 def next_slot(state: State, slots: SlotMask) -> int:
@@ -51,6 +57,42 @@ def next_slot(state: State, slots: SlotMask) -> int:
     return slot
 
 
+def take_in_order(state: State, slots: SlotMask) -> Iterator[int]:
+    """Yield `next_slot` until the mask is empty, in O(n log n) overall.
+
+    The caller clears each slot that it is given, and may clear others. The order must not change.
+    """
+    for _ in range(_SELECTED_MAX):
+        if (slot := next_slot(state, slots)) < 0:
+            return
+        yield slot
+    for slot in _sorted_slots(state, slots):
+        while slots[slot]:
+            yield slot if _pending_preemptor(state, slot) is None else next_slot(state, slots)
+
+
+def _sorted_slots(state: State, slots: SlotMask) -> list[int]:
+    found = np.flatnonzero(slots)
+    classes, ranks = slot_classes(state)[found], np.zeros(len(found), np.int64)
+    if state.queue.uses_shares():
+        numbers, indexes = np.unique(_requester_numbers(state, slots)[found], return_inverse=True)
+        requesters = [_decode_requester(state, number) for number in numbers.tolist()]
+        by_requester = drf.rank_requesters(state, requesters)
+        ranks = np.array([by_requester[each] for each in requesters], np.int64)[indexes]
+        ranks[classes == OVERDUE] = 0
+    work.spend(len(found))
+    order = np.lexsort((state.queue.buckets.candidate[found], ranks, -classes))
+    return list(found[order].tolist())
+
+
+def slot_classes(state: State) -> Column:
+    """Return the class of each slot's head. The value for an empty slot is arbitrary."""
+    buckets, order = state.queue.buckets, state.queue.settings.order
+    ignores_priority = order in (FIFO, FAIR_SHARE, FAIR_TREE)
+    base = state.queue.base_class(CRITICAL) if ignores_priority else buckets.priority
+    return np.minimum(base + buckets.level, OVERDUE)
+
+
 def _current_request(state: State, slot: int) -> PendingRequest:
     return state.queue.requests[int(state.queue.buckets.candidate[slot])]
 
@@ -67,11 +109,10 @@ def _best_slot(state: State, slots: SlotMask) -> int:
 
 def _top_ranked(state: State, slots: SlotMask) -> SlotMask:
     """Narrow a non-empty mask to the slots tied for the best class and share."""
-    buckets, settings = state.queue.buckets, state.queue.settings
-    if settings.order == FIFO:
+    work.spend(20 + len(slots) // 50)
+    if state.queue.settings.order == FIFO:
         return slots
-    base = CRITICAL if settings.order in (FAIR_SHARE, FAIR_TREE) else buckets.priority
-    classes = np.where(slots, np.minimum(base + buckets.level, OVERDUE), 0)
+    classes = np.where(slots, slot_classes(state), 0)
     highest = classes.item(classes.argmax())
     slots = classes == highest
     if highest < OVERDUE and state.queue.uses_shares():
@@ -107,23 +148,27 @@ def slots_in_order(state: State, count: int) -> Iterator[int]:
 
 def _lowest_share_slots(state: State, slots: SlotMask) -> SlotMask:
     """Narrow a mask to the slots with the lowest share."""
-    buckets = state.queue.buckets
-    requesters = buckets.agent_type
-    if not drf.rank_depends_on_kind(state):
-        if buckets.agent_type_count() == 1:
-            return slots
-    else:
-        _cache_dominant_kinds(state, slots)
-        requesters = requesters * KINDS_MAX + buckets.dominant
+    if not drf.rank_depends_on_kind(state) and state.queue.buckets.agent_type_count() == 1:
+        return slots
+    requesters = _requester_numbers(state, slots)
     numbers = np.flatnonzero(np.bincount(requesters[slots])).tolist()
     if len(numbers) == 1:
         return slots
-    by_requester = {_decode_requester(state, number): number for number in numbers}
+    by_requester = {_decode_requester(state, number): number for number in work.counted(numbers, 5)}
     least = [
         by_requester[requester] for requester in drf.lowest_share_requesters(state, by_requester)
     ]
     selected: SlotMask = slots & np.isin(requesters, np.array(least, np.int64))
     return selected
+
+
+def _requester_numbers(state: State, slots: SlotMask) -> Column:
+    """Encode each slot's fair-share key as a number. Only those in the mask are valid."""
+    buckets = state.queue.buckets
+    if not drf.rank_depends_on_kind(state):
+        return buckets.agent_type
+    _cache_dominant_kinds(state, slots)
+    return buckets.agent_type * KINDS_MAX + buckets.dominant
 
 
 def _decode_requester(state: State, number: int) -> drf.Requester:
@@ -138,7 +183,7 @@ def _cache_dominant_kinds(state: State, slots: SlotMask) -> None:
     if buckets.dominant_version != state.fleet.version:
         buckets.dominant[:] = -1
         buckets.dominant_version = state.fleet.version
-    for slot in np.flatnonzero(slots & (buckets.dominant < 0)).tolist():
+    for slot in work.counted(np.flatnonzero(slots & (buckets.dominant < 0)).tolist(), 10):
         queued = _current_request(state, slot).queued
         _, buckets.dominant[slot] = drf.requester_key(state, queued.agent_type, queued.demand)
 
@@ -149,10 +194,15 @@ def sort_keys(state: State) -> dict[int, SortKey]:
     requests = state.queue.requests
     if state.queue.uses_shares():
         ranks = drf.rank_requesters(
-            state, (requester_key(state, pending.queued) for pending in requests.values())
+            state,
+            (
+                requester_key(state, pending.queued)
+                for pending in work.counted(requests.values(), 3)
+            ),
         )
     key_by_id = {
-        request_id: _sort_key(state, pending, ranks) for request_id, pending in requests.items()
+        request_id: _sort_key(state, pending, ranks)
+        for request_id, pending in work.counted(requests.items(), 5)
     }
     for request_id, pending in requests.items():  # A preemptor has a lower ID, so its key is final.
         if pending.queued.behind in key_by_id:
@@ -271,17 +321,31 @@ class ProtectedStarts:
         """Return the protected starts that use a node or provider."""
         found = self._by_node.get(node_id)
         if found is None:
-            on_node = self._state.planned_starts.on_supplier(node_id)
-            selected = [planned for planned in on_node if self.includes(planned)]
-            selected += [planned for planned in self._extra_starts if node_id in planned.amounts]
-            found = self._by_node[node_id] = selected
+            on_node = list(self._state.planned_starts.on_supplier(node_id))
+            on_node += [planned for planned in self._extra_starts if node_id in planned.amounts]
+            found = self._by_node[node_id] = [each for each in on_node if self.includes(each)]
         return found
 
+    def without_claims(self) -> list[PlannedStart]:
+        """Return the protected starts whose quota and topology rules must be respected too."""
+        state = self._state
+        return [
+            planned
+            for planned in (*state.planned_starts.by_id.values(), *self._extra_starts)
+            if not planned.event.held
+            and self.includes(planned)
+            and not may_pass(state, self._queued, planned)
+        ]
+
     def includes(self, planned: PlannedStart) -> bool:
-        """Return whether the request must respect this stored planned start."""
+        """Return whether the request must respect this planned start."""
         request_id = planned.event.request_id
         if request_id == self._queued.request_id or planned.event.held:
             return request_id != self._queued.request_id
+        if self._state.rules_version >= RULES_2:
+            has_claim = self._queued.request_id in self._state.planned_starts.held
+            if has_claim or (planned.is_hold and may_pass(self._state, self._queued, planned)):
+                return False
         if self._rank is None:
             self._rank = QueueRank(self._state, self._queued)
         return self._rank.is_behind(self._state.queue.requests[request_id])

@@ -2,7 +2,7 @@
 
 A request later in the queue may use the planned capacity only if it ends by `start_ms`. A held
 plan, or claim, belongs to a preemptor: no other request may use the capacity that its victims free,
-even briefly.
+even briefly. A hold belongs to an overdue request, and stays in force after `start_ms`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftalloc.core.model.events import Promised
 from raftalloc.core.state.fleet import Mask
 
 PLANNED_STARTS_MAX = 256
-"""Maximum planned starts, including claims. No more are made at this limit."""
+"""Maximum planned starts. Under rules 2, claims and overdue requests are exempt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +25,16 @@ class PlannedStart:
     event: Promised
     amounts: dict[str, dict[str, int]]
     devices: dict[str, dict[int, int]]
+
+    @property
+    def is_hold(self) -> bool:
+        """Whether the plan waits for allocations that have no end time."""
+        return self.event.expires_ms > 0
+
+    @property
+    def missed_ms(self) -> int:
+        """When the plan is dropped if its request has not started."""
+        return self.event.expires_ms or self.event.start_ms + 1
 
     def is_active(self, at_ms: int) -> bool:
         """Return whether the planned run covers `at_ms`."""
@@ -55,6 +65,7 @@ class PlannedStarts:
         unchecked: Requests whose suppliers changed since their plan was validated. Derived.
         held: Requests whose plan is a claim. Derived.
         version: Incremented on every change. Derived.
+        dropped_count: Incremented when a plan is dropped or replaced. Derived.
     """
 
     def __init__(self) -> None:
@@ -62,6 +73,7 @@ class PlannedStarts:
         self.unchecked: dict[int, None] = {}
         self.held: dict[int, None] = {}
         self.version = 0
+        self.dropped_count = 0
         self.mask_cache: tuple[list[int], Mask, Mask] | None = None
         """For `fastpath.queue_guard`: (planned rows, node mask, that mask without those rows)."""
         self._by_supplier: dict[str, dict[int, None]] = {}
@@ -79,6 +91,7 @@ class PlannedStarts:
     def drop(self, request_id: int) -> PlannedStart | None:
         """Remove and return a request's plan, if any."""
         plan = self.by_id.pop(request_id, None)
+        self.dropped_count += plan is not None
         self.version += 1
         self.unchecked.pop(request_id, None)
         self.held.pop(request_id, None)
@@ -113,7 +126,7 @@ def build_planned_start(event: Promised) -> PlannedStart:
     amounts: dict[str, dict[str, int]] = {}
     devices: dict[str, dict[int, int]] = {}
     kinds, devices_per_member = len(event.demand), len(event.devices) // max(1, event.members)
-    for member in range(event.members):
+    for member in range(event.members if event.suppliers else 0):
         suppliers = event.suppliers[member * kinds : (member + 1) * kinds]
         for (kind, amount), supplier in zip(event.demand, suppliers, strict=True):
             on_supplier = amounts.setdefault(supplier, {})

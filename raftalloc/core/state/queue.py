@@ -31,6 +31,9 @@ FAIR_TREE_ORDERS: Final = (FAIR_TREE, PRIORITY_WITH_FAIR_TREE)
 """Queue orders that use Fair Tree shares."""
 OVERDUE = CRITICAL + 1
 """The highest priority class, reached by ageing and served in arrival order."""
+HOLD_INTERVALS = 2
+"""Length of a request's first hold, in ageing intervals."""
+NOT_OVERDUE_YET = -1
 
 
 @dataclass(slots=True)
@@ -41,6 +44,9 @@ class PendingRequest:
         level: Priority classes gained by ageing.
         next_search_ms: Time of the next victim search, if it may preempt.
         next_plan_ms: Earliest time of the next attempt to plan a start.
+        long_running_ms: Its holds do not wait for open-ended allocations granted before this time.
+            `NOT_OVERDUE_YET` until the first attempt to plan a hold.
+        expired_holds: Number of its holds that expired. Each doubles the length of the next.
         slot: Slot of its queue bucket. Derived.
     """
 
@@ -51,6 +57,8 @@ class PendingRequest:
     level: int = 0
     next_search_ms: int = 0
     next_plan_ms: int = 0
+    long_running_ms: int = NOT_OVERDUE_YET
+    expired_holds: int = 0
     slot: int = field(default=-1, compare=False)
 
     @property
@@ -69,6 +77,8 @@ class Queue:
         self.version = 0
         self.settings = QueueSet()
         self.configured = False
+        # Open-ended allocations granted before this time have outlasted some request's hold.
+        self.long_running_ms = 0
         self._by_type: dict[str, OrderedDict[int, int]] | None = None
 
     def add(
@@ -88,7 +98,7 @@ class Queue:
             self._index_by_type(pending)
         if bucket.head != queued.request_id:
             return False
-        self.buckets.level[bucket.slot] = pending.level
+        self._index_head(pending)
         return True
 
     def remove(self, request_id: int) -> int:
@@ -104,7 +114,7 @@ class Queue:
         bucket = self.buckets.remove(queued)
         if bucket is None or not was_head:
             return 0
-        self.buckets.level[bucket.slot] = self.requests[bucket.head].level
+        self._index_head(self.requests[bucket.head])
         return bucket.head
 
     def age(self, request_id: int, level: int) -> None:
@@ -114,6 +124,17 @@ class Queue:
         self.version += 1
         if self.is_head(pending.queued):
             self.buckets.level[pending.slot] = level
+
+    def defer_planning(self, pending: PendingRequest, until_ms: int) -> None:
+        """Set the earliest time of the next attempt to plan a request's start."""
+        pending.next_plan_ms = until_ms
+        if self.is_head(pending.queued):
+            self._index_head(pending)
+
+    def _index_head(self, head: PendingRequest) -> None:
+        buckets, slot = self.buckets, head.slot
+        buckets.head[slot], buckets.level[slot] = head.queued.request_id, head.level
+        buckets.queued_ms[slot], buckets.next_plan_ms[slot] = head.queued_ms, head.next_plan_ms
 
     def rebuild_buckets(self, split_demand: SplitDemand, kinds: int, *, per_agent: bool) -> None:
         """Regroup all requests in O(pending), optionally into separate buckets per agent."""
@@ -170,6 +191,10 @@ class Queue:
             return pending.level
         earned = (now_ms - pending.queued_ms) // self.settings.ageing_ms
         return max(pending.level, min(earned, max_level))
+
+    def hold_ms(self, pending: PendingRequest) -> int:
+        """Return how long a request's next hold waits for open-ended allocations."""
+        return HOLD_INTERVALS * self.settings.ageing_ms << pending.expired_holds
 
     def search_due_ms(self, pending: PendingRequest) -> int:
         """Return when a bucket's head next searches for victims, or 0 if it cannot preempt."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -35,6 +35,11 @@ QUOTA = 3
 _SLOTS_MIN = 64
 _KINDS_MIN = 16
 _NO_CANDIDATE = np.iinfo(np.int64).max
+NO_DURATION = np.iinfo(np.int64).max
+_ZEROED_ARRAYS = (
+    *("priority", "level", "agent_type", "head", "queued_ms", "next_plan_ms"),
+    *("family", "has_alternatives", "shortest_ms", "has_open_ended"),
+)
 
 
 def bucket_key(queued: Queued, *, per_agent: bool = False) -> BucketKey:
@@ -91,6 +96,17 @@ class QueueBuckets:
         # Dominant kind of each demand as of fleet version `dominant_version`; -1 if not computed.
         self.dominant = np.full(_SLOTS_MIN, -1, np.int64)
         self.dominant_version = -1
+        # For `scheduler.overdue`: the head's ID, arrival time and next planning attempt.
+        self.head = np.zeros(_SLOTS_MIN, np.int64)
+        self.queued_ms = np.zeros(_SLOTS_MIN, np.int64)
+        self.next_plan_ms = np.zeros(_SLOTS_MIN, np.int64)
+        # For `scheduler.pruning`. Buckets of one family differ only in amounts. The durations are
+        # bounds: they include requests that have left the bucket.
+        self.family = np.zeros(_SLOTS_MIN, np.int64)
+        self.has_alternatives = np.zeros(_SLOTS_MIN, np.int64)
+        self.shortest_ms = np.zeros(_SLOTS_MIN, np.int64)
+        self.has_open_ended = np.zeros(_SLOTS_MIN, np.int64)
+        self._families = StringPool()
         self._types = StringPool()
         self._node_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
         self._provider_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
@@ -110,6 +126,11 @@ class QueueBuckets:
             bucket = self._open(key)
             self.priority[bucket.slot] = queued.priority
             self.agent_type[bucket.slot] = self._types.acquire(queued.agent_type)
+            unsized = replace(queued, demand=tuple((kind, 0) for kind, _ in queued.demand))
+            family = repr(bucket_key(unsized, per_agent=self.per_agent))
+            self.family[bucket.slot] = self._families.acquire(family)
+            self.has_alternatives[bucket.slot] = bool(queued.terms.alternatives)
+            self.shortest_ms[bucket.slot] = NO_DURATION
             for needs, kinds, amounts in (
                 (self._node_needs, self._node_kinds, node_needs),
                 (self._provider_needs, self._provider_kinds, provider_needs),
@@ -118,6 +139,10 @@ class QueueBuckets:
                     needs[bucket.slot, column] = amount
                     kinds[column] = None
         bucket.requests[queued.request_id] = None
+        if not queued.duration_ms:
+            self.has_open_ended[bucket.slot] = True
+        elif queued.duration_ms < self.shortest_ms[bucket.slot]:
+            self.shortest_ms[bucket.slot] = queued.duration_ms
         self.topology_request_count += queued.terms.has_topology_rules
         self.requeued_count += queued.behind > 0
         self.candidate[bucket.slot] = bucket.head
@@ -159,8 +184,8 @@ class QueueBuckets:
         assert bucket is not None, "bucket slot is empty"
         return bucket
 
-    def block(self, slot: int, status: int, quota_row: int) -> None:
-        """Record the reason a bucket's head is blocked."""
+    def block(self, slot: int | Column, status: int, quota_row: int) -> None:
+        """Record why one or several buckets are blocked."""
         self.status[slot], self.quota_row[slot] = status, quota_row
 
     def clear_blocker(self, queued: Queued) -> None:
@@ -218,6 +243,11 @@ class QueueBuckets:
         needs = self._node_needs[np.ix_(np.flatnonzero(self.status == CAPACITY), kinds)]
         return kinds, np.ascontiguousarray(needs[needs.any(axis=1)])
 
+    def needs(self, slots: Column, kinds: list[int]) -> Column:
+        """Return the requested amounts, of shape (slots, kinds)."""
+        cells = np.ix_(slots, kinds)
+        return self._node_needs[cells] + self._provider_needs[cells]
+
     def oldest_slot(self, slots: SlotMask) -> int:
         """Return the slot with the oldest candidate. The mask must select at least one."""
         return int(np.where(slots, self.candidate, _NO_CANDIDATE).argmin())
@@ -239,7 +269,10 @@ class QueueBuckets:
         self.status[slot], self.quota_row[slot], self.candidate[slot] = EMPTY, -1, _NO_CANDIDATE
         self._types.release(int(self.agent_type[slot]))
         self._types.sweep()
-        self.priority[slot] = self.level[slot] = self.agent_type[slot] = 0
+        self._families.release(int(self.family[slot]))
+        self._families.sweep()
+        for name in _ZEROED_ARRAYS:
+            getattr(self, name)[slot] = 0
         self._node_needs[slot] = 0
         self._provider_needs[slot] = 0
         self._free.append(slot)
@@ -271,7 +304,7 @@ class QueueBuckets:
             ("candidate", _NO_CANDIDATE),
             ("dominant", -1),
         )
-        for name, fill in (*fills, ("priority", 0), ("level", 0), ("agent_type", 0)):
+        for name, fill in (*fills, *((name, 0) for name in _ZEROED_ARRAYS)):
             longer: Column = np.full(slots, fill, np.int64)
             longer[:old_slots] = getattr(self, name)
             setattr(self, name, longer)

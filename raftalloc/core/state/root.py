@@ -68,19 +68,21 @@ class FreedResources:
         rows: Fleet rows that gained free capacity.
         quotas: Quota rows that gained headroom.
         granted: An allocation started while requests with spread or affinity rules were pending.
+        plans: A planned start was dropped or may have lost rank, which can free the quota it kept.
     """
 
     everything: bool = True
     rows: dict[int, None] = field(default_factory=dict)
     quotas: dict[int, None] = field(default_factory=dict)
     granted: bool = False
+    plans: bool = False
 
     def any(self) -> bool:
         """Return whether an admission pass is needed."""
-        return self.everything or self.granted or bool(self.rows) or bool(self.quotas)
+        return self.everything or self.granted or self.plans or bool(self.rows or self.quotas)
 
     def clear(self) -> None:
-        self.everything = self.granted = False
+        self.everything = self.granted = self.plans = False
         self.rows.clear()
         self.quotas.clear()
 
@@ -244,6 +246,8 @@ class State:
     def mark_plan_freed(self, request_id: int) -> None:
         """Mark a plan's resources as freed, so that the requests it blocked are retried."""
         plan = self.planned_starts.by_id.get(request_id)
+        if plan is not None and self.rules_version > GENESIS_RULES:
+            self.freed.plans = True
         for node_id in plan.amounts if plan else ():
             row = self.fleet.row(node_id)
             if row >= 0:

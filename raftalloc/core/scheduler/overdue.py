@@ -1,0 +1,112 @@
+"""Select the overdue requests whose start must be planned before another request overtakes them.
+
+Unlike backfill, this looks at the whole queue, so requests that cannot be planned hide no others.
+Work is bounded by limiting the plans ahead of a request and the rate of failed searches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.scheduler import ordering
+from raftalloc.core.scheduler.feasibility import options_within_quota
+from raftalloc.core.state.planned_starts import PlannedStart
+from raftalloc.core.state.queue import NOT_OVERDUE_YET, OVERDUE, PendingRequest
+from raftalloc.core.state.queue_buckets import SlotMask
+from raftalloc.core.state.root import State
+
+PLANS_MAX = 32
+"""An overdue request gets no plan while this many earlier ones have one."""
+FAILURES_MAX = 32
+"""Searches pause while this many overdue requests wait to repeat a failed one."""
+
+
+def is_overdue(state: State, pending: PendingRequest) -> bool:
+    """Return whether a request is protected from starvation, which needs rules 2.
+
+    FIFO puts every request in the overdue class, so it must also have waited one interval.
+    """
+    return (
+        state.rules_version >= RULES_2
+        and 0 < state.queue.settings.ageing_ms <= state.now_ms - pending.queued_ms
+        and ordering.priority_class(state, pending.queued.priority, pending) == OVERDUE
+    )
+
+
+def overdue_slots(state: State) -> SlotMask:
+    """Select the buckets whose head `is_overdue`."""
+    buckets, ageing_ms = state.queue.buckets, state.queue.settings.ageing_ms
+    if state.rules_version < RULES_2 or not ageing_ms:
+        return np.zeros(len(buckets.status), np.bool_)
+    slots: SlotMask = buckets.all_slots() & (buckets.queued_ms <= state.now_ms - ageing_ms)
+    if slots.any():
+        slots &= ordering.slot_classes(state) == OVERDUE
+    return slots
+
+
+def may_hold(state: State, pending: PendingRequest) -> bool:
+    """Return whether a request's plan may wait for allocations that have no end time."""
+    return is_overdue(state, pending)
+
+
+def unplanned(
+    state: State, overtaker: Queued | None = None, new_starts: Sequence[PlannedStart] = ()
+) -> Iterator[Queued]:
+    """Yield the overdue heads that are due for a search, least recently tried first.
+
+    Only those ahead of `overtaker` count, if it is given. The caller may append to `new_starts`
+    while it iterates.
+    """
+    queue, buckets = state.queue, state.queue.buckets
+    slots = overdue_slots(state)
+    if not slots.any():
+        return
+    deferred = slots & (buckets.next_plan_ms > state.now_ms)
+    slots &= ~deferred
+    own = queue.requests.get(overtaker.request_id) if overtaker else None
+    if own and ordering.priority_class(state, own.queued.priority, own) == OVERDUE:
+        slots &= buckets.head < own.queued.request_id
+    plans = state.planned_starts.by_id
+    for request_id, plan in plans.items():
+        slot = queue.requests[request_id].slot
+        if slots[slot] and buckets.head[slot] == request_id:
+            slots[slot] = _is_outdated(state, plan)
+    for _ in range(FAILURES_MAX - np.count_nonzero(deferred)):
+        _apply_plan_limits(state, slots, [*plans.values(), *new_starts])
+        found = np.flatnonzero(slots)
+        if not len(found):
+            return
+        tried_ms = np.maximum(buckets.next_plan_ms[found], buckets.queued_ms[found])
+        head = queue.requests[int(buckets.head[found[tried_ms == tried_ms.min()]].min())]
+        slots[head.slot] = False
+        if overtaker is None or ordering.is_ahead(state, head, overtaker):
+            yield head.queued
+
+
+def _is_outdated(state: State, plan: PlannedStart) -> bool:
+    """Return whether a plan predates the right to a hold, or holds only quota that is now free."""
+    pending = state.queue.requests[plan.event.request_id]
+    if plan.event.held:
+        return False
+    if not plan.amounts:
+        return any(options_within_quota(state, pending.queued))
+    return pending.long_running_ms == NOT_OVERDUE_YET
+
+
+def _apply_plan_limits(state: State, slots: SlotMask, plans: list[PlannedStart]) -> None:
+    """Clear the slots behind `PLANS_MAX` overdue plans, or behind `depth` of their agent type."""
+    queue, buckets = state.queue, state.queue.buckets
+    ids = sorted({plan.event.request_id: None for plan in plans if not plan.event.held})
+    owners = [queue.requests[each] for each in ids if is_overdue(state, queue.requests[each])]
+    if len(owners) >= PLANS_MAX:
+        slots &= buckets.head <= owners[PLANS_MAX - 1].queued.request_id
+    counts: dict[int, int] = {}
+    for owner in owners:
+        agent_type = buckets.agent_type.item(owner.slot)
+        counts[agent_type] = counts.get(agent_type, 0) + 1
+        if counts[agent_type] == max(1, queue.backfill_depth()):
+            slots &= (buckets.agent_type != agent_type) | (buckets.head <= owner.queued.request_id)

@@ -1,0 +1,207 @@
+"""Forecast quota headroom, so that a planned start covers quota as well as capacity.
+
+A request delays a planned start if it is still running then, and takes headroom that the plan needs
+under some rule. Budgets are not forecast: they are consumed over time, and no release refills them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.placement.timeline import allocations_released_by
+from raftalloc.core.quota import burst, checks
+from raftalloc.core.quota.checks import Charge, Shortfall
+from raftalloc.core.state.lending import NO_LIMIT, parent_load_delta
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.planned_starts import PlannedStart
+from raftalloc.core.state.root import State
+
+_COUNT = -1
+"""The column that stands for the number of allocations."""
+_NO_ROWS: Column = np.zeros(0, np.int64)
+
+
+class QuotaForecast:
+    """Quota usage at `at_ms`, when the allocations in rows `ended` are gone."""
+
+    def __init__(self, state: State, at_ms: int, ended: Column = _NO_ROWS) -> None:
+        self._state, self._at_ms, self._ended = state, max(at_ms, state.now_ms), ended
+        self._released: dict[tuple[int, str], dict[int, int]] = {}
+
+    def allows(self, charge: Charge, others: Sequence[Charge]) -> bool:
+        """Return whether `charge` could start in addition to `others`."""
+        return not self.shortfalls(charge, others)
+
+    def shortfalls(self, charge: Charge, others: Sequence[Charge]) -> list[Shortfall]:
+        """Return the rules that `charge` would violate in addition to `others`."""
+        return [rule for rule in self._rules(charge, others) if rule.free < rule.requested]
+
+    def conflict(
+        self, planned: Charge, others: Sequence[Charge], new: Sequence[Charge]
+    ) -> Shortfall | None:
+        """Return a rule under which `new` takes headroom that `planned` needs, as it was before."""
+        without, with_new = self._rules(planned, others), self._rules(planned, [*others, *new])
+        for before, after in zip(without, with_new, strict=True):
+            if after.free < min(after.requested, before.free):
+                return before
+        return None
+
+    def _rules(self, charge: Charge, others: Sequence[Charge]) -> Iterator[Shortfall]:
+        """Yield the headroom under every hard rule that applies to a charge, violated or not."""
+        quotas = self._state.quotas
+        chain = list(quotas.chain(quotas.charged_row(charge.agent_type)))
+        for row in chain:
+            if row not in quotas.soft:
+                yield from self._limits(charge, others, row)
+        if quotas.lending.active:
+            for column, _ in charge.parts:
+                yield from self._borrowing(charge, others, chain, column)
+        if quotas.agent_usage.active:
+            yield from self._agent_limits(charge, others, chain)
+
+    def _limits(self, charge: Charge, others: Sequence[Charge], row: int) -> Iterator[Shortfall]:
+        state, quotas = self._state, self._state.quotas
+        for column, amount in charge.parts:
+            limit, requested = quotas.limit.item(row, column), amount * charge.members
+            if limit == NO_LIMIT:
+                continue
+            if requested > limit:
+                limit = burst.max_limit(state, charge.priority, row, column)
+            used = quotas.charged(row, column) + self._change(row, column, others)
+            used += checks.booked_peak(state, row, column, self._at_ms, charge.until_ms)
+            yield Shortfall(checks.LIMIT, row, column, requested, limit - used, limit)
+        if row in quotas.allocations_max:
+            limit = quotas.allocations_max[row]
+            free = limit - quotas.allocations[row] - self._change(row, _COUNT, others)
+            yield Shortfall(checks.ALLOCATIONS, row, _COUNT, charge.members, free, limit)
+
+    def _borrowing(
+        self, charge: Charge, others: Sequence[Charge], chain: list[int], column: int
+    ) -> Iterator[Shortfall]:
+        state = self._state
+        if next(state.quotas.lending.bounds(chain, column), None) is None:
+            return
+        lending = copy(state.quotas.lending)
+        load = lending.load = lending.load.copy()
+        for leaf, amount in self._changes(column, others):
+            change = amount
+            for row in state.quotas.chain(leaf):
+                before = load.item(row, column)
+                load[row, column] = min(before + change, NO_LIMIT)
+                change = parent_load_delta(before, change, lending.private.item(row, column))
+
+        def booked(row: int) -> int:
+            return checks.booked_peak(state, row, column, self._at_ms, charge.until_ms)
+
+        for headroom in lending.bounds(chain, column, booked):
+            yield checks.borrowing_shortfall(state, headroom, column, _total(charge, column))
+
+    def _agent_limits(
+        self, charge: Charge, others: Sequence[Charge], chain: list[int]
+    ) -> Iterator[Shortfall]:
+        quotas, agent = self._state.quotas, charge.agent_id
+        limits = list(quotas.agent_usage.effective_limits(chain))
+        if count := quotas.agent_usage.effective_count_limit(chain):
+            limits.append((count[0], _COUNT, count[1]))
+        for row, column, limit in limits:
+            if row not in quotas.soft and (requested := _total(charge, column)):
+                used = checks.held_by_agent(self._state, agent, row, column)
+                used += self._change(row, column, others, agent)
+                rule = checks.AGENT_ALLOCATIONS if column == _COUNT else checks.AGENT
+                yield Shortfall(rule, row, column, requested, limit - used, limit)
+
+    def _change(self, row: int, column: int, others: Sequence[Charge], agent: str = "") -> int:
+        """Return the change in a subtree's usage, or in one agent's part of it."""
+        changes, quotas = self._changes(column, others, agent), self._state.quotas
+        return sum(amount for leaf, amount in changes if quotas.in_subtree(leaf, row))
+
+    def _changes(
+        self, column: int, others: Sequence[Charge], agent: str = ""
+    ) -> Iterator[tuple[int, int]]:
+        """Yield `(quota row, change in usage)` for the releases and for `others`."""
+        if (column, agent) not in self._released:
+            self._released[column, agent] = self._sum_released(column, agent)
+        for leaf, amount in work.counted(self._released[column, agent].items(), 2):
+            yield leaf, -amount
+        for other in work.counted(others, 2):
+            if agent in ("", other.agent_id):
+                yield self._state.quotas.charged_row(other.agent_type), _total(other, column)
+
+    def _sum_released(self, column: int, agent: str) -> dict[int, int]:
+        state, rows = self._state, self._ended
+        if rows is _NO_ROWS:
+            return {}
+        work.spend(50 + len(rows) // 10)
+        columns = state.allocations.table.columns
+        rows = rows[columns["replaces"][rows] == 0]  # A migration is charged to the original.
+        if agent:
+            rows = rows[columns["agent"][rows] == state.strings.find(agent)]
+        totals = np.zeros(len(state.quotas.parents), np.int64)
+        if column == _COUNT:
+            np.add.at(totals, columns["quota"][rows], 1)
+        else:
+            amounts = np.where(columns["kinds"][rows] == column, columns["amounts"][rows], 0)
+            np.add.at(totals, columns["quota"][rows], amounts.sum(axis=1))
+            for each in () if agent else state.reservations.by_id.values():
+                if each.open and each.event.end_ms <= self._at_ms:
+                    undrawn = each.remaining.get(state.kinds.names[column], 0)
+                    totals[state.quotas.row(each.event.agent_type)] += undrawn
+        return {leaf: totals.item(leaf) for leaf in np.flatnonzero(totals).tolist()}
+
+
+def _total(charge: Charge, column: int) -> int:
+    return charge.members * (1 if column == _COUNT else dict(charge.parts).get(column, 0))
+
+
+def planned_charge(state: State, plan: PlannedStart) -> Charge:
+    """Return the charge that a request will make at its planned start."""
+    event, queued = plan.event, state.queue.requests[plan.event.request_id].queued
+    parts = tuple(state.kinds.columns(event.demand).items())
+    return Charge(
+        queued.agent_type,
+        queued.agent_id,
+        parts,
+        event.members,
+        event.end_ms,
+        priority=queued.priority,
+    )
+
+
+def active_charges(state: State, plans: Iterable[PlannedStart], at_ms: int) -> list[Charge]:
+    """Return the charges of the plans that cover `at_ms`."""
+    return [planned_charge(state, plan) for plan in plans if plan.is_active(at_ms)]
+
+
+def bounded_quotas(state: State, agent_type: str) -> list[int]:
+    """Return the rows on an agent type's quota path that may bound its usage."""
+    quotas = state.quotas
+    chain = quotas.chain(quotas.charged_row(agent_type))
+    return [row for row in chain if row in quotas.specs or quotas.limit[row].min() < NO_LIMIT]
+
+
+def find_conflict(
+    state: State, charge: Charge, plans: Sequence[PlannedStart]
+) -> tuple[PlannedStart, Shortfall] | None:
+    """Return the first of `plans` that a charge would leave short of quota, and the rule."""
+    quotas, bounded = state.quotas, bounded_quotas(state, charge.agent_type)
+    if not bounded:
+        return None
+    charges = [(plan, planned_charge(state, plan)) for plan in plans]
+    for plan, planned in work.counted(charges):
+        start_ms = plan.event.start_ms
+        is_shared = quotas.in_subtree(quotas.charged_row(planned.agent_type), bounded[-1])
+        if not is_shared or 0 < charge.until_ms <= start_ms:
+            continue
+        others = [
+            each for other, each in charges if other is not plan and other.is_active(start_ms)
+        ]
+        # The first forecast counts no releases, which usually saves a pass over all allocations.
+        if QuotaForecast(state, start_ms).conflict(planned, others, [charge]):
+            forecast = QuotaForecast(state, start_ms, allocations_released_by(state, start_ms))
+            if shortfall := forecast.conflict(planned, others, [charge]):
+                return plan, shortfall
+    return None

@@ -1,0 +1,39 @@
+"""Keep new allocations from breaking the topology rules of a request with a planned start."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.placement_spec import IMPLIED_LABELS
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.state.planned_starts import PlannedStart
+from raftalloc.core.state.root import State
+
+
+def exclude_planned_domains(
+    state: State, capacity: FreeCapacity, queued: Queued, plans: Sequence[PlannedStart]
+) -> FreeCapacity | None:
+    """Return a copy with nothing free where the request would count against a plan's rules.
+
+    Those are its hard spread and anti-affinity rules. Return None if no such rule applies.
+    """
+    if not plans or not state.queue.buckets.topology_request_count:
+        return None
+    values = (queued.agent_id, queued.agent_type, queued.workflow_id)
+    labels = (*queued.terms.labels, *zip(IMPLIED_LABELS, values, strict=True))
+    narrowed: FreeCapacity | None = None
+    for plan in plans:
+        if 0 < queued.duration_ms <= plan.event.start_ms - state.now_ms:
+            continue
+        terms = state.queue.requests[plan.event.request_id].queued.terms
+        for rule in terms.spread + tuple(each for each in terms.affinity if each.anti):
+            if not rule.soft and rule.label in labels:
+                domains = state.fleet.domains(rule.key)
+                rows = [row for row in map(state.fleet.row, plan.amounts) if row >= 0]
+                excluded = np.isin(domains, domains[rows]) & (domains >= 0) & state.fleet.is_node
+                narrowed = narrowed or capacity.copy()
+                narrowed.free[np.flatnonzero(excluded)] = 0
+    return narrowed

@@ -1,0 +1,84 @@
+"""Rule out many queue buckets at once, so that an admission pass need not try each of them.
+
+Pruning never changes a decision. It removes only buckets that an attempt would find blocked.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from raftalloc.core.model.events import Queued
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.scheduler.feasibility import Blocked, compile_request, try_start
+from raftalloc.core.state import queue_buckets
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.queue_buckets import NO_DURATION, SlotMask
+from raftalloc.core.state.root import State
+
+GROUP_MIN = 16
+"""Fewer buckets than this are cheaper to try one by one."""
+PROBES_MAX = 32
+"""Maximum groups probed per family."""
+
+
+def prune_oversized(state: State, candidates: SlotMask) -> None:
+    """Remove and block the buckets that need more of some kind than any node has free."""
+    if np.count_nonzero(candidates) < GROUP_MIN:
+        return
+    fleet, buckets = state.fleet, state.queue.buckets
+    most_free = fleet.matrix.free[np.flatnonzero(fleet.is_ready)].max(axis=0, initial=0)
+    fitting = buckets.filter_fitting(most_free, candidates.copy())
+    slots = np.flatnonzero(candidates & ~fitting & (buckets.has_alternatives == 0))
+    buckets.block(slots, queue_buckets.CAPACITY, -1)
+    candidates[slots] = False
+
+
+def prune_family(state: State, candidates: SlotMask, failed: Queued, keep: list[int]) -> None:
+    """Remove and block the buckets that differ from `failed` only in size and cannot start either.
+
+    This is branch and bound: if a group's smallest amounts for its shortest duration are blocked,
+    so is the whole group. Otherwise it is halved. `failed` must rank ahead of all candidates, so
+    that they respect every planned start that it does. The slots in `keep` are left alone.
+    """
+    terms, buckets = failed.terms, state.queue.buckets
+    if failed.behind or (failed.gang and (terms.gang_layout or terms.has_topology_rules)):
+        return  # The rank is borrowed, or greedy placement may fail where a larger gang succeeds.
+    requests = state.queue.requests
+    family = candidates & (buckets.family == buckets.family[requests[failed.request_id].slot])
+    family[keep + [requests[owner].slot for owner in state.planned_starts.by_id]] = False
+    kinds = [kind for kind, _ in failed.demand]
+    groups = [np.flatnonzero(family)]
+    for _ in range(PROBES_MAX):
+        if not groups or len(groups[0]) < GROUP_MIN:
+            return
+        slots = groups.pop(0)
+        needs = buckets.needs(slots, [state.kinds.column(kind) for kind in kinds])
+        smallest = replace(
+            failed, demand=tuple(zip(kinds, needs.min(axis=0).tolist(), strict=True))
+        )
+        blocker = _common_blocker(state, smallest, slots)
+        if blocker is not None:
+            buckets.block(slots, *blocker)
+            candidates[slots] = False
+        else:
+            widest = (needs.max(axis=0) // needs.min(axis=0)).argmax()
+            groups += np.array_split(slots[needs[:, widest].argsort(kind="stable")], 2)
+
+
+def _common_blocker(state: State, smallest: Queued, slots: Column) -> tuple[int, int] | None:
+    """Return a status and quota row if `smallest` is blocked for every duration in the slots."""
+    buckets, demand = state.queue.buckets, compile_request(state, smallest)
+    assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
+    shortest_ms = int(buckets.shortest_ms[slots].min())
+    # Budgets and reservations can admit a request without a duration but no request with one.
+    durations = [0] if buckets.has_open_ended[slots].any() else []
+    durations += [shortest_ms] if shortest_ms != NO_DURATION else []
+    found = []
+    for duration_ms in durations:
+        result = try_start(state, replace(smallest, duration_ms=duration_ms), demand)
+        if not isinstance(result, Blocked):
+            return None
+        found.append((result.status, result.quota_row))
+    return found[0] if found[0] == found[-1] else (queue_buckets.UNKNOWN, -1)

@@ -1,0 +1,213 @@
+"""Find the earliest time at which a pending request has both capacity and quota.
+
+A search relies on the end times of allocations, reservations and earlier plans. For an overdue
+request it may also assume that open-ended allocations end. The result is then a hold, which keeps
+freed resources for the request until it expires.
+
+Allocations that outlast a hold are not awaited again, so one that never ends idles resources once.
+The request's next hold is twice as long, so one of them eventually outlasts any finite run time.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from raftalloc.core.model.commands import BEST_FIT
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.quota import checks
+from raftalloc.core.scheduler import ordering, overdue
+from raftalloc.core.scheduler.feasibility import (
+    build_charge,
+    end_time_ms,
+    known_options,
+    options_within_quota,
+    place_members,
+    required_members,
+)
+from raftalloc.core.scheduler.forecast import (
+    EarlierStarts,
+    IntervalCapacity,
+    ReleaseForecast,
+    known_ends,
+    open_ended_rows,
+)
+from raftalloc.core.scheduler.planned_quota import QuotaForecast, active_charges, bounded_quotas
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.queue import NOT_OVERDUE_YET, PendingRequest
+from raftalloc.core.state.root import State
+
+SCAN_MAX = 32
+"""Consecutive start times tried per search. Rules 2 then go on in doubling steps."""
+_NEVER_MS = 1 << 62
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """A possible start of one option. A hold has `expires_ms`, and no placements if only on quota."""
+
+    option: Queued
+    members: int
+    placements: list[Placement]
+    start_ms: int
+    end_ms: int
+    expires_ms: int = 0
+
+
+def earliest_start(
+    forecast: ReleaseForecast, queued: Queued, extra_starts: EarlierStarts
+) -> Start | None:
+    """Find a request's earliest start that respects the plans ahead of it, if any."""
+    state, pending = forecast.state, forecast.state.queue.requests[queued.request_id]
+    plans = (*ordering.planned_starts_ahead(state, queued), *extra_starts)
+    ahead = tuple({plan.event.request_id: plan for plan in plans}.values())
+    best = _Search(forecast, pending, ahead, np.zeros(0, np.int64)).run()
+    if not overdue.may_hold(state, pending):
+        return best
+    hold_ms = state.queue.hold_ms(pending)
+    for awaited in _awaitable(state, pending):
+        if best and best.start_ms < min(state.now_ms + hold_ms, queued.deadline_ms):
+            break
+        start = _Search(forecast, pending, ahead, awaited).run()
+        if start is None or (best and best.start_ms <= start.start_ms):
+            continue
+        # A more certain start is worth waiting for, but not for longer than the hold would last.
+        if best is None or best.start_ms >= min(start.start_ms + hold_ms, queued.deadline_ms):
+            best = _to_hold(state, start, hold_ms)
+    return best
+
+
+def _awaitable(state: State, pending: PendingRequest) -> Iterator[Column]:
+    """Yield the allocations that a hold may wait for: first only recent ones, then all."""
+    is_first = pending.long_running_ms == NOT_OVERDUE_YET
+    since_ms = state.queue.long_running_ms if is_first else pending.long_running_ms
+    rows = open_ended_rows(state, since_ms)
+    recent = open_ended_rows(state, state.now_ms - state.queue.hold_ms(pending))
+    if 0 < len(recent) < len(rows):
+        yield recent
+    if len(rows):
+        yield rows
+
+
+def _to_hold(state: State, start: Start, hold_ms: int) -> Start:
+    """Extend a start into a hold. It keeps no capacity if only quota is short."""
+    ((option, demand),) = known_options(state, start.option)
+    capacity = FreeCapacity(state)
+    capacity.planned_starts = ordering.ProtectedStarts(state, option)
+    lacks_only_quota = not any(
+        options_within_quota(state, state.queue.requests[option.request_id].queued)
+    ) and place_members(state, capacity, option, demand, end_time_ms(state, option), start.members)
+    return replace(
+        start,
+        placements=[] if lacks_only_quota else start.placements,
+        end_ms=start.end_ms + hold_ms if start.end_ms else 0,
+        expires_ms=start.start_ms + hold_ms,
+    )
+
+
+class _Search:
+    """One search, which assumes that the open-ended allocations in rows `awaited` have ended."""
+
+    def __init__(
+        self,
+        forecast: ReleaseForecast,
+        pending: PendingRequest,
+        ahead: EarlierStarts,
+        awaited: Column,
+    ) -> None:
+        state = self._state = forecast.state
+        self._queued, self._ahead, self._is_hold = pending.queued, ahead, len(awaited) > 0
+        self._capacity = IntervalCapacity(forecast, ahead, awaited)
+        self._times = known_ends(forecast, ahead)
+        if self._is_hold:
+            self._times = np.insert(self._times, 0, state.now_ms)
+        self._plans_quota = state.rules_version >= RULES_2 and bool(
+            bounded_quotas(state, pending.queued.agent_type)
+        )
+
+    def run(self) -> Start | None:
+        """Return the earliest start of any option. The first listed wins a tie."""
+        state = self._state
+        options = known_options if state.rules_version >= RULES_2 else options_within_quota
+        starts = (self._plan_option(*each) for each in options(state, self._queued))
+        return min(filter(None, starts), key=lambda start: start.start_ms, default=None)
+
+    def _plan_option(self, option: Queued, demand: Demand) -> Start | None:
+        state, times = self._state, self._times
+        if self._is_hold:
+            demand = replace(demand, policy=BEST_FIT, spec=replace(demand.spec, scorers=()))
+
+        def has_capacity(at_ms: int) -> bool:
+            return bool(self._place(self._capacity.upper_bound(at_ms), option, demand, at_ms))
+
+        # A placement spec can add topology rules or alternatives, so do not cache its failure.
+        if self._queued.terms == NO_PLACEMENT_SPEC and not has_capacity(_NEVER_MS):
+            state.unplannable[option.request_id] = None  # Until long-term capacity increases.
+            return None
+        if self._lacks_budget(option, demand):
+            return None
+
+        def may_fit(index: int) -> bool:
+            at_ms = times.item(index)
+            return self._has_quota(option, demand, at_ms, at_ms + 1, ()) and has_capacity(at_ms)
+
+        for index in self._indexes_from(bisect_left(range(len(times)), True, key=may_fit)):
+            start_ms = times.item(index)
+            for end_ms in self._possible_ends(option, start_ms):
+                if not self._has_quota(option, demand, start_ms, end_ms, self._ahead):
+                    continue
+                capacity = self._capacity.free_during(start_ms, end_ms)
+                if placements := self._place(capacity, option, demand, start_ms):
+                    return Start(option, len(placements), placements, start_ms, end_ms)
+        return None
+
+    def _indexes_from(self, first: int) -> Iterator[int]:
+        last = len(self._times) - 1
+        yield from range(first, min(first + SCAN_MAX, last + 1))
+        index, step = first + SCAN_MAX - 1, 1
+        while self._state.rules_version >= RULES_2 and index < last:
+            index, step = min(index + step, last), 2 * step
+            yield index
+
+    def _possible_ends(self, option: Queued, start_ms: int) -> Iterator[int]:
+        yield start_ms + option.duration_ms if option.duration_ms else 0
+
+    def _place(
+        self, capacity: FreeCapacity, option: Queued, demand: Demand, at_ms: int
+    ) -> list[Placement] | None:
+        state = self._state
+        # Quota is checked, and resources are held, only for an elastic gang's minimum.
+        members = required_members(state, option) if self._is_hold or self._plans_quota else 0
+        return place_members(state, capacity, option, demand, 0, members)
+
+    def _has_quota(
+        self, option: Queued, demand: Demand, start_ms: int, end_ms: int, plans: EarlierStarts
+    ) -> bool:
+        """Check quota at the start, and at each start of `plans` during the run."""
+        if not self._plans_quota:
+            return True
+        state = self._state
+        charge = build_charge(option, demand, required_members(state, option), end_ms)
+        starts = (max(start_ms, plan.event.start_ms) for plan in plans)
+        return all(
+            QuotaForecast(state, at_ms, self._capacity.ended_by(at_ms)).allows(
+                charge, active_charges(state, plans, at_ms)
+            )
+            for at_ms in dict.fromkeys((start_ms, *starts))
+            if not end_ms or at_ms < end_ms
+        )
+
+    def _lacks_budget(self, option: Queued, demand: Demand) -> bool:
+        state = self._state
+        members = required_members(state, option)
+        charge = build_charge(option, demand, members, end_time_ms(state, option))
+        return any(
+            each.rule in checks.BUDGET_RULES for each in checks.find_shortfalls(state, charge)
+        )
