@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.model.events import DRAINING
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, kind_scope
 from raftalloc.core.placement.timeline import project_row
@@ -26,6 +27,7 @@ from raftalloc.core.state.root import State
 from raftalloc.core.throttle.invariants import check_throttle
 
 Sums = dict[tuple[int, int], int]
+_ROW_COST = 10
 
 
 def check(state: State) -> list[str]:
@@ -53,7 +55,7 @@ def check(state: State) -> list[str]:
 
 def _used_by_row(state: State) -> Sums:
     sums: Sums = {}
-    for row in state.allocations.rows.values():
+    for row in work.counted(state.allocations.rows.values(), _ROW_COST):
         for kind, amount, supplier in state.allocations.parts(row):
             sums[supplier, kind] = sums.get((supplier, kind), 0) + amount
     return sums
@@ -75,7 +77,7 @@ def _held_by_row(state: State) -> Sums:
 def _check_matrix(state: State) -> Iterator[str]:
     """Check the capacity matrix against active allocations and open reservations."""
     matrix, used, held = state.fleet.matrix, _used_by_row(state), _held_by_row(state)
-    for row, node_id in enumerate(state.fleet.ids):
+    for row, node_id in work.counted(enumerate(state.fleet.ids), _ROW_COST):
         score = 0
         for kind, name in enumerate(state.kinds.names):
             capacity = int(matrix.capacity[row, kind])
@@ -105,7 +107,7 @@ def _check_devices(state: State) -> Iterator[str]:
     """Check per-GPU accounting, and that no GPU is overcommitted."""
     used: Sums = {}
     held: Sums = {}
-    for row in state.allocations.rows.values():
+    for row in work.counted(state.allocations.rows.values(), _ROW_COST):
         node, units = (
             state.allocations.get(row, "node"),
             state.allocations.get(row, "device_amount"),
@@ -125,7 +127,7 @@ def _check_devices(state: State) -> Iterator[str]:
         for device, units in reservation.devices.items():
             held[node, device] = held.get((node, device), 0) + units
     fleet = state.fleet
-    for row, event in enumerate(fleet.registered):
+    for row, event in work.counted(enumerate(fleet.registered), _ROW_COST):
         count = len(event.devices) if event else 0
         for device in range(fleet.device_used.shape[1]):
             key = row, device
@@ -146,7 +148,7 @@ def _check_quotas(state: State) -> Iterator[str]:
     quotas = state.quotas
     used: Sums = {}
     counts: dict[int, int] = {}
-    for row in state.allocations.rows.values():
+    for row in work.counted(state.allocations.rows.values(), _ROW_COST):
         for ancestor in quotas.chain(state.allocations.get(row, "quota")):
             counts[ancestor] = counts.get(ancestor, 0) + 1
             for kind, amount, _ in state.allocations.parts(row):
@@ -157,7 +159,7 @@ def _check_quotas(state: State) -> Iterator[str]:
             for name, amount in reservation.remaining.items():
                 key = ancestor, state.kinds.column(name)
                 held[key] = held.get(key, 0) + amount
-    for row in quotas.rows_in_order():
+    for row in work.counted(quotas.rows_in_order(), _ROW_COST):
         name = quotas.names[row]
         if quotas.allocations[row] != counts.get(row, 0):
             yield f"quota {name}: allocation count {quotas.allocations[row]}, should be {counts.get(row, 0)}"
@@ -173,15 +175,18 @@ def _check_lending(state: State) -> Iterator[str]:
     quotas, lending = state.quotas, state.quotas.lending
     if not lending.active:
         return
+    children_of: dict[int, list[int]] = {}
+    for row in quotas.rows_in_order():
+        children_of.setdefault(quotas.parents[row], []).append(row)
     deep_first = sorted(quotas.rows_in_order(), key=lambda row: -len(list(quotas.chain(row))))
     for kind, name in enumerate(state.kinds.names):
         child_quota: dict[int, int] = {}
         load: dict[int, int] = {}
-        for row in deep_first:
+        for row in work.counted(deep_first, _ROW_COST):
             parent, limit = quotas.parents[row], int(lending.lending[row, kind])
             quota = child_quota.pop(row, 0) + max(0, int(lending.nominal[row, kind]))
             private = max(0, quota - limit) if limit != NO_LIMIT else 0
-            children = [other for other in deep_first if quotas.parents[other] == row]
+            children = children_of.get(row, ())
             direct = quotas.charged(row, kind) - sum(
                 quotas.charged(child, kind) for child in children
             )
@@ -201,7 +206,7 @@ def _check_agent_usage(state: State) -> Iterator[str]:
     if not state.quotas.agent_usage.active:
         return
     sums: dict[tuple[str, int, int], int] = {}
-    for row in state.allocations.rows.values():
+    for row in work.counted(state.allocations.rows.values(), _ROW_COST):
         agent, quota = (
             state.strings.text(state.allocations.get(row, "agent")),
             state.allocations.get(row, "quota"),
@@ -245,7 +250,7 @@ def _check_budgets(state: State) -> Iterator[str]:
                 yield f"{name}: spending is negative or the period ended without a renewal"
             if account.threshold_at(now_ms) and not account.idle:
                 yield f"{name}: threshold {account.threshold_at(now_ms)}/1000 was reached but not reported"
-    for row in state.allocations.rows.values():
+    for row in work.counted(state.allocations.rows.values(), _ROW_COST):
         allocation_id, preemptor = (
             state.allocations.get(row, "id"),
             state.allocations.get(row, "preemptor"),
@@ -259,7 +264,7 @@ def _check_delegations(state: State) -> Iterator[str]:
     """Check that balance, prepayments and child delegations fit the delegated amount."""
     table, now_ms = state.delegations, state.now_ms
     expected_prepaid: dict[tuple[str, str], int] = {}
-    for row in state.allocations.rows.values():
+    for row in work.counted(state.allocations.rows.values(), _ROW_COST):
         token, ends_ms = get_budget_token(state, row), state.allocations.get(row, "ends_ms")
         for column, amount, _ in state.allocations.parts(row) if token and ends_ms else ():
             key = token, state.kinds.names[column]
@@ -286,7 +291,7 @@ def _check_delegations(state: State) -> Iterator[str]:
 def _check_allocations(state: State) -> Iterator[str]:
     """Check each allocation's ID, fencing token, lease and references."""
     tokens: dict[int, int] = {}
-    for allocation_id, row in state.allocations.rows.items():
+    for allocation_id, row in work.counted(state.allocations.rows.items(), _ROW_COST):
         get = state.allocations.get
         if state.allocations.row(allocation_id) != row:
             yield f"allocation {allocation_id}: the ID index does not point to its row"
@@ -316,7 +321,7 @@ def _check_allocations(state: State) -> Iterator[str]:
 def _check_queue(state: State) -> Iterator[str]:
     """Check that each pending request is in exactly one bucket, with correct sort keys."""
     bucket_counts: dict[int, int] = {}
-    for key, bucket in state.queue.buckets.by_key.items():
+    for key, bucket in work.counted(state.queue.buckets.by_key.items(), _ROW_COST):
         if not bucket.requests:
             yield "an empty queue bucket was not removed"
         for request_id in bucket.requests:
@@ -327,14 +332,14 @@ def _check_queue(state: State) -> Iterator[str]:
                 or bucket_key(pending.queued, per_agent=state.queue.buckets.per_agent) != key
             ):
                 yield f"request {request_id} is in the wrong bucket"
-    for request_id, pending in state.queue.requests.items():
+    for request_id, pending in work.counted(state.queue.requests.items(), _ROW_COST):
         if bucket_counts.get(request_id) != 1:
             yield f"request {request_id} is in {bucket_counts.get(request_id, 0)} buckets"
         if not 0 <= pending.started < pending.queued.count:
             yield f"request {request_id}: {pending.started} of {pending.queued.count} started"
         if pending.queued.gang and pending.started:
             yield f"gang {request_id} is partially started"
-    for bucket in state.queue.buckets.by_key.values():
+    for bucket in work.counted(state.queue.buckets.by_key.values(), _ROW_COST):
         first, slot = state.queue.requests.get(next(iter(bucket.requests), 0)), bucket.slot
         if first is None:
             continue
@@ -371,7 +376,7 @@ def _check_planned_starts(state: State) -> Iterator[str]:
         if plan.event.request_id != request_id:
             yield f"the planned start of request {request_id} names request {plan.event.request_id}"
     victims: dict[int, int] = {}
-    for row in state.allocations.rows.values():
+    for row in work.counted(state.allocations.rows.values(), _ROW_COST):
         preemptor = state.allocations.get(row, "preemptor")
         if preemptor and not state.allocations.get(row, "preempt_ms"):
             yield f"allocation {state.allocations.get(row, 'id')} has a preemptor but no deadline"
@@ -389,7 +394,7 @@ def _check_planned_starts(state: State) -> Iterator[str]:
 def _check_migrations(state: State) -> Iterator[str]:
     """Check that migration pairs link to each other, share an agent and have rising tokens."""
     get = state.allocations.get
-    for allocation_id, row in state.allocations.rows.items():
+    for allocation_id, row in work.counted(state.allocations.rows.items(), _ROW_COST):
         other = state.allocations.row(get(row, "replacement") or get(row, "replaces"))
         if get(row, "replaces") and (other < 0 or get(other, "replacement") != allocation_id):
             yield f"allocation {allocation_id} replaces {get(row, 'replaces')}, which does not link back"
@@ -430,9 +435,12 @@ def _check_drains_and_load(state: State) -> Iterator[str]:
 
 def _check_deadlines(state: State) -> Iterator[str]:
     """Check that the first timer is the earliest deadline in the state."""
-    times = [state.allocations.deadline_ms(row) for row in state.allocations.rows.values()]
+    times = [
+        state.allocations.deadline_ms(row)
+        for row in work.counted(state.allocations.rows.values(), _ROW_COST)
+    ]
     times += [item.queued.deadline_ms for item in state.queue.requests.values()]
-    heads = [bucket.head for bucket in state.queue.buckets.by_key.values()]
+    heads = [bucket.head for bucket in work.counted(state.queue.buckets.by_key.values(), _ROW_COST)]
     pending = state.queue.requests
     times += [
         state.queue.ageing_due_ms(pending[subject_id])
@@ -474,11 +482,12 @@ def _check_caches(state: State) -> Iterator[str]:
             fresh = project_row(state, row, at_ms, victims=victims)
             if any((item != other).any() for item, other in zip(actual, fresh, strict=True)):
                 yield f"row {row}: cached free capacity at {at_ms} is stale"
-    for request_id, pending in state.queue.requests.items():
+    for request_id, pending in work.counted(state.queue.requests.items(), _ROW_COST):
         if request_id not in state.queue.buckets.at(pending.slot).requests:
             yield f"request {request_id} is not in the bucket at its slot"
     timed = sum(
-        state.allocations.get(row, "ends_ms") > 0 for row in state.allocations.rows.values()
+        state.allocations.get(row, "ends_ms") > 0
+        for row in work.counted(state.allocations.rows.values(), _ROW_COST)
     )
     if state.allocations.timed_count != timed:
         yield f"timed allocation count {state.allocations.timed_count}, should be {timed}"

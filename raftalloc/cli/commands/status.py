@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 
 STATUS_TIMEOUT_SECONDS = 2.0
 """A replica that does not respond within this time is reported as down."""
+DIGEST_TIMEOUT_SECONDS = 30.0
+DIGEST_LEADS_MS = (300, 1000, 1500)
+"""How far ahead each attempt schedules a common digest, so that the request arrives in time."""
 
 Statuses = dict[str, admin_pb2.StatusResponse | RaftallocError]
 """The status response or error from each endpoint."""
@@ -120,16 +123,46 @@ async def fetch_statuses(client: Client, *, with_digest: bool = False) -> Status
     discovered = sorted(reported - set(known))
     if discovered:
         statuses |= await _query_endpoints(client, discovered, with_digest=with_digest)
+    return await _align_digests(client, statuses)
+
+
+async def _align_digests(client: Client, statuses: Statuses) -> Statuses:
+    """If writes came between the replicas' digests, have them all digest one upcoming entry."""
+    for lead_ms in DIGEST_LEADS_MS:
+        indices = _digest_indices(statuses)
+        if len(set(indices.values())) <= 1:
+            break
+        current = _successful_responses(
+            await _query_endpoints(client, list(indices), with_digest=False)
+        )
+        at_ms = max((each.clock_ms for each in current), default=0) + lead_ms
+        aligned = await _query_endpoints(client, list(indices), with_digest=True, at_ms=at_ms)
+        if len(_successful_responses(aligned)) < len(aligned):
+            break  # An older replica rejects `digest_at_ms`.
+        statuses = statuses | aligned
     return statuses
 
 
-async def _query_endpoints(client: Client, endpoints: list[str], *, with_digest: bool) -> Statuses:
+def _digest_indices(statuses: Statuses) -> dict[str, int]:
+    """Return the digest index of each endpoint that follows the log and reported a digest."""
+    return {
+        endpoint: each.digest_index
+        for endpoint, each in statuses.items()
+        if not isinstance(each, RaftallocError)
+        and each.content_digest
+        and not (each.removed or each.without_seat or each.divergence)
+    }
+
+
+async def _query_endpoints(
+    client: Client, endpoints: list[str], *, with_digest: bool, at_ms: int = 0
+) -> Statuses:
+    timeout = DIGEST_TIMEOUT_SECONDS if with_digest else STATUS_TIMEOUT_SECONDS
+
     async def query(endpoint: str) -> admin_pb2.StatusResponse | RaftallocError:
-        request = admin_pb2.StatusRequest(with_digest=with_digest)
+        request = admin_pb2.StatusRequest(with_digest=with_digest, digest_at_ms=at_ms)
         try:
-            return await client.admin.status(
-                request, endpoint=endpoint, timeout=STATUS_TIMEOUT_SECONDS
-            )
+            return await client.admin.status(request, endpoint=endpoint, timeout=timeout)
         except RaftallocError as error:
             return error
 
@@ -319,7 +352,17 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
             output.print_line(warning, note=note, error=True)
     if summary.violation:
         output.print_line(f"invariant violated: {summary.violation}", error=True)
-    for response in responses:
+    _print_digests(statuses)
+
+
+def _print_digests(statuses: Statuses) -> None:
+    if len(set(_digest_indices(statuses).values())) > 1:
+        output.print_line(
+            "digests at different indices were not compared",
+            note="a replica is behind or runs an older version; try again without writes",
+            error=True,
+        )
+    for response in _successful_responses(statuses):
         if response.content_digest:
             digest = f"{response.chain_digest[:16]} {response.content_digest[:16]}"
             output.print_line(

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.codec.snapshot_writer import GAP_BYTES, LAYOUTS
 from raftalloc.core.codec.throttle import decode_throttle
 from raftalloc.core.columnar.columns import Column
@@ -178,7 +179,7 @@ def _unpack_quotas(state: State, packed: Sequence[Any]) -> None:
     state.quotas.restore(names, parents, implicit, order, free_rows, weights)
     shape = (len(names), len(state.kinds))
     state.quotas.limit[: shape[0], : shape[1]] = np.frombuffer(limits, np.int64).reshape(shape)
-    for row, text in specs:
+    for row, text in work.counted(specs, 200):
         state.quotas.set_spec(row, decode_nested(QuotaSpec, text), state.kinds.columns)
     state.quotas.versions = {int(row): int(at) for row, at in versions}
     state.quotas.version = int(version)
@@ -233,7 +234,7 @@ def _unpack_queue(state: State, packed: Sequence[Any], strings: Sequence[str]) -
         (state.queue.settings,) = _unpack_records(QueueSet, settings, strings)
     state.queue.configured = was_set
     columns = (started_counts, since, indices, levels, search_times, recheck_times)
-    for event, *rest in zip(queued, *columns, strict=True):
+    for event, *rest in zip(work.counted(queued), *columns, strict=True):
         pending = PendingRequest(event, *rest)
         state.queue.add(pending, *state.split_demand(event.demand))
     state.queue.long_running_ms, holds = trailing[1] if len(trailing) > 1 else (0, [])
@@ -264,11 +265,11 @@ def _unpack_sessions(state: State, packed: Sequence[Any], strings: Sequence[str]
     for session_id, principal, used_ms, floor, indices in opened:
         check_types("session", (session_id, int), (principal, str), (used_ms, int), (floor, int))
         session = Session(session_id, principal, used_ms, floor)
-        for index in indices:
+        for index in work.counted(indices, 2):
             answered = next(outcomes)
             session.outcomes.add(answered.sequence, (answered, index))
         state.sessions.sessions[session_id] = session
-    for index, at_ms in keys:
+    for index, at_ms in work.counted(keys, 2):
         answered = next(outcomes)
         state.sessions.keys[answered.key] = (answered, index, at_ms)
     for key, at_ms in tombstones:
@@ -295,10 +296,10 @@ def _rebuild_derived_state(state: State) -> None:
         quotas.change(quota, kind, used=sums.item(position))
     for quota, count in _value_counts(columns["quota"][rows]):
         quotas.count_allocation(quota, count)
-    for row in rows[columns["labels"][rows] != 0].tolist():
+    for row in work.counted(rows[columns["labels"][rows] != 0].tolist(), 10):
         text = state.strings.text(allocations.get(row, "labels"))
         state.label_index.add(row, decode_labels(text))
-    for row in rows[columns["devices"][rows] != 0].tolist():
+    for row in work.counted(rows[columns["devices"][rows] != 0].tolist(), 10):
         node, units = allocations.get(row, "node"), allocations.get(row, "device_amount")
         for device in allocations.devices(row):
             fleet.change_device(node, device, used=units)

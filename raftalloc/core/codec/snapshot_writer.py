@@ -18,6 +18,7 @@ from typing import Any
 import msgpack
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.codec.throttle import encode_throttle
 from raftalloc.core.columnar.columns import (
     FULL_WIDTH,
@@ -125,7 +126,7 @@ def encode_state(state: State) -> bytes:
     """Encode the state in one O(state) call. Equal states give equal bytes."""
     writer = SnapshotWriter(state, at_once=True)
     for _ in writer:
-        pass
+        work.spend(200)
     return b"".join(writer.chunks)
 
 

@@ -92,7 +92,7 @@ def build_response(
         offset, outcomes = 0, result.outcomes
         row_numbers = (
             np.arange(rows.count)
-            if len(rows.row_numbers) == rows.count
+            if rows.row_numbers == range(rows.count)
             else np.array(rows.row_numbers)
         )
         for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):

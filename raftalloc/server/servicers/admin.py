@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import asyncio
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import admin_pb2, types_pb2
 from raftalloc.core import invariants
@@ -21,8 +22,10 @@ if TYPE_CHECKING:
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writer import Writer
-    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.peers.gossip import Gossip
+
+DIGEST_WAIT_SECONDS: Final = 2.0
 
 
 class AdminServicer(ReplicasServicer):
@@ -58,6 +61,8 @@ class AdminServicer(ReplicasServicer):
         """Report the status of this replica, whether or not it is the leader."""
         requests.reject_unknown_fields(request)
         lowest, stored = await self._store.bounds()
+        at_ms = validation.time_ms("digest_at_ms", request.digest_at_ms)
+        digest = await self._digest_at(at_ms) if request.with_digest else None
         # Do not await below: all values must come from the same state.
         engine, state, consensus = self._engine, self._engine.state, self._consensus
         leadership, digests = self._leadership, self._gossip.digests
@@ -93,13 +98,41 @@ class AdminServicer(ReplicasServicer):
             without_seat=not consensus.is_member,
             removed=consensus.is_removed,
         )
-        if request.with_digest:
-            index, chain, content = engine.digests()
-            violations = invariants.check(state)
-            response.digest_index, response.chain_digest = index, chain
-            response.content_digest = content
-            response.invariants = violations[0] if violations else "ok"
+        if digest is not None:
+            response.MergeFrom(digest)
+            response.digest_index = digest.digest_index  # Merging skips a zero.
         return response
+
+    async def _digest_at(self, at_ms: int) -> admin_pb2.StatusResponse:
+        """Take the digests right after the first entry at or after `at_ms`, or else now."""
+        if at_ms <= self._engine.now_ms:
+            return self._digest()
+        taken: list[admin_pb2.StatusResponse] = []
+        finished = asyncio.Event()
+
+        def on_applied(applied: AppliedEntry) -> None:
+            if applied.at_ms >= at_ms and not finished.is_set():
+                finished.set()
+                taken.append(self._digest())
+
+        unsubscribe = self._engine.observe("analytics", on_applied)
+        timer = self._clock.call_later(DIGEST_WAIT_SECONDS, finished.set)
+        try:
+            await finished.wait()
+        finally:
+            timer.cancel()
+            unsubscribe()
+        return taken[0] if taken else self._digest()
+
+    def _digest(self) -> admin_pb2.StatusResponse:
+        index, chain, content = self._engine.digests()
+        violations = invariants.check(self._engine.state)
+        return admin_pb2.StatusResponse(
+            digest_index=index,
+            chain_digest=chain,
+            content_digest=content,
+            invariants=violations[0] if violations else "ok",
+        )
 
     async def TransferLeadership(
         self, request: admin_pb2.TransferLeadershipRequest, call: Call

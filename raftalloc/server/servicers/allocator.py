@@ -24,6 +24,7 @@ from raftalloc.server.convert import (
     responses,
 )
 from raftalloc.server.convert.batch_response import fill_columns
+from raftalloc.server.convert.largest_first import sort_largest_first
 from raftalloc.server.convert.request_cache import BATCH_MAX, RequestCache
 from raftalloc.server.convert.responses import allocate_response
 from raftalloc.server.servicers.writer import Writer
@@ -33,8 +34,6 @@ from raftalloc.service.reads.estimates import get_estimate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-
-    from google.protobuf.message import Message
 
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.records import PendingRequestView
@@ -103,12 +102,17 @@ class AllocatorServicer:
         result = await self._writer.submit([envelope], call)
         return allocate_response(self._engine.state, envelope, result, 0)
 
-    async def AllocateBatch(self, request: Message, call: Call) -> object:
+    async def AllocateBatch(
+        self, request: allocator_pb2.AllocateBatchRequest, call: Call
+    ) -> object:
         """Submit many requests in one log entry. See `convert.allocate_batch`."""
         requests = allocate_batch.parse(request, call.principal, self._request_cache, self._roles)
-        result = await self._writer.submit(requests.rows.envelopes, call)
+        rows = requests.rows
+        if request.largest_first:
+            rows = sort_largest_first(self._engine.state, rows)
+        result = await self._writer.submit(rows.envelopes, call)
         return allocate_batch.build_response(
-            requests, batch_response.build_response(self._engine.state, requests.rows, result)
+            requests, batch_response.build_response(self._engine.state, rows, result)
         )
 
     async def Apply(self, request: object, call: Call) -> allocator_pb2.ApplyResponse:
