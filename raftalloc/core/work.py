@@ -46,12 +46,9 @@ class Runner:
     def __init__(self, budget: int) -> None:
         self.budget = budget
         """Work left before the next pause. The owner refills it."""
+        self.is_running = False
+        """Whether a function is executing right now, as opposed to paused or finished."""
         self._worker: _Worker | None = None
-
-    @property
-    def is_current(self) -> bool:
-        """Whether the calling code runs under this runner."""
-        return getcurrent() is self._worker
 
     def start(self, function: Callable[[], object]) -> Any:
         """Call `function` in the caller's context, and return its result or `PAUSED`."""
@@ -70,10 +67,11 @@ class Runner:
         worker = self._worker
         assert worker is not None, "nothing was started"
         worker.parent, worker.budget = getcurrent(), self.budget
+        self.is_running = True
         try:
             results = worker.switch(function)
         finally:
-            self.budget = worker.budget
+            self.budget, self.is_running = worker.budget, False
         if results is PAUSED:
             return PAUSED
         worker.gr_context = None

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.core.codec.entries import encode_entry
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
 from raftalloc.core.state.root import RULES_VERSION
+from raftalloc.core.work import Runner
 from raftalloc.ports import RaftMember
 from raftalloc.raft.config import Timing
 from raftalloc.raft.membership import voter_ids
@@ -16,6 +18,7 @@ from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.syncobj import Replica
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
+from raftalloc.service.fsm.gate import Gate
 from raftalloc.service.fsm.snapshotter import Pacing
 from raftalloc.service.leader.proposer import BATCH_BYTES_MAX, Proposer
 from raftalloc.service.leader.ticker import Ticker
@@ -44,8 +47,16 @@ FLOOD = "flood"
 BACKLOG_BLOCKS = 6
 PACE = Pacing(inline_rows_max=150, slice_seconds=2e-5, pause_seconds=0.002)
 """So little that many a snapshot is written while entries are applied."""
+WORK_BUDGET = 500
+WORK_SECONDS = 0.001
+"""Many entries pause, so messages, snapshots and crashes arrive while one is half applied."""
 OWED_ENTRIES = 8
 """So little that a store which is slow for a moment holds up what is applied, and then what is sent."""
+
+
+def unpaused(oracle: Callable[[], None]) -> None:
+    """Run an oracle without charging its work to the replica."""
+    Runner(1 << 62).start(oracle)
 
 
 class SimStore(MemoryStore):
@@ -184,6 +195,7 @@ class Life:
             on_fatal=self._fatal,
             backlog_blocks=BACKLOG_BLOCKS,
             pace=PACE,
+            gate=Gate(ground.clock, WORK_BUDGET, WORK_SECONDS),
         )
         self.raft = self._consensus(ids, mix)
         self.engine.on_durable = self.raft.compact
@@ -225,7 +237,7 @@ class Life:
             clock=ground.clock,
             net=ground.network,
             rng=ground.dice,
-            apply=self._apply,
+            apply=partial(self.engine.gate.call, self._apply),
             on_fatal=self._fatal,
             get_cluster_time=self.cluster_clock.published_ms,
             on_cluster_time=self.cluster_clock.synchronize,
@@ -234,7 +246,7 @@ class Life:
                 on_gossip=lambda peer, data: (
                     None if self.gossip is None else self.gossip.receive(peer, data)
                 ),
-                skip=self.engine.skip,
+                skip=partial(self.engine.gate.call, self.engine.skip),
                 may_apply=lambda _index: self.engine.has_capacity,
             ),
             timing=replace(
@@ -288,7 +300,7 @@ class Life:
 
     async def flood(self, entries: int) -> None:
         """Propose so many entries at once, past the submitter, which proposes one after the other."""
-        at_ms = self.cluster_clock.stamp(self.engine.state.now_ms)
+        at_ms = self.cluster_clock.stamp(self.engine.now_ms)
         entry = Entry(at_ms=at_ms, proposer=FLOOD, envelopes=(CommandEnvelope(Tick()),))
         await asyncio.gather(
             *(self.raft.propose(encode_entry(entry)) for _ in range(entries)),
@@ -313,5 +325,6 @@ class Life:
 
     def _apply(self, index: int, data: bytes) -> object:
         decided = self.engine.apply(index, data)
-        self._observers.applied(self, index, data)
+        if not self.clock.is_dead:
+            unpaused(partial(self._observers.applied, self, index, data))
         return decided

@@ -190,7 +190,7 @@ class RateClient:
 
     async def _serve(self, life: Life, request: DrawRequest) -> None:
         try:
-            result = await _draw(life, request)
+            result = await life.engine.gate.run(_draw, life, request)
         except RaftallocError as error:
             result = error
         # A paused replica replies when it resumes.

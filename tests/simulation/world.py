@@ -16,7 +16,7 @@ from tests.simulation.clock import CURRENT, ReplicaClock
 from tests.simulation.disk import new_disk
 from tests.simulation.flips import Flipped, flip
 from tests.simulation.loop import START_SECONDS, TimeStandsStill, new_loop
-from tests.simulation.member import Ground, Life, Observers, SimStore
+from tests.simulation.member import Ground, Life, Observers, SimStore, unpaused
 from tests.simulation.mover import callers_of
 from tests.simulation.network import SimNetwork, Weather
 from tests.simulation.operator import Operator
@@ -211,6 +211,8 @@ class World:
         name = self.flipped.name
         if name not in self.ids or name in self.flipped.expelled:
             return False
+        if any(life.engine.gate.is_paused for life in self.lives.values()):
+            return True
         contents = {life.engine.digests()[2] for life in self.lives.values()}
         if len(contents) > 1:
             for life in self.lives.values():
@@ -227,6 +229,7 @@ class World:
         open_lives = [life for life in lives if life is not None and life.is_open]
         return (
             len(open_lives) == len(expected)
+            and not any(life.engine.gate.is_paused for life in open_lives)
             and len({life.engine.index for life in open_lives}) == 1
             and len({life.raft.applied_index for life in open_lives}) == 1
             and all(life.engine.gaps.next_to_repair is None for life in open_lives)
@@ -308,7 +311,7 @@ class World:
                 jumped=self._jumped,
             ),
         )
-        life.engine.subscribe(lambda decided: self._decided(life, decided))
+        life.engine.subscribe(lambda decided: unpaused(lambda: self._decided(life, decided)))
         life.raft.on_turn = lambda: self._turned(life)
         self.raft.restarted(replica_id)
         self.lives[replica_id] = life
@@ -376,6 +379,9 @@ class World:
     def flip(self, replica_id: str) -> None:
         life = self.lives.get(replica_id)
         if self.flipped.name or life is None or not life.is_open or not life.engine.index:
+            return
+        if life.engine.gate.is_paused:
+            self.loop.call_later(0.001, self.flip, replica_id)
             return
         what = flip(life.engine.state, self._dice)
         self.flipped.name, self.flipped.index = replica_id, life.engine.index
@@ -460,12 +466,16 @@ class World:
             self._over.set_result(None)  # nobody can tell who errs: that is for people to decide
 
     def _jumped(self, life: Life) -> None:
+        if life.clock.is_dead:
+            return
         self.counts["installed"] += 1
         self.note(f"{life.replica_id} takes a snapshot at {life.engine.index}")
         if life.replica_id != self.flipped.name:
-            self._guard(self.log.jumped, life)
+            unpaused(lambda: self._guard(self.log.jumped, life))
 
     def _decided(self, life: Life, decided: AppliedEntry) -> None:
+        if life.clock.is_dead:  # A paused step runs to its end even after a simulated crash.
+            return
         self.counts["applied"] += 1
         if life.replica_id == self.flipped.name:
             return

@@ -50,7 +50,7 @@ class Gate:
     @property
     def is_paused(self) -> bool:
         """Whether a step is unfinished and the calling code is not part of it."""
-        return self._paused_at is not None and not self._runner.is_current
+        return self._paused_at is not None and not self._runner.is_running
 
     def call(
         self, function: Callable[[*Arguments], Result], *arguments: *Arguments
@@ -87,7 +87,7 @@ class Gate:
 
         Tasks that it creates are not gated.
         """
-        if self._runner.is_current:
+        if self._runner.is_running:
             return await function(*arguments)
         result: Result = await self._drive(function(*arguments).__await__())
         return result
