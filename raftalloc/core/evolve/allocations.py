@@ -7,7 +7,11 @@ from collections.abc import Sequence
 import numpy as np
 
 from raftalloc.core.evolve import quotas
-from raftalloc.core.evolve.queue import dequeue, drop_planned_start, on_order_changed
+from raftalloc.core.evolve.queue import (
+    consume_planned_start,
+    dequeue,
+    on_order_changed,
+)
 from raftalloc.core.evolve.quotas import charge_agent
 from raftalloc.core.model.events import Ended, Granted, LeaderTook, Renewed, Resized
 from raftalloc.core.model.nested import encode_nested
@@ -39,11 +43,11 @@ def apply_granted(state: State, event: Granted) -> None:
     pending = state.queue.requests.get(event.request_id)
     if pending is not None:
         had_claim = event.request_id in state.planned_starts.held
-        drop_planned_start(state, event.request_id)
+        consume_planned_start(state, pending.queued, event)
         pending.started += 1
         if not pending.remaining:
             dequeue(state, event.request_id)
-        elif had_claim:
+        elif had_claim and event.request_id not in state.planned_starts.held:
             # This member used the claim, so the next may search for victims immediately.
             pending.next_search_ms = state.now_ms
             state.schedule_head_timers(event.request_id)

@@ -27,6 +27,7 @@ from raftalloc.core.evolve.queue import (
     apply_scheduling_event,
     dequeue,
     on_order_changed,
+    wake_victim_search,
 )
 from raftalloc.core.evolve.quotas import (
     apply_adjustment_event,
@@ -252,6 +253,8 @@ def _apply_queued(state: State, event: Queued) -> None:
     )
     if state.queue.add(pending, node_needs, provider_needs):
         state.schedule_head_timers(event.request_id)
+    elif state.planned_starts.held:
+        wake_victim_search(state, pending)
     if state.reservations.any_upcoming() or state.planned_starts.by_id or state.has_budgets:
         # Retry the bucket: this request may be shorter than the others and so avoid their blocker.
         state.queue.buckets.clear_blocker(event)

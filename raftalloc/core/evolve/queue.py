@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import filterfalse, islice
 from typing import assert_never
 
 from raftalloc.core.fairshare.drf import ranks_interact
@@ -9,11 +10,13 @@ from raftalloc.core.fairshare.hierarchy import is_flat
 from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import (
     HOUR_MS,
+    Granted,
     Migrating,
     PastReset,
     Preempting,
     Promised,
     PromiseDropped,
+    Queued,
     QueueSet,
     Sought,
     Spared,
@@ -22,7 +25,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.scheduler import overdue
-from raftalloc.core.state.queue import NOT_OVERDUE_YET
+from raftalloc.core.state.queue import NOT_OVERDUE_YET, PendingRequest
 from raftalloc.core.state.root import State
 from raftalloc.core.state.usage_history import SAMPLE_INTERVAL_MS
 
@@ -36,7 +39,9 @@ def on_order_changed(state: State, agent_type: str = "") -> None:
         return  # All pending requests share one type, so their order is unchanged.
     if state.rules_version >= RULES_2 and state.queue.settings.reclaim != NO_RECLAIM:
         agent_type = ""  # An owner that begins to borrow yields to guaranteed requests.
-    for request_id in state.planned_starts.by_id:
+    plans = state.planned_starts
+    firm = plans.held if state.rules_version >= RULES_2 else ()
+    for request_id in filterfalse(firm.__contains__, plans.by_id):
         owner_type = state.queue.requests[request_id].queued.agent_type
         if not agent_type or ranks_interact(state, owner_type, agent_type):
             state.mark_plan_freed(request_id)
@@ -47,6 +52,12 @@ def apply_scheduling_event(
 ) -> None:
     """Apply a backfill or preemption event."""
     match event:
+        case Promised(held=True) if state.rules_version >= RULES_2:
+            drop_planned_start(state, event.request_id)
+            state.planned_starts.add(event)
+            state.queue.buckets.clear_blocker(state.queue.requests[event.request_id].queued)
+            state.schedule_head_timers(event.request_id)
+            _retry_claimed_quota(state, event.request_id)
         case Promised():
             if state.rules_version >= RULES_2:
                 _before_plan(state, event)
@@ -118,10 +129,35 @@ def _record_abandoned_hold(state: State, request_id: int) -> None:
 
 def drop_planned_start(state: State, request_id: int) -> None:
     """Remove a request's planned start, if any, and mark its resources as freed."""
+    if state.has_firm_claim(request_id):
+        _retry_claimed_quota(state, request_id)
     state.mark_plan_freed(request_id)
     dropped = state.planned_starts.drop(request_id)
     for node_id in dropped.amounts if dropped else ():
         state.timeline_cache.pop(state.fleet.row(node_id), None)
+
+
+def consume_planned_start(state: State, queued: Queued, granted: Granted) -> None:
+    """Use up a request's plan, or one member of a job array's claim."""
+    request_id, plans = queued.request_id, state.planned_starts
+    if queued.gang or request_id not in plans.held or plans.by_id[request_id].event.members == 1:
+        drop_planned_start(state, request_id)
+        return
+    state.freed.rows.update(dict.fromkeys(map(state.fleet.row, plans.consume(granted))))
+    _retry_claimed_quota(state, request_id)
+
+
+def wake_victim_search(state: State, pending: PendingRequest) -> None:
+    """Search now for a new request if the one before it in its bucket already has its victims."""
+    _, previous_id = islice(reversed(state.queue.buckets.at(pending.slot).requests), 2)
+    if state.has_firm_claim(previous_id):
+        state.queue.requests[previous_id].next_search_ms = state.now_ms
+        state.schedule_head_timers(previous_id)
+
+
+def _retry_claimed_quota(state: State, request_id: int) -> None:
+    quota = state.quotas.charged_row(state.queue.requests[request_id].queued.agent_type)
+    state.freed.quotas.update(dict.fromkeys(state.quotas.chain(quota)))
 
 
 def _set_victim(state: State, row: int, preemptor: int, deadline_ms: int) -> None:
@@ -131,6 +167,10 @@ def _set_victim(state: State, row: int, preemptor: int, deadline_ms: int) -> Non
     for _, _, supplier in allocations.parts(row):
         state.invalidate_timeline(supplier)
     allocations.update_deadline(row)
+    if state.planned_starts.held and state.rules_version >= RULES_2:
+        # What it frees may cover an existing claim, which then needs less of the idle capacity.
+        state.freed.rows.update((supplier, None) for _, _, supplier in allocations.parts(row))
+        state.freed.quotas.update(dict.fromkeys(state.quotas.chain(allocations.get(row, "quota"))))
 
 
 def _count_preemption(state: State, row: int) -> None:

@@ -20,6 +20,9 @@ from raftalloc.core.fastpath import commit
 from raftalloc.core.fastpath.eligibility import Batch
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release
 from raftalloc.core.model.events import Answered, Granted
+from raftalloc.core.model.nested import encode_nested
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.model.saved_request import SavedRequest
 from raftalloc.core.state.root import State
 
 _ALLOCATE: Final = COMMANDS.type_ids[Allocate]
@@ -77,7 +80,7 @@ def _reset_fields(columns: RecordColumns, *names: str) -> RecordColumns:
 
 
 def finish_run(
-    state: State, expansion: Expansion, run: commit.Run, started: int
+    state: State, expansion: Expansion, run: commit.Run, started: int, *, is_gang: bool = False
 ) -> tuple[EventColumns, OutcomeColumns]:
     """Finish the first `started` members, which the kernel has applied.
 
@@ -96,6 +99,8 @@ def finish_run(
         events[_GRANTED] = _assign_request_ids(
             state, run, events[_GRANTED], request_ids[command_indices]
         )
+    if is_gang and state.rules_version >= RULES_2:
+        events[_GRANTED] = _mark_gang(state, run, events[_GRANTED], request_ids.item(0))
 
     first_members, selection = starts[:completed], slice(row, row + completed)
     outcomes = OutcomeColumns(
@@ -113,6 +118,18 @@ def finish_run(
     if answered.count:
         by_type[_ANSWERED] = answered
     return EventColumns(MixedRecords(EVENTS, type_ids.tobytes(), by_type), causes), outcomes
+
+
+def _mark_gang(
+    state: State, run: commit.Run, granted: RecordColumns, gang_id: int
+) -> RecordColumns:
+    """Record gang membership, in both the allocation table and the `Granted` events."""
+    strings = run.batch.strings
+    text = encode_nested(SavedRequest(gang_id=gang_id, gang_size=granted.count))
+    saved = strings.add_constant(text, granted.count)
+    interned = state.strings.acquire_all(strings.table, saved)
+    state.allocations.table.columns["wish"][run.outputs.rows] = interned
+    return replace(granted, streams={**granted.streams, "wish": (saved,)})
 
 
 def _assign_request_ids(

@@ -186,7 +186,7 @@ def start_gang(state: State, envelope: CommandEnvelope, row: int, results: Resul
         return False
     started = execute_run(state, run)
     assert started == count, "the kernel started only part of a gang"
-    events, _ = job_arrays.finish_run(state, expansion, run, started)
+    events, _ = job_arrays.finish_run(state, expansion, run, started, is_gang=True)
     results.emit_batch(EventColumns(events.rows, events.causes + row))
     return True
 

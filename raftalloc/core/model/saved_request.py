@@ -19,7 +19,7 @@ class SavedRequest:
     """The placement requirements of a granted demand. Most allocations have none.
 
     `terms` omits labels, which the allocation stores itself, and alternatives, since one has been
-    chosen. From rules version 2, a gang member also records its gang's request ID and minimum size.
+    chosen. From rules version 2, a gang member also records its gang's request ID and size.
     """
 
     gpu_models: tuple[str, ...] = ()
@@ -27,7 +27,12 @@ class SavedRequest:
     policy: int = BEST_FIT
     terms: PlacementSpec = NO_PLACEMENT_SPEC
     gang_id: int = 0
-    gang_min: int = 0
+    gang_size: int = 0
+
+    @property
+    def gang_min(self) -> int:
+        """The fewest members with which the gang can run, or 0 if this is not a gang member."""
+        return (self.terms.gang_min or self.gang_size) if self.gang_size else 0
 
 
 NO_SAVED_REQUEST: Final = SavedRequest()

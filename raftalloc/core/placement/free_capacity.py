@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.state.matrix import Column, weighted_score
 from raftalloc.core.state.planned_starts import NO_PLANNED_STARTS, ProtectedStarts
@@ -36,6 +37,7 @@ class FreeCapacity:
         "device_free",
         "fragmentation_memo",
         "free",
+        "label_counts",
         "members_by_node",
         "planned",
         "planned_starts",
@@ -56,6 +58,8 @@ class FreeCapacity:
         self.device_free = state.fleet.device_free
         # Amounts tentatively placed, by column.
         self.planned: dict[int, int] = {}
+        # Allocations by row for some labels, in place of the live counts.
+        self.label_counts: dict[Label, Column] = {}
         # Members tentatively placed, by row; None if there are none.
         self.members_by_node: Column | None = None
         # Set on a copy that changes only through `take`, so that results for other rows are reused.
@@ -69,6 +73,7 @@ class FreeCapacity:
         clone.score = self.score.copy()
         clone.weights = self.weights
         clone.device_free = self.device_free.copy()
+        clone.label_counts = self.label_counts
         clone.planned = dict(self.planned)
         clone.members_by_node = (
             None if self.members_by_node is None else self.members_by_node.copy()

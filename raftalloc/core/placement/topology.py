@@ -121,7 +121,9 @@ def _domain_counts(
 ) -> Column:
     """Count the allocations with a label in each domain, shape `(domains,)`."""
     work.spend(50 + len(domains) // 64)
-    by_node = count_by_node(state, label)
+    by_node = capacity.label_counts.get(label)
+    if by_node is None:
+        by_node = count_by_node(state, label)
     if label in demand.spec.labels and capacity.members_by_node is not None:
         by_node = by_node + capacity.members_by_node
     # The extra last element collects the nodes without a domain, whose number is -1.

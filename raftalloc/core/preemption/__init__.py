@@ -1,5 +1,6 @@
 """Select running allocations to preempt.
 
-Start with `search`, which tries `reclaim` and then `priority` for a pending request. `over_quota`
-and `over_budget` preempt to enforce a quota's own rules.
+Start with `search`, which serves the queue. For one request, `planner` sets up a `trial` of its
+`capacity`, quota `headroom` and topology `labels`, and `selection` adds the victims that `policy`
+allows until it fits. `over_quota` and `over_budget` preempt to enforce a quota's own rules.
 """

@@ -59,6 +59,20 @@ def hourly_victim_counts(state: State) -> dict[str, int]:
     return {name: count for name, (counted, count) in state.preemptions.items() if counted == hour}
 
 
+def is_under_hourly_cap(state: State) -> Mask:
+    """Select the allocations whose agent type may lose more allocations this hour."""
+    cap, counts = state.queue.settings.per_hour, hourly_victim_counts(state)
+    capped = [state.strings.find(name) for name, count in counts.items() if 0 < cap <= count]
+    return np.isin(column(state, "agent_type"), capped, invert=True)
+
+
+def holders_of(state: State, rows: Column, kind: int) -> Column:
+    """Select the allocations that hold a resource kind."""
+    owners, kinds, *_ = state.allocations.all_parts(rows)
+    holders: Column = owners[kinds == kind]
+    return holders
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Gang:
     """The allocation rows of a gang, which cannot run with fewer than `minimum` of them."""
@@ -78,13 +92,14 @@ class Gangs:
         saved_request = self._state.allocations.get(row, "wish")
         return self._by_saved_request.get(saved_request) if saved_request else None
 
-    def sizes(self, rows: Column) -> Column:
-        """Return how many allocations end if each of `rows` alone is preempted."""
+    @cached_property
+    def sizes(self) -> Column:
+        """For each allocation row, how many allocations end if it is preempted."""
         sizes = np.ones(self._state.allocations.table.high_water, np.int64)
         for gang in self._by_saved_request.values():
             if len(gang.rows) <= gang.minimum:
                 sizes[gang.rows] = len(gang.rows)
-        return sizes[rows]
+        return sizes
 
     def with_stranded(self, victims: Iterable[int]) -> list[int]:
         """Return the victims, then the other members of gangs that they leave too small."""

@@ -14,11 +14,13 @@ from collections.abc import Iterator, Mapping
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import Event
 from raftalloc.core.model.quota_spec import GRACE_MS, GRACE_UNSET, QuotaOverrun
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.preemption.borrowers import BorrowerHeap, BorrowingOverlay
-from raftalloc.core.preemption.eligibility import hourly_victim_counts
+from raftalloc.core.preemption.eligibility import Gang, Gangs, column, hourly_victim_counts
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS, build_preempting_event
 from raftalloc.core.quota import burst
 from raftalloc.core.state.lending import NO_LIMIT, UNSET
@@ -70,6 +72,7 @@ class _UsageOverlay:
 
     def change(self, allocation_row: int, sign: int) -> None:
         """Remove an allocation (`sign` -1) or restore it (+1)."""
+        work.spend(50)
         quota = self._state.allocations.get(allocation_row, "quota")
         parts = [
             (kind, amount) for kind, amount, _ in self._state.allocations.parts(allocation_row)
@@ -107,7 +110,14 @@ class _UsageOverlay:
 
 
 def can_spare(state: State, allocation_row: int) -> bool:
-    """Return whether every overrun on a victim's quota path has been resolved."""
+    """Return whether every overrun on a victim's quota path has been resolved.
+
+    The rest of a gang that has already become too small is not spared.
+    """
+    if saved_request := state.allocations.get(allocation_row, "wish"):
+        gang = Gangs(state, column(state, "wish") == saved_request).of(allocation_row)
+        if gang is not None and len(gang.rows) < gang.minimum:
+            return False
     usage, overruns = _UsageOverlay(state), state.quotas.overruns
     chain = state.quotas.chain(state.allocations.get(allocation_row, "quota"))
     return not any(row in overruns and usage.excess(row) for row in chain)
@@ -125,13 +135,15 @@ def _select_victims(state: State, row: int) -> list[int]:
     """Return the allocation rows to preempt, ordered by ID."""
     allocations, usage = state.allocations, _UsageOverlay(state)
     subtree_rows = _subtree_allocations(state, row)
-    for allocation_row in subtree_rows:
+    for allocation_row in work.counted(subtree_rows, 1):
         if allocations.get(allocation_row, "preempt_ms"):
             usage.change(allocation_row, -1)
     victims: list[int] = []
     excess, victim_counts = usage.excess(row), hourly_victim_counts(state)
     preemptible = [
-        allocation_row for allocation_row in subtree_rows if _is_preemptible(state, allocation_row)
+        allocation_row
+        for allocation_row in work.counted(subtree_rows, 3)
+        if _is_preemptible(state, allocation_row)
     ]
     borrowers = BorrowerHeap(usage.borrowing, allocations.table.columns["quota"], preemptible)
     for _, candidates in borrowers.quotas(usage.borrowing) if excess else ():
@@ -143,13 +155,31 @@ def _select_victims(state: State, row: int) -> list[int]:
         excess = usage.excess(row)
         if not excess:
             break
-    for allocation_row in victims[-2::-1]:
-        usage.change(allocation_row, +1)
-        if usage.excess(row) == excess:
-            victims.remove(allocation_row)
-        else:
-            usage.change(allocation_row, -1)
-    return sorted(victims, key=lambda each: allocations.get(each, "id"))
+    gangs = Gangs(state)
+    stranded = gangs.with_stranded(victims)[len(victims) :]
+    for allocation_row in stranded:
+        usage.change(allocation_row, -1)
+    # Rules 1 keeps the last victim without testing it.
+    needed = [victims.pop()] if victims and state.rules_version < RULES_2 else []
+    units: dict[Gang | int, list[int]] = {}
+    for allocation_row in victims + stranded:
+        units.setdefault(gangs.of(allocation_row) or allocation_row, []).append(allocation_row)
+    needed += [
+        each for unit in reversed(units.values()) for each in _keep_if_needed(usage, row, unit)
+    ]
+    return sorted(needed, key=lambda each: allocations.get(each, "id"))
+
+
+def _keep_if_needed(usage: _UsageOverlay, quota: int, victims: list[int]) -> list[int]:
+    """Return the victims, or restore them and return none if the excess is the same with them."""
+    excess = usage.excess(quota)
+    for victim in victims:
+        usage.change(victim, +1)
+    if usage.excess(quota) == excess:
+        return []
+    for victim in victims:
+        usage.change(victim, -1)
+    return victims
 
 
 def _subtree_allocations(state: State, row: int) -> list[int]:
@@ -171,6 +201,7 @@ def _is_preemptible(state: State, allocation_row: int) -> bool:
         get(allocation_row, "protected")
         or get(allocation_row, "reservation_id")
         or get(allocation_row, "replacement")
+        or state.is_uncharged(allocation_row)
     ):
         return False
     age_ms = state.now_ms - get(allocation_row, "granted_ms")

@@ -1,3 +1,141 @@
-from raftalloc.core.preemption.rules1.search import try_preempt
+"""Run victim searches for the queue, notify the victims and claim what they will free.
 
-__all__ = ["try_preempt"]
+A claim is reviewed just before its victims end. Any that are no longer needed, or no longer enough,
+are spared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+import numpy as np
+
+from raftalloc.core.model.events import Event, Promised, PromiseDropped, Queued, Sought
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.preemption.eligibility import is_preemptible, is_under_hourly_cap
+from raftalloc.core.preemption.notices import (
+    SEARCH_INTERVAL_MS,
+    build_preempting_event,
+    build_spared_event,
+)
+from raftalloc.core.preemption.planner import Plan, find_plan, revise_plan
+from raftalloc.core.preemption.rules1 import search as rules1
+from raftalloc.core.scheduler.backfill import build_planned_start_event
+from raftalloc.core.scheduler.feasibility import Blocked, compile_request, try_start
+from raftalloc.core.state.queue import PendingRequest
+from raftalloc.core.state.root import State
+
+CLAIMS_MAX = 1_024
+"""Maximum requests waiting for their victims at once. A gang or job array counts as one."""
+RIVALS_MAX = 16
+"""Maximum buckets of higher priority that get first pick when a request finds victims."""
+
+
+def try_preempt(state: State, pending: PendingRequest) -> Iterator[Event]:
+    """Handle the search timer of a bucket's head or of a request that has a claim."""
+    if state.rules_version < RULES_2:
+        yield from rules1.try_preempt(state, pending)
+        return
+    claim = claim_of(state, pending.queued)
+    if claim is not None and state.now_ms >= claim.start_ms - 1:
+        yield from _review(state, pending.queued, claim)
+    else:
+        yield from _search_bucket(state, pending)
+    yield from _schedule_next(state, pending)
+
+
+def claim_of(state: State, queued: Queued) -> Promised | None:
+    plans = state.planned_starts
+    return plans.by_id[queued.request_id].event if queued.request_id in plans.held else None
+
+
+def outlasts_grace(state: State, queued: Queued) -> bool:
+    """Return whether a request would still be waiting when its victims end."""
+    return state.now_ms + state.queue.settings.grace_ms < queued.deadline_ms
+
+
+def _search_bucket(state: State, first: PendingRequest) -> Iterator[Event]:
+    """Claim capacity for a bucket's requests in arrival order, until one does not get enough."""
+    for request_id in islice(state.queue.buckets.at(first.slot).requests, CLAIMS_MAX):
+        pending = state.queue.requests[request_id]
+        queued = pending.queued
+        if request_id not in state.planned_starts.held:
+            if not outlasts_grace(state, queued):
+                continue
+            yield from _search_request(state, pending)
+        claim = claim_of(state, queued)
+        if claim is None or (not queued.gang and claim.members < pending.remaining):
+            return
+
+
+def _search_request(state: State, pending: PendingRequest) -> Iterator[Event]:
+    plan, version = _find_plan(state, pending), state.planned_starts.version
+    if plan is not None:
+        # Search timers fire in arrival order, which must not decide who gets the victims.
+        for rival in _rivals(state, pending.queued):
+            if rival.next_search_ms != _next_search_ms(state, rival):
+                yield from try_preempt(state, rival)
+        if state.planned_starts.version != version:
+            plan = _find_plan(state, pending)
+    if plan is None:
+        return
+    for row in sorted(plan.victims, key=lambda victim: state.allocations.get(victim, "id")):
+        yield build_preempting_event(
+            state, row, pending.queued.request_id, plan.target.start_ms, plan.victims[row]
+        )
+    yield _build_claim(state, plan)
+    yield from _schedule_next(state, pending)
+
+
+def _find_plan(state: State, pending: PendingRequest) -> Plan | None:
+    if len(state.planned_starts.held) >= CLAIMS_MAX:
+        return None
+    queued, demand = pending.queued, compile_request(state, pending.queued)
+    assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
+    eligible = is_preemptible(state) & is_under_hourly_cap(state)
+    plan = find_plan(state, queued, pending.remaining, eligible)
+    return plan if plan and isinstance(try_start(state, queued, demand), Blocked) else None
+
+
+def _rivals(state: State, queued: Queued) -> list[PendingRequest]:
+    """Return the heads of the buckets with a higher priority, highest and oldest first."""
+    buckets = state.queue.buckets
+    slots = np.flatnonzero(buckets.priority > queued.priority)
+    slots = slots[np.lexsort((buckets.candidate[slots], -buckets.priority[slots]))]
+    return [state.queue.requests[buckets.at(slot).head] for slot in slots[:RIVALS_MAX].tolist()]
+
+
+def _review(state: State, queued: Queued, claim: Promised) -> Iterator[Event]:
+    victims = state.allocations.victim_ids(queued.request_id)
+    if not victims:
+        return
+    plan = revise_plan(state, queued, claim)
+    if plan is None:
+        yield PromiseDropped(queued.request_id)
+    elif len(plan.victims) < len(victims):
+        yield _build_claim(state, plan)
+    for allocation_id in victims:
+        if plan is None or state.allocations.row(allocation_id) not in plan.victims:
+            yield build_spared_event(state, allocation_id)
+
+
+def _build_claim(state: State, plan: Plan) -> Promised:
+    target = plan.target
+    return build_planned_start_event(
+        state, target.option, plan.placements, target.start_ms, target.end_ms, held=True
+    )
+
+
+def _schedule_next(state: State, pending: PendingRequest) -> Iterator[Sought]:
+    next_ms = _next_search_ms(state, pending)
+    if next_ms != pending.next_search_ms:
+        yield Sought(pending.queued.request_id, next_ms)
+
+
+def _next_search_ms(state: State, pending: PendingRequest) -> int:
+    claim = claim_of(state, pending.queued)
+    if claim is not None and state.now_ms < claim.start_ms - 1:
+        return claim.start_ms - 1
+    return state.now_ms + SEARCH_INTERVAL_MS

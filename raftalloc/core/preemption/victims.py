@@ -1,4 +1,4 @@
-"""Vectorized victim selection. See `priority` for the ranking rules.
+"""Vectorized victim selection. See `selection` for the ranking rules.
 
 Nodes with the same number of candidates are evaluated together in `(nodes, sets)` arrays. A node's
 result is cached until its candidates or capacity change, so each further gang member searches only

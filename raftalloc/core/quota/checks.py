@@ -24,7 +24,9 @@ from raftalloc.core.model.events import Granted
 from raftalloc.core.model.quota_spec import SECOND_MS, UNLIMITED_COUNT, QuotaPassed
 from raftalloc.core.model.records import Blocker
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.quota import adjustment, burst, commitments
+from raftalloc.core.quota.claims import claimed_quota
 from raftalloc.core.quota.delegation import undelegated_balance
 from raftalloc.core.state.lending import NO_LIMIT, UNSET, Headroom
 from raftalloc.core.state.root import State
@@ -108,6 +110,7 @@ def _check_limits(state: State, charge: Charge, chain: list[int]) -> Iterator[Sh
             if limit == NO_LIMIT:
                 continue
             booked = booked_peak(state, row, column, state.now_ms, charge.until_ms)
+            booked += claimed_quota(state, row, column, charge.request_id)
             free, requested = quotas.free(row, column) - booked, amount * charge.members
             if free < requested and not burst.allows(
                 state, charge.priority, row, column, limit - free + requested
@@ -165,6 +168,8 @@ def booked_until(
 
 def claimed_by_preemptors(state: State, row: int, column: int, request_id: int) -> int:
     """Return the quota claimed by other preemptors, less the amount their victims hold."""
+    if state.rules_version >= RULES_2:
+        return claimed_quota(state, row, column, request_id)
     quotas, allocations, kind = state.quotas, state.allocations, state.kinds.names[column]
     total = 0
     for preemptor in state.planned_starts.held:
@@ -230,6 +235,8 @@ def _check_allocation_counts(state: State, charge: Charge, chain: list[int]) -> 
     for row in chain:
         limit = quotas.allocations_max.get(row, UNLIMITED_COUNT)
         free = limit - quotas.allocations[row]
+        if limit != UNLIMITED_COUNT:
+            free -= claimed_quota(state, row, -1, charge.request_id)
         if free < charge.members and row not in quotas.soft:
             yield Shortfall(ALLOCATIONS, row, -1, charge.members, free, limit)
 
@@ -240,11 +247,13 @@ def check_agent_limits(state: State, charge: Charge, chain: list[int]) -> Iterat
     for row, column, limit in quotas.agent_usage.effective_limits(chain):
         if column in requested and row not in quotas.soft:
             free = limit - held_by_agent(state, charge.agent_id, row, column)
+            free -= claimed_quota(state, row, column, charge.request_id, charge.agent_id)
             if free < requested[column] * charge.members:
                 yield Shortfall(AGENT, row, column, requested[column] * charge.members, free, limit)
     count = quotas.agent_usage.effective_count_limit(chain)
     if count is not None and count[0] not in quotas.soft:
         free = count[1] - held_by_agent(state, charge.agent_id, count[0], -1)
+        free -= claimed_quota(state, count[0], -1, charge.request_id, charge.agent_id)
         if free < charge.members:
             yield Shortfall(AGENT_ALLOCATIONS, count[0], -1, charge.members, free, count[1])
 

@@ -97,6 +97,9 @@ def build_grant(
     if placement.alternative:
         chosen = queued.terms.alternatives[placement.alternative - 1]
         demand, models = chosen.demand, chosen.gpu_models
+    saved = build_saved_request(models, queued.constraints, queued.policy, queued.terms)
+    if queued.gang and state.rules_version >= RULES_2:
+        saved = replace(saved, gang_id=queued.request_id, gang_size=queued.count)
     return Granted(
         allocation_id=queued.request_id + member,
         request_id=queued.request_id,
@@ -119,7 +122,7 @@ def build_grant(
         labels=queued.terms.labels,
         alternative=placement.alternative,
         again=build_requeue_spec(state, queued, waited_ms) if queued.requeue else NO_REQUEUE,
-        wish=build_saved_request(models, queued.constraints, queued.policy, queued.terms),
+        wish=saved,
     )
 
 

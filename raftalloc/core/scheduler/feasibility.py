@@ -22,6 +22,7 @@ from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
+from raftalloc.core.quota.claims import claimed_quota
 from raftalloc.core.scheduler import ordering, planned_quota
 from raftalloc.core.scheduler.planned_topology import exclude_planned_domains
 from raftalloc.core.scheduler.rejections import (
@@ -293,6 +294,7 @@ def exceeded_limits(
             if quotas.limit.item(row, column) == NO_LIMIT:
                 continue
             booked = booked_peak(state, row, column, state.now_ms, until_ms)
+            booked += claimed_quota(state, row, column, queued.request_id)
             if quotas.free(row, column) - booked < requested and row not in quotas.soft:
                 yield row, column, booked, quotas.charged(row, column) + booked + requested
 

@@ -1,4 +1,4 @@
-"""Requeue a preempted allocation as a new single-member request.
+"""Requeue a preempted allocation as a new request. A gang that ends as a whole returns as one.
 
 An allocation saves its original request only if it opted into requeueing. The new request has the
 original demand, full duration and wait timeout. Its age restarts; otherwise it would return overdue
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.nested import decode_nested
-from raftalloc.core.model.saved_request import RequeueSpec
+from raftalloc.core.model.saved_request import RequeueSpec, decode_saved_request
 from raftalloc.core.state import queue
 from raftalloc.core.state.root import State
 
@@ -31,6 +31,18 @@ def build_requeue_spec(state: State, queued: Queued, waited_ms: int) -> RequeueS
     )
 
 
+def _members_to_requeue(state: State, row: int) -> int:
+    """Return 1, unless a whole gang is ending. Its last member then requeues all of it."""
+    columns, saved_id = state.allocations.table.columns, state.allocations.get(row, "wish")
+    size = decode_saved_request(state.strings.text(saved_id)).gang_size
+    if not size:
+        return 1
+    notices = columns["preempt_ms"][columns["wish"] == saved_id]
+    if not notices.all():
+        return 1
+    return size if len(notices) == 1 else 0
+
+
 def build_requeued_request(state: State, row: int) -> Queued | None:
     """Build a victim's new request, or return None if it opted out or the queue is full."""
     allocations, names = state.allocations, state.strings
@@ -38,10 +50,13 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
     if not spec_id or state.pending_count() >= queue.PENDING_MAX:
         return None
     spec: RequeueSpec = decode_nested(RequeueSpec, names.text(spec_id))
+    count = _members_to_requeue(state, row)
+    if not count:
+        return None
     return Queued(
         request_id=state.next_id,
-        count=1,
-        gang=False,
+        count=count,
+        gang=count > 1,
         agent_id=names.text(allocations.get(row, "agent")),
         agent_type=names.text(allocations.get(row, "agent_type")),
         workflow_id=names.text(allocations.get(row, "workflow")),

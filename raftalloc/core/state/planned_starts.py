@@ -8,12 +8,13 @@ even briefly. A hold belongs to an overdue request, and stays in force after `st
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from dataclasses import dataclass, replace
+from typing import Protocol, TypeVar
 
-from raftalloc.core.model.events import Promised
+from raftalloc.core.model.events import Granted, Promised
 from raftalloc.core.state.fleet import Mask
 
+T = TypeVar("T")
 PLANNED_STARTS_MAX = 256
 """Maximum planned starts. Under rules 2, claims and overdue requests are exempt."""
 
@@ -96,11 +97,32 @@ class PlannedStarts:
         self.unchecked.pop(request_id, None)
         self.held.pop(request_id, None)
         for node_id in plan.amounts if plan else ():
-            on_supplier = self._by_supplier[node_id]
-            del on_supplier[request_id]
-            if not on_supplier:
-                del self._by_supplier[node_id]
+            self._unindex(node_id, request_id)
         return plan
+
+    def consume(self, granted: Granted) -> tuple[str, ...]:
+        """Remove the member closest to a grant from its request's plan; return its suppliers."""
+        plan = self.by_id[granted.request_id]
+        event, member = plan.event, _closest_member(plan.event, granted)
+        (node_id,), nodes = _split(event.nodes, member, event.members)
+        used_suppliers, suppliers = _split(event.suppliers, member, event.members)
+        used_devices, devices = _split(event.devices, member, event.members)
+        # Update the totals in place, since rebuilding them for each member would be quadratic.
+        for device, units in used_devices:
+            _reduce(plan.devices, node_id, int(device), units)
+        for (kind, amount), supplier in zip(event.demand, used_suppliers, strict=True):
+            _reduce(plan.amounts, supplier, kind, amount)
+            if supplier not in plan.amounts:
+                self._unindex(supplier, event.request_id)
+        rest = replace(event, members=len(nodes), nodes=nodes, suppliers=suppliers, devices=devices)
+        self.by_id[event.request_id] = replace(plan, event=rest)
+        self.version += 1
+        return used_suppliers
+
+    def _unindex(self, node_id: str, request_id: int) -> None:
+        del self._by_supplier[node_id][request_id]
+        if not self._by_supplier[node_id]:
+            del self._by_supplier[node_id]
 
     def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
         """Return the plans that use a node or provider."""
@@ -119,6 +141,35 @@ class PlannedStarts:
     def mark_all_unchecked(self) -> None:
         """Flag every plan for revalidation."""
         self.unchecked.update(dict.fromkeys(self.by_id))
+
+
+def _closest_member(event: Promised, granted: Granted) -> int:
+    """Return the planned member with a grant's placement, else one on its node, else the last."""
+    member, kinds, devices = -1, len(event.demand), len(event.devices) // event.members
+    while True:
+        try:
+            member = event.nodes.index(granted.node_id, member + 1)
+        except ValueError:
+            return member % event.members
+        if event.devices[member * devices : (member + 1) * devices] == granted.devices and (
+            devices or event.suppliers[member * kinds : (member + 1) * kinds] == granted.suppliers
+        ):
+            return member
+
+
+def _split(items: tuple[T, ...], member: int, members: int) -> tuple[tuple[T, ...], tuple[T, ...]]:
+    """Return one member's share of `items`, and the rest."""
+    size = len(items) // members
+    start, end = member * size, (member + 1) * size
+    return items[start:end], items[:start] + items[end:]
+
+
+def _reduce(totals: dict[str, dict[T, int]], supplier: str, key: T, amount: int) -> None:
+    totals[supplier][key] -= amount
+    if not totals[supplier][key]:
+        del totals[supplier][key]
+    if not totals[supplier]:
+        del totals[supplier]
 
 
 def build_planned_start(event: Promised) -> PlannedStart:

@@ -204,13 +204,18 @@ class State:
             return 0
         if timer_type == deadlines.WAIT:
             return pending.queued.deadline_ms
-        if not self.queue.is_head(pending.queued):
+        has_review = timer_type == deadlines.VICTIM_SEARCH and self.has_firm_claim(request_id)
+        if not (has_review or self.queue.is_head(pending.queued)):
             return 0
         return (
             self.queue.ageing_due_ms(pending)
             if timer_type == deadlines.AGE
             else self.queue.search_due_ms(pending)
         )
+
+    def has_firm_claim(self, request_id: int) -> bool:
+        """Return whether a request has a rules 2 claim, which does not depend on the queue order."""
+        return request_id in self.planned_starts.held and self.rules_version >= RULES_2
 
     def schedule_head_timers(self, request_id: int) -> None:
         """Schedule ageing and victim search for a new or changed bucket head."""

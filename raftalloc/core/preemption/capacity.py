@@ -1,0 +1,250 @@
+"""Track how many members of a request would fit on the fleet as victims are chosen.
+
+Members are identical, so a count per node and provider decides whether they fit. That keeps the
+test independent of any one placement, and cheap enough to repeat for every victim.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.placement_spec import GANG_ANY, GANG_STRICT_PACK, GANG_STRICT_SPREAD
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.filters import feasible_nodes
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.gang import members_per_node, place_gang
+from raftalloc.core.placement.timeline import project_row
+from raftalloc.core.preemption.eligibility import column
+from raftalloc.core.state.allocations import Part
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column, score_rows
+from raftalloc.core.state.planned_starts import PlannedStart
+from raftalloc.core.state.root import State
+
+Kinds = tuple[int, ...]
+"""Resource columns."""
+Timeline = list[tuple[int, Column, Column]]
+"""One row's `(time or 0 for now, free by kind, free by device)`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """One option of a request, to run from `start_ms` until `end_ms` (0 for no end).
+
+    `respects` selects the planned starts, other than claims, that it must not delay.
+    """
+
+    option: Queued
+    demand: Demand
+    start_ms: int
+    end_ms: int
+    respects: Callable[[PlannedStart], bool]
+
+    def earlier_claims(self, state: State) -> list[PlannedStart]:
+        """Return the other requests' claims that are due by the start."""
+        plans = state.planned_starts
+        others = (plans.by_id[each] for each in plans.held if each != self.option.request_id)
+        return [claim for claim in others if claim.event.start_ms <= self.start_ms]
+
+
+def victims_of(state: State, claims: list[PlannedStart]) -> Column:
+    """Return the allocation rows that are being preempted for these claims."""
+    victims = state.allocations.victims
+    rows = [row for claim in claims for row in victims.get(claim.event.request_id, ())]
+    return np.array(rows, np.int64)
+
+
+class CapacityTrial:
+    """The capacity that stays free throughout a target's run.
+
+    Attributes:
+        nodes: The nodes that would fit a member without any of the candidates.
+        members_max: An upper bound on the members that they would fit.
+        slots: Members that fit on each of those nodes.
+        domains: Each node's domain in the gang layout. There is just one if it has no layout.
+    """
+
+    def __init__(self, state: State, target: Target, candidates: Column) -> None:
+        demand = target.demand
+        if not target.option.gang:
+            demand = replace(demand, spec=replace(demand.spec, gang_layout=GANG_ANY))
+        self._state, self._target, self.demand = state, target, demand
+        self.free = FreeCapacity(state).copy()
+        self.free.planned_starts = None
+        claims = target.earlier_claims(state)
+        _release_all(state, self.free, victims_of(state, claims))
+        for claim in work.counted(claims, 5):
+            for node_id in claim.amounts:
+                if (row := state.fleet.row(node_id)) >= 0:
+                    _subtract(state, claim, row, self.free.free[row], self.free.device_free[row])
+        self.domains = np.zeros(len(state.fleet.is_node), np.int64)
+        if demand.spec.gang_layout != GANG_ANY:
+            self.domains = state.fleet.domains(demand.spec.gang_key)
+        self.providers = [row for row in state.fleet.providers() if state.fleet.is_ready[row]]
+        # Free capacity now and at each future commitment, for the rows that have any.
+        self._timelines: dict[int, Timeline] = {}
+        ceiling = self.slots_without(candidates)
+        self.nodes: Mask = ceiling > 0
+        self.members_max = self.members_on_nodes(ceiling)
+        self._apply_commitments()
+        self.slots = self.slots_without(candidates[:0])
+        self.domain_slots = self.sum_by_domain(self.slots)
+
+    def slots_without(self, rows: Column) -> Column:
+        """Return an upper bound on each node's members if these allocations also ended."""
+        state, demand = self._state, self.demand
+        slots = np.zeros(len(self.domains), np.int64)
+        if demand.node_parts:
+            work.spend(50 + len(rows) // 10 + len(slots) // 20)
+            free = self.free.copy() if len(rows) else self.free
+            _release_all(state, free, rows)
+            if demand.spec.has_topology_rules:
+                demand = replace(demand, spec=replace(demand.spec, spread=(), affinity=()))
+            nodes = np.flatnonzero(feasible_nodes(state, free, demand) & (self.domains >= 0))
+            slots[nodes] = members_per_node(state, free, demand, nodes)
+        return slots
+
+    def sum_by_domain(self, slots: Column) -> Column:
+        totals, nodes = np.zeros(self.domains.max(initial=0) + 1, np.int64), np.flatnonzero(slots)
+        np.add.at(totals, self.domains[nodes], slots[nodes])
+        return totals
+
+    def members_on_nodes(self, slots: Column | None = None) -> int:
+        """Count the members that the layout allows on `slots`, by default the current ones."""
+        if not self.demand.node_parts:
+            return self._target.option.count
+        totals = self.domain_slots if slots is None else self.sum_by_domain(slots)
+        if self.demand.spec.gang_layout == GANG_STRICT_SPREAD:
+            return int(np.count_nonzero(totals))
+        is_packed = self.demand.spec.gang_layout == GANG_STRICT_PACK
+        return int(totals.max() if is_packed else totals.sum())
+
+    def short_provider_kinds(self, members: int) -> Kinds:
+        free = self.free.free
+        return tuple(
+            kind
+            for kind, amount in self.demand.provider_parts
+            if sum(max(0, free.item(row, kind)) // amount for row in self.providers) < members
+        )
+
+    def short_node_kinds(self, node: int, members: int) -> Kinds:
+        return tuple(kind for kind, count in self._members_by_kind(node) if count < members)
+
+    def fits(self, members: int) -> bool:
+        """Return whether the members fit, topology rules aside."""
+        return self.members_on_nodes() >= members and not self.short_provider_kinds(members)
+
+    def place(self, members: int) -> list[Placement] | None:
+        """Place the members as the scheduler would."""
+        self.free.score = score_rows(self.free.free, self.free.weights)
+        return place_gang(self._state, self.free, self.demand, members, members, 0)
+
+    def release(self, victim: int, parts: list[Part], sign: int) -> None:
+        """Free a victim's capacity (`sign` +1) or undo that (-1)."""
+        node = self._state.allocations.get(victim, "node")
+        for row in dict.fromkeys(supplier for _, _, supplier in parts):
+            timeline = self._timelines.get(row)
+            points = timeline or [(0, self.free.free[row], self.free.device_free[row])]
+            _release_on_row(self._state, victim, parts, row, points, sign)
+            if timeline:
+                self._take_minimum(row)
+        if node >= 0 and self.nodes[node]:
+            slots = max(0, min(count for _, count in self._members_by_kind(node)))
+            self.domain_slots[self.domains[node]] += slots - self.slots[node]
+            self.slots[node] = slots
+
+    def _members_by_kind(self, node: int) -> list[tuple[int, int]]:
+        demand, free = self.demand, self.free.free
+        counts = [(kind, free.item(node, kind) // amount) for kind, amount in demand.node_parts]
+        if demand.gpu:
+            models = self._state.fleet.model_mask(demand.models)[node]
+            share = min(demand.gpu, DEVICE_UNITS)
+            shares = sum(max(0, n) // share for n in self.free.device_free[node][models].tolist())
+            counts.append((self._state.kinds.column(GPU), shares // (demand.gpu // share)))
+        return counts
+
+    def _apply_commitments(self) -> None:
+        """Set aside the capacity of reservations and planned starts on the usable rows."""
+        state, target = self._state, self._target
+        committed = dict.fromkeys(state.reservations.upcoming_suppliers())
+        plans: dict[int, None] = {}
+        for request_id, plan in state.planned_starts.by_id.items():
+            if request_id != target.option.request_id and (
+                plan.event.held or target.respects(plan)
+            ):
+                plans[request_id] = None
+                if not plan.event.held or plan.event.start_ms > target.start_ms:
+                    committed.update(dict.fromkeys(plan.amounts))
+        for node_id in committed:
+            row = state.fleet.row(node_id)
+            if row >= 0 and (self.nodes[row] or row in self.providers):
+                on_row = state.planned_starts.on_supplier(node_id)
+                self._add_timeline(row, [plan for plan in on_row if plan.event.request_id in plans])
+
+    def _add_timeline(self, row: int, plans: list[PlannedStart]) -> None:
+        state, target = self._state, self._target
+        times = [
+            each.event.start_ms for each in state.reservations.upcoming_on(state.fleet.ids[row])
+        ]
+        times += [plan.event.start_ms for plan in plans]
+        times = [max(at_ms, target.start_ms) for at_ms in times if not 0 < target.end_ms <= at_ms]
+        timeline = [(0, self.free.free[row].copy(), self.free.device_free[row].copy())]
+        own_victims = state.allocations.victims.get(target.option.request_id, {})
+        on_row = state.allocations.supplier_index.rows(row) if own_victims else []
+        for at_ms in work.counted(dict.fromkeys(times), 100):
+            free, device_free = project_row(state, row, at_ms, victims=True)
+            for plan in plans:
+                if plan.is_active(at_ms):
+                    _subtract(state, plan, row, free, device_free)
+            timeline.append((at_ms, free, device_free))
+        # The projections already omit the request's own victims, but a trial starts without any.
+        for victim in (each for each in on_row if each in own_victims):
+            _release_on_row(state, victim, state.allocations.parts(victim), row, timeline[1:], -1)
+        self._timelines[row] = timeline
+        self._take_minimum(row)
+
+    def _take_minimum(self, row: int) -> None:
+        _, free, device_free = zip(*self._timelines[row], strict=True)
+        work.spend(2 * len(free))
+        self.free.free[row], self.free.device_free[row] = np.min(free, 0), np.min(device_free, 0)
+
+
+def _release_on_row(
+    state: State, victim: int, parts: list[Part], row: int, timeline: Timeline, sign: int
+) -> None:
+    get = state.allocations.get
+    devices = state.allocations.devices(victim) if row == get(victim, "node") else ()
+    for at_ms, free, device_free in timeline:
+        if at_ms and 0 < get(victim, "ends_ms") <= at_ms:
+            continue  # It would have ended by then anyway.
+        for kind, amount, supplier in parts:
+            if supplier == row:
+                free[kind] += sign * amount
+        for device in devices:
+            device_free[device] += sign * get(victim, "device_amount")
+
+
+def _subtract(state: State, plan: PlannedStart, row: int, free: Column, devices: Column) -> None:
+    node_id = state.fleet.ids[row]
+    for kind, amount in plan.amounts[node_id].items():
+        free[state.kinds.column(kind)] -= amount
+    for device, units in plan.devices.get(node_id, {}).items():
+        devices[device] -= units
+
+
+def _release_all(state: State, capacity: FreeCapacity, rows: Column) -> None:
+    if not len(rows):
+        return
+    _, kinds, amounts, suppliers, _ = state.allocations.all_parts(rows)
+    cells = kinds.astype(np.int64) * len(capacity.free) + suppliers
+    np.add.at(capacity.free.reshape(-1, order="F"), cells, amounts)
+    rows = rows[column(state, "devices")[rows] != 0]
+    nodes, masks, units = (column(state, c)[rows] for c in ("node", "devices", "device_amount"))
+    for device in range(capacity.device_free.shape[1] if len(rows) else 0):
+        np.add.at(capacity.device_free[:, device], nodes, (masks >> device & 1) * units)

@@ -1,0 +1,111 @@
+"""Track the quota rules that still block a request as victims are chosen."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cache, partial
+
+import numpy as np
+
+from raftalloc.core.preemption.borrowers import BorrowingOverlay
+from raftalloc.core.preemption.capacity import Target
+from raftalloc.core.preemption.eligibility import column, holders_of
+from raftalloc.core.quota import burst, checks
+from raftalloc.core.quota.claims import claimed_quota
+from raftalloc.core.scheduler.feasibility import build_charge
+from raftalloc.core.state.allocations import Part
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import State
+
+
+@dataclass(slots=True)
+class Deficit:
+    """Usage that must end in a quota's subtree, or just for one agent in it.
+
+    A `kind` of -1 counts allocations.
+    """
+
+    quota: int
+    kind: int
+    amount: int
+    agent_id: str = ""
+
+    def holders(self, state: State, rows: Column) -> Column:
+        """Select the allocations that count towards this usage."""
+        quotas = column(state, "quota")[rows]
+        inside = [q for q in np.unique(quotas).tolist() if state.quotas.in_subtree(q, self.quota)]
+        rows = rows[np.isin(quotas, inside)]
+        if self.agent_id:
+            rows = rows[column(state, "agent")[rows] == state.strings.find(self.agent_id)]
+        return rows if self.kind < 0 else holders_of(state, rows, self.kind)
+
+
+class QuotaTrial:
+    """The quota that some members of a target lack. No victim helps if it `exceeds_budget`."""
+
+    def __init__(self, state: State, target: Target, members: int) -> None:
+        self._state, self._target = state, target
+        self._deficits: list[Deficit] = []
+        # Requested amounts of the kinds that exceed a borrowing bound.
+        self._borrowed: dict[int, int] = {}
+        self._loads = BorrowingOverlay(state)
+        self._committed = cache(self._committed_amount)
+        self._chain = list(state.quotas.chain(state.quotas.charged_row(target.option.agent_type)))
+        charge = partial(build_charge, target.option, target.demand, members)
+        # Budgets pay for the run alone, without the grace period.
+        until_ms = target.end_ms and target.end_ms - target.start_ms + state.now_ms
+        self.exceeds_budget = any(checks.check_budgets(state, charge(until_ms), self._chain))
+        for shortfall in checks.find_shortfalls(state, charge(target.end_ms)):
+            if shortfall.rule == checks.BORROWING:
+                self._borrowed[shortfall.column] = shortfall.requested
+            elif shortfall.rule not in checks.BUDGET_RULES:
+                self._deficits.append(self._to_deficit(shortfall))
+
+    def deficits(self) -> list[Deficit]:
+        """Return the remaining deficits."""
+        found = [deficit for deficit in self._deficits if deficit.amount > 0]
+        for kind, requested in self._borrowed.items():
+            headroom = self._state.quotas.lending.available_with(
+                self._chain,
+                kind,
+                partial(self._loads.load, kind=kind),
+                partial(self._committed, kind),
+            )
+            if headroom.amount < requested:
+                found.append(Deficit(headroom.row, kind, requested - headroom.amount))
+        return found
+
+    def release(self, victim: int, parts: list[Part], sign: int) -> None:
+        """Refund a victim's charge (`sign` +1) or undo that (-1)."""
+        if not (self._deficits or self._borrowed):
+            return
+        state, amounts = self._state, {kind: amount for kind, amount, _ in parts}
+        quota = state.allocations.get(victim, "quota")
+        agent_id = state.strings.text(state.allocations.get(victim, "agent"))
+        for deficit in self._deficits:
+            if deficit.agent_id in ("", agent_id) and state.quotas.in_subtree(quota, deficit.quota):
+                deficit.amount -= sign * (1 if deficit.kind < 0 else amounts.get(deficit.kind, 0))
+        if self._borrowed:
+            self._loads.charge(quota, amounts.items(), -sign)
+
+    def _to_deficit(self, shortfall: checks.Shortfall) -> Deficit:
+        state, option = self._state, self._target.option
+        quota, kind, amount = shortfall.row, shortfall.column, shortfall.requested - shortfall.free
+        if shortfall.rule == checks.LIMIT and self._can_burst(quota):
+            amount -= burst.max_limit(state, option.priority, quota, kind) - shortfall.limit
+        is_per_agent = shortfall.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS)
+        agent_id = option.agent_id if is_per_agent else ""
+        # The victims of earlier claims may free more than their preemptors need.
+        claimed = partial(claimed_quota, state, quota, kind, option.request_id, agent_id)
+        return Deficit(quota, kind, amount - claimed() + claimed(self._target.start_ms), agent_id)
+
+    def _can_burst(self, quota: int) -> bool:
+        """Return whether burst time remains at the start."""
+        current = self._state.quotas.bursts.get(quota)
+        runs_out = current is not None and 0 < current.until_ms <= self._target.start_ms
+        return not runs_out and burst.burst_remaining_ms(self._state, quota) > 0
+
+    def _committed_amount(self, kind: int, quota: int) -> int:
+        state, target = self._state, self._target
+        claimed = claimed_quota(state, quota, kind, target.option.request_id, "", target.start_ms)
+        return claimed + checks.booked_peak(state, quota, kind, state.now_ms, target.end_ms)

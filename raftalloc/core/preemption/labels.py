@@ -1,0 +1,95 @@
+"""Track a request's spread and affinity rules as victims are chosen."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.placement_spec import Label
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.label_counts import rows_with_label
+from raftalloc.core.placement.topology import eligible_nodes, topology_filters
+from raftalloc.core.preemption.capacity import Target, victims_of
+from raftalloc.core.preemption.eligibility import column
+from raftalloc.core.scheduler.feasibility import effective_spec
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import State
+
+
+class LabelTrial:
+    """Maintains `FreeCapacity.label_counts` for the labels in a target's hard topology rules."""
+
+    def __init__(self, state: State, target: Target, free: FreeCapacity) -> None:
+        self._state, self._demand, self._free = state, target.demand, free
+        spec = target.demand.spec
+        spread = [(rule.key, rule.label) for rule in spec.spread if not rule.soft]
+        affinity = [rule for rule in spec.affinity if not rule.soft]
+        self._repelling = spread + [(rule.key, rule.label) for rule in affinity if rule.anti]
+        self._attracting = [(rule.key, rule.label) for rule in affinity if not rule.anti]
+        self._carriers: dict[Label, Mask] = {}
+        for _, label in self._repelling + self._attracting if target.demand.node_parts else ():
+            self._count(label, target)
+        self.has_rules = bool(self._carriers)
+
+    def _count(self, label: Label, target: Target) -> None:
+        """Count a label on each node once the earlier claims have completed."""
+        state, claims = self._state, target.earlier_claims(self._state)
+        nodes = column(state, "node")
+        carriers = self._carriers[label] = np.zeros(len(nodes), np.bool_)
+        carriers[rows_with_label(state, label)] = True
+        carriers[victims_of(state, claims)] = False
+        carriers &= nodes >= 0
+        counts = np.bincount(nodes[carriers], minlength=len(state.fleet.is_node))
+        for claim in work.counted(claims, 10):
+            if label in effective_spec(state.queue.requests[claim.event.request_id].queued).labels:
+                for node_id in filter(None, claim.event.nodes):
+                    counts[state.fleet.row(node_id)] += 1
+        self._free.label_counts[label] = counts
+
+    def release(self, victim: int, sign: int) -> None:
+        """Remove a victim's labels (`sign` +1) or undo that (-1)."""
+        for label, carriers in self._carriers.items():
+            if carriers[victim]:
+                self._free.label_counts[label][self._state.allocations.get(victim, "node")] -= sign
+
+    def is_counted(self, row: int) -> bool:
+        """Return whether a rule counts this allocation."""
+        return any(carriers[row] for carriers in self._carriers.values())
+
+    def allowed_nodes(self, placed: list[int]) -> Mask:
+        """Select the nodes that the rules allow after members were placed on `placed`."""
+        work.spend(200)
+        allowed = eligible = eligible_nodes(self._state, self._demand)
+        self._free.members_by_node = np.bincount(np.array(placed, np.int64), minlength=len(allowed))
+        for _, passes in topology_filters(self._state, self._free, self._demand, eligible):
+            allowed = allowed & passes
+        self._free.members_by_node = None
+        return allowed
+
+    def keeps_affinity(self, placed: list[int]) -> bool:
+        """Return whether members on these nodes still have their affinity targets."""
+        for key, label in self._attracting:
+            domains, counts = self._state.fleet.domains(key), self._free.label_counts[label]
+            is_first = label in self._demand.spec.labels and not counts.any()
+            if not is_first and not np.isin(domains[placed], domains[counts > 0]).all():
+                return False
+        return True
+
+    def obstacles(self, node: int, rows: Column) -> Column:
+        """Select the allocations that count against a node under spread or anti-affinity."""
+        found = np.zeros(len(rows), np.bool_)
+        for key, label in self._repelling:
+            domains = self._state.fleet.domains(key)
+            shares_domain = domains[column(self._state, "node")[rows]] == domains[node]
+            found |= self._carriers[label][rows] & shares_domain
+        return rows[found]
+
+    def obstructed_nodes(self, rows: Column) -> Mask:
+        """Select the nodes for which `obstacles` finds any of these allocations."""
+        found = np.zeros(len(self._state.fleet.is_node), np.bool_)
+        for key, label in self._repelling:
+            domains = self._state.fleet.domains(key)
+            nodes = column(self._state, "node")[rows[self._carriers[label][rows]]]
+            found |= np.isin(domains, domains[nodes])
+        return found

@@ -1,0 +1,173 @@
+"""Plan a preemption for one request: its option, its number of members and their victims."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.events import Promised, Queued
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.preemption.capacity import CapacityTrial, Target, victims_of
+from raftalloc.core.preemption.eligibility import (
+    Gangs,
+    column,
+    hourly_victim_counts,
+    in_victim_order,
+    is_running,
+)
+from raftalloc.core.preemption.policy import VictimPolicy, modes
+from raftalloc.core.preemption.selection import Selection
+from raftalloc.core.preemption.trial import Trial
+from raftalloc.core.scheduler.feasibility import known_options
+from raftalloc.core.scheduler.ordering import ProtectedStarts
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.planned_starts import PlannedStart
+from raftalloc.core.state.root import State
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Placements and their `Trial.victims`. It has none if other requests' victims free enough."""
+
+    target: Target
+    placements: list[Placement]
+    victims: dict[int, str]
+
+
+def min_members(queued: Queued) -> int:
+    """Return the fewest members that can start. An elastic gang preempts only for these."""
+    return (queued.terms.gang_min or queued.count) if queued.gang else 1
+
+
+def find_plan(state: State, queued: Queued, remaining: int, eligible: Mask) -> Plan | None:
+    """Plan for the first option that `eligible` allocations can make room for.
+
+    A job array gets as many of its `remaining` members as possible.
+    """
+    work.spend(50 + len(eligible) // 100)
+    rows = np.flatnonzero(eligible)
+    for option, demand in known_options(state, queued):
+        plan = _plan_option(state, option, demand, remaining, rows)
+        if plan is not None:
+            return plan
+    return None
+
+
+def revise_plan(state: State, queued: Queued, claim: Promised) -> Plan | None:
+    """Plan a claim again with only its own victims, or return None if they no longer suffice."""
+    own = victims_of(state, [state.planned_starts.by_id[claim.request_id]])
+    own, members_of_gangs = in_victim_order(state, own), is_running(state)
+    members_of_gangs[own] = True
+    gangs = Gangs(state, members_of_gangs)
+
+    def attempt(target: Target, members: int) -> Plan | None:
+        trial = Trial(state, target, members, CapacityTrial(state, target, own), gangs)
+        trial.add(dict.fromkeys(own.tolist(), ""))
+        placements = trial.finish()
+        return None if placements is None else Plan(target, placements, trial.victims)
+
+    for option, demand in known_options(state, queued):
+        if option.demand == claim.demand:
+            target = Target(option, demand, claim.start_ms, claim.end_ms, lambda _: False)
+            plan = _largest(partial(attempt, target), min_members(queued), claim.members)
+            if plan is not None:
+                return plan
+    return None
+
+
+def _plan_option(
+    state: State, option: Queued, demand: Demand, remaining: int, rows: Column
+) -> Plan | None:
+    policy = VictimPolicy(state, option, demand, min_members(option), modes(state, option)[-1])
+    candidates = policy.candidates(rows)
+    claims = [state.planned_starts.by_id[each] for each in state.planned_starts.held]
+    shares_victims = policy.may_inherit(victims_of(state, claims))
+    if not len(candidates) and not shares_victims:
+        return None
+    is_ahead = ProtectedStarts(state, option).includes
+
+    def has_precedence(plan: PlannedStart) -> bool:
+        other = state.queue.requests[plan.event.request_id].queued
+        return is_ahead(plan) and not policy.outranks(other)
+
+    start_ms = state.now_ms + state.queue.settings.grace_ms
+    for end_ms in _end_times(state, option, start_ms):
+        target = Target(option, demand, start_ms, end_ms, has_precedence)
+        plan = _plan_target(state, target, remaining, candidates)
+        if plan and not plan.victims and len(claims) < len(state.planned_starts.by_id):
+            # Idle capacity stays with the requests it was planned for, or they could starve.
+            plan = _plan_target(state, replace(target, respects=is_ahead), remaining, candidates)
+        if plan and (plan.victims or shares_victims):
+            return plan
+    return None
+
+
+def _end_times(state: State, option: Queued, start_ms: int) -> Iterator[int]:
+    """Yield the end of the run. One without a duration may also stop at a reservation."""
+    yield start_ms + option.duration_ms if option.duration_ms else 0
+    if not option.duration_ms and (cutoff_ms := state.reservations.earliest_cutoff_ms(start_ms)):
+        yield cutoff_ms
+
+
+def _plan_target(state: State, target: Target, remaining: int, candidates: Column) -> Plan | None:
+    capacity = CapacityTrial(state, target, candidates)
+    if capacity.members_max < min_members(target.option):
+        return None
+    attempt = partial(_attempt, state, target, capacity, Gangs(state), candidates)
+    plan = attempt(min_members(target.option))
+    if plan is None or target.option.gang:
+        return plan
+    return _largest(attempt, 2, min(remaining, capacity.members_max)) or plan
+
+
+def _largest(attempt: Callable[[int], Plan | None], low: int, high: int) -> Plan | None:
+    """Bisect for the most members in `[low, high]` that have a plan, trying all of them first."""
+    best, members = None, high
+    while low <= high:
+        plan = attempt(members)
+        if plan is None:
+            high = members - 1
+        else:
+            best, low = plan, members + 1
+        members = (low + high) // 2
+    return best
+
+
+def _attempt(
+    state: State, target: Target, capacity: CapacityTrial, gangs: Gangs, rows: Column, members: int
+) -> Plan | None:
+    """Plan for exactly `members`, leaving `capacity` as it was.
+
+    Members that must start together may exceed the hourly cap. Otherwise they never could start.
+    """
+    for is_capped in (True, False):
+        reached_cap = False
+        for mode in modes(state, target.option):
+            policy = VictimPolicy(state, target.option, target.demand, members, mode)
+            trial = Trial(state, target, members, capacity, gangs, policy)
+            if trial.quota.exceeds_budget:
+                return None
+            candidates = policy.candidates(rows)
+            allowances = _allowances(state, candidates) if is_capped else {}
+            selection = Selection(trial, policy, candidates, allowances)
+            placements = trial.finish() if selection.run() else None
+            victims = trial.remove(trial.victims)
+            if placements is not None:
+                return Plan(target, placements, victims)
+            reached_cap |= selection.reached_cap
+        if not reached_cap or members > min_members(target.option):
+            break
+    return None
+
+
+def _allowances(state: State, rows: Column) -> dict[int, int]:
+    """Return how many more victims each candidate's agent type may lose this hour."""
+    cap, counts = state.queue.settings.per_hour, hourly_victim_counts(state)
+    names = np.flatnonzero(np.bincount(column(state, "agent_type")[rows])).tolist() if cap else []
+    return {name: cap - counts.get(state.strings.text(name), 0) for name in names}

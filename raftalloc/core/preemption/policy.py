@@ -1,0 +1,194 @@
+"""Decide whom a request may preempt: lower priorities, and quotas that borrow what it lacks.
+
+Priority preemption needs a strictly lower priority. If reclaim is enabled, it must also leave other
+quotas their nominal amounts, which they would otherwise take back.
+
+Reclaim compares the two sides where their quota paths diverge, with the request already charged:
+
+- An owner, within its nominal quota, may preempt any priority. It takes a borrower below that
+  side's own nominal quota only as a last resort.
+- Under `fair`, a borrower may preempt equal or lower priorities if its share ends up no higher than
+  the victim's. This is Kueue's LessThanOrEqualToFinalShare (keps/1714-fair-sharing).
+
+An owner may also request kinds of which it has no nominal quota, unless such a kind is both scarce
+and owned by another quota. Two owners of different kinds would then preempt each other forever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import LOW, LOWER_PRIORITY, NO_RECLAIM, RECLAIM_FAIR
+from raftalloc.core.model.events import Queued
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.preemption.borrowers import (
+    BorrowerHeap,
+    BorrowingOverlay,
+    TreePath,
+    TreePosition,
+    common_prefix_length,
+    is_fair_preemption,
+)
+from raftalloc.core.preemption.capacity import Kinds
+from raftalloc.core.preemption.eligibility import column
+from raftalloc.core.state.allocations import Part
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import State
+from raftalloc.core.state.shares import compare_share_paths
+
+
+@dataclass(frozen=True, slots=True)
+class Mode:
+    """The grounds for preemption in one attempt, in addition to plain reclaim if that is on."""
+
+    below_nominal: bool = False
+    by_priority: bool = False
+
+
+def modes(state: State, queued: Queued) -> list[Mode]:
+    """Return the modes to try, mildest first. Each includes those before it."""
+    settings = state.queue.settings
+    found = [Mode(), Mode(below_nominal=True)] if settings.reclaim != NO_RECLAIM else []
+    if settings.preemption == LOWER_PRIORITY and queued.priority > LOW:
+        found.append(Mode(below_nominal=True, by_priority=True))
+    return found
+
+
+class VictimPolicy:
+    """The rules for some members of one request, given the victims chosen so far."""
+
+    def __init__(
+        self, state: State, queued: Queued, demand: Demand, members: int, mode: Mode
+    ) -> None:
+        self._state, self._priority, self._mode = state, queued.priority, mode
+        self._quota = state.quotas.charged_row(queued.agent_type)
+        self._kinds = [kind for kind, _ in demand.parts]
+        self.reclaims = state.queue.settings.reclaim != NO_RECLAIM
+        self._is_fair = state.queue.settings.reclaim == RECLAIM_FAIR
+        self._initial = BorrowingOverlay(state)
+        if self.reclaims:
+            self._initial.apply_pending_preemptions(queued.request_id)
+            self._initial.charge(self._quota, [(k, n * members) for k, n in demand.parts], +1)
+        self._current = self._initial.fork()
+
+    def candidates(self, rows: Column) -> Column:
+        """Drop the allocations that `justify` would certainly refuse."""
+        priorities = column(self._state, "priority")[rows]
+        if not self.reclaims:
+            return rows[priorities < self._priority]
+        quotas = column(self._state, "quota")[rows]
+        bounds = np.zeros(len(self._state.quotas.names), np.int64)
+        for quota in work.counted(np.flatnonzero(np.bincount(quotas)).tolist()):
+            bounds[quota] = self._priority_bound(quota)
+        return rows[priorities < bounds[quotas]]
+
+    def _priority_bound(self, quota: int) -> int:
+        """Return the lowest priority that is safe from the request in a quota."""
+        if quota != self._quota:
+            side, path = self._sides(quota)
+            borrowed = self._borrowed_kinds(path, self._kinds)
+            if any(kind in borrowed for kind in self._owned_kinds(side, ())):
+                return np.iinfo(np.int64).max
+            shares = self._initial.share(side), self._initial.share(path[0])
+            if borrowed and self._is_fair and compare_share_paths(*shares) < 0:
+                return self._priority + 1
+            if not borrowed and all(self._initial.load(quota, kind) for kind in self._kinds):
+                return 0
+        return self._priority if self._mode.by_priority else 0
+
+    def may_inherit(self, victims: Column) -> bool:
+        """Return whether the request may claim what is left over from others' victims."""
+        if len(self.candidates(victims)):
+            return True
+        # Their quotas may have stopped borrowing, since they already count as ended.
+        quotas = np.unique(column(self._state, "quota")[victims]).tolist() if self.reclaims else []
+        return any(self._owned_kinds(self._sides(q)[0], ()) for q in quotas if q != self._quota)
+
+    def outranks(self, other: Queued) -> bool:
+        """Return whether the request has a stronger right to capacity than a pending one."""
+        if self._mode.by_priority and other.priority < self._priority:
+            return True
+        quota = self._state.quotas.charged_row(other.agent_type)
+        if not self.reclaims or quota == self._quota:
+            return False
+        side, path = self._sides(quota)
+        amounts = self._state.kinds.columns(other.demand)
+        members = other.count if other.gang else 1
+        return any(
+            self._initial.borrowed(path[0], kind) + amounts.get(kind, 0) * members > 0
+            for kind in self._owned_kinds(side, ())
+        )
+
+    def in_order(self, rows: list[int]) -> Iterator[int]:
+        """Yield candidates in the given order, but under reclaim from the largest borrower first."""
+        if self._mode.by_priority:
+            yield from rows
+            return
+        heap = BorrowerHeap(self._current, column(self._state, "quota"), rows)
+        for _, candidates in heap.quotas(self._current):
+            yield candidates.popleft()
+
+    def justify(self, victims: list[int], short: Kinds, scarce: Kinds) -> str | None:
+        """Return the quota to reclaim from, "" to preempt by priority, or None to refuse.
+
+        The victims belong to one request. `short` lists the kinds that they are to free, and
+        `scarce` all those that the preemptor lacks.
+        """
+        allocations = self._state.allocations
+        quota, priority = (allocations.get(victims[0], name) for name in ("quota", "priority"))
+        by_priority = self._mode.by_priority and priority < self._priority
+        if not self.reclaims or quota == self._quota:
+            return "" if by_priority else None
+        side, path = self._sides(quota)
+        parts = [(kind, n) for victim in victims for kind, n, _ in allocations.parts(victim)]
+        held = [kind for kind in dict(parts) if kind in self._kinds]
+        borrowed = self._borrowed_kinds(path, [kind for kind in held if kind in short])
+        before = self._current.share(path[0])
+        self._current.charge(quota, parts, -1)
+        after = self._current.share(path[0])
+        overdrawn = [k for k in held if any(self._current.borrowed(each, k) < 0 for each in path)]
+        self._current.charge(quota, parts, +1)
+
+        keeps_nominal = not any(kind in overdrawn for kind in borrowed)
+        if any(kind in borrowed for kind in self._owned_kinds(side, scarce)):
+            reclaimed = keeps_nominal or self._mode.below_nominal
+        else:
+            reclaimed = (
+                self._is_fair
+                and bool(borrowed)
+                and not overdrawn
+                and priority <= self._priority
+                and is_fair_preemption(self._initial.share(side), before, after)
+            )
+        if reclaimed:
+            return self._state.quotas.names[path[0][0]]
+        return "" if by_priority and not overdrawn else None
+
+    def release(self, victim: int, parts: list[Part], sign: int) -> None:
+        """Refund a victim's charge (`sign` +1) or undo that (-1)."""
+        if self.reclaims:
+            quota = self._state.allocations.get(victim, "quota")
+            self._current.charge(quota, [(kind, amount) for kind, amount, _ in parts], -sign)
+
+    def _sides(self, quota: int) -> tuple[TreePosition, TreePath]:
+        """Return the request's position and another quota's path, from where they diverge."""
+        own, other = self._initial.path(self._quota), self._initial.path(quota)
+        split = common_prefix_length(own, other)
+        return own[split], other[split:]
+
+    def _borrowed_kinds(self, path: TreePath, kinds: list[int]) -> list[int]:
+        return [k for k in kinds if all(self._current.borrowed(each, k) > 0 for each in path)]
+
+    def _owned_kinds(self, side: TreePosition, scarce: Kinds) -> list[int]:
+        """Return the kinds that the request may reclaim as their owner."""
+        nominal, owned = self._state.quotas.lending.quota, []
+        for kind in self._kinds:
+            if self._initial.borrowed(side, kind) <= 0:
+                owned.append(kind)
+            elif nominal[side[0], kind] or (kind in scarce and nominal[:, kind].any()):
+                return []
+        return owned

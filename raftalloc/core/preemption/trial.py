@@ -1,0 +1,127 @@
+"""A tentative set of victims, and whether a request could start once they have ended."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+
+from raftalloc.core import work
+from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.preemption.capacity import CapacityTrial, Target
+from raftalloc.core.preemption.eligibility import Gang, Gangs
+from raftalloc.core.preemption.headroom import QuotaTrial
+from raftalloc.core.preemption.labels import LabelTrial
+from raftalloc.core.preemption.policy import VictimPolicy
+from raftalloc.core.state.root import State
+
+EXACT_PRUNING_MAX = 1_024
+"""Maximum members * victims for which each victim is tested with a new topology placement."""
+
+
+class Trial:
+    """Applies victims to every view of the state that a start depends on.
+
+    Attributes:
+        victims: The quota that each victim row is reclaimed from, or "" for priority preemption.
+        counts: The number of victims by interned agent type.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        target: Target,
+        members: int,
+        capacity: CapacityTrial,
+        gangs: Gangs,
+        policy: VictimPolicy | None = None,
+    ) -> None:
+        self.state, self.members, self.capacity, self.gangs = state, members, capacity, gangs
+        self.quota = QuotaTrial(state, target, members)
+        self.labels = LabelTrial(state, target, capacity.free)
+        self.victims: dict[int, str] = {}
+        self.counts: Counter[int] = Counter()
+        self._policy = policy
+        self._losses: Counter[Gang | None] = Counter()
+
+    def ending_with(self, row: int) -> list[int]:
+        """Return an allocation, or its whole gang if that cannot lose another member."""
+        gang = self.gangs.of(row)
+        if gang is None or self._survivors(gang) > gang.minimum:
+            return [row]
+        return [member for member in gang.rows if member not in self.victims]
+
+    def add(self, victims: dict[int, str]) -> None:
+        self.victims.update(victims)
+        for row in victims:
+            self._release(row, +1)
+
+    def remove(self, rows: Iterable[int]) -> dict[int, str]:
+        """Spare those of `rows` that are victims, and return them for a later `add`."""
+        removed = {row: self.victims.pop(row) for row in list(rows) if row in self.victims}
+        for row in removed:
+            self._release(row, -1)
+        return removed
+
+    def prune(self, rows: list[int], can_spare: Callable[[int], bool]) -> None:
+        """Spare every victim that is not needed, highest priority and last chosen first.
+
+        `can_spare` is called with the victim already removed from the trial.
+        """
+        groups: dict[Gang | int, list[int]] = {}
+        for row in sorted(rows, key=lambda row: self.state.allocations.get(row, "priority"))[::-1]:
+            groups.setdefault(self.gangs.of(row) or row, []).append(row)
+        for group, members in groups.items():
+            spared: dict[int, str] = {}
+            for row in members:
+                removed = self.remove([row])
+                if can_spare(row):
+                    spared.update(removed)
+                else:
+                    self.add(removed)
+            if (
+                isinstance(group, Gang)
+                and self._losses[group]
+                and self._survivors(group) < group.minimum
+            ):
+                self.add(spared)
+
+    def finish(self) -> list[Placement] | None:
+        """Make the victims minimal and place the members, or return None if they do not fit."""
+        if not self._fits():
+            return None
+        if not self.labels.has_rules:
+            self.prune(list(self.victims), lambda _: self._fits())
+        elif (placements := self.capacity.place(self.members)) is None:
+            return None
+        elif self.members == 1 or self.members * len(self.victims) <= EXACT_PRUNING_MAX:
+            self.prune(
+                list(self.victims),
+                lambda _: self._fits() and self.capacity.place(self.members) is not None,
+            )
+        else:
+            placed = Counter(placement.node for placement in placements)
+            self.prune(list(self.victims), lambda row: self._keeps_placement(row, placed))
+        return self.capacity.place(self.members)
+
+    def _keeps_placement(self, spared: int, placed: Counter[int]) -> bool:
+        node = self.state.allocations.get(spared, "node")
+        has_room = self.capacity.slots.item(node) >= placed[node]
+        return has_room and not self.labels.is_counted(spared) and self._fits()
+
+    def _fits(self) -> bool:
+        quota = self.quota
+        return self.capacity.fits(self.members) and not (quota.exceeds_budget or quota.deficits())
+
+    def _survivors(self, gang: Gang) -> int:
+        return len(gang.rows) - self._losses[gang]
+
+    def _release(self, row: int, sign: int) -> None:
+        work.spend(30)
+        parts = self.state.allocations.parts(row)
+        self.capacity.release(row, parts, sign)
+        self.quota.release(row, parts, sign)
+        self.labels.release(row, sign)
+        if self._policy is not None:
+            self._policy.release(row, parts, sign)
+        self.counts[self.state.allocations.get(row, "agent_type")] += sign
+        self._losses[self.gangs.of(row)] += sign

@@ -1,0 +1,64 @@
+"""The quota that preemptors will need once their victims have ended (rules version 2)."""
+
+from __future__ import annotations
+
+from itertools import chain
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.state.root import State
+
+
+def claimed_quota(
+    state: State, quota: int, column: int, request_id: int, agent_id: str = "", from_ms: int = 0
+) -> int:
+    """Return the peak change in a subtree's usage as the claims of other requests complete.
+
+    A `column` of -1 counts allocations, and `agent_id` selects one agent. The peak from a future
+    `from_ms` is negative if victims have freed more by then than their preemptors need.
+    """
+    plans, quotas = state.planned_starts, state.quotas
+    if len(plans.held) == (request_id in plans.held) or state.rules_version < RULES_2:
+        return 0
+    work.spend(len(plans.held))
+    others = [preemptor for preemptor in plans.held if preemptor != request_id]
+    changes = _victim_changes(state, others, quota, column, agent_id)
+    is_inside: dict[str, bool] = {}
+    for preemptor in others:
+        queued, claim = state.queue.requests[preemptor].queued, plans.by_id[preemptor].event
+        name = queued.agent_type
+        if name not in is_inside:
+            is_inside[name] = quotas.in_subtree(quotas.charged_row(name), quota)
+        if is_inside[name] and agent_id in ("", queued.agent_id):
+            amount = dict(claim.demand).get(state.kinds.names[column], 0) if column >= 0 else 1
+            changes[claim.start_ms] = changes.get(claim.start_ms, 0) + amount * claim.members
+    peak = level = 0
+    for at_ms, change in sorted(changes.items()):
+        level += change
+        peak = level if at_ms <= from_ms else max(peak, level)
+    return peak
+
+
+def _victim_changes(
+    state: State, preemptors: list[int], quota: int, column: int, agent_id: str
+) -> dict[int, int]:
+    """Return the change in usage at each deadline of these preemptors' victims."""
+    columns, victims = state.allocations.table.columns, state.allocations.victims
+    rows = np.fromiter(chain.from_iterable(filter(None, map(victims.get, preemptors))), np.int64)
+    if not len(rows):
+        return {}
+    is_inside = np.zeros(len(state.quotas.names), np.bool_)
+    for owner in dict.fromkeys(columns["quota"][rows].tolist()):
+        is_inside[owner] = state.quotas.in_subtree(owner, quota)
+    rows = rows[is_inside[columns["quota"][rows]]]
+    if agent_id:
+        rows = rows[columns["agent"][rows] == state.strings.find(agent_id)]
+    amounts = np.ones(len(rows), np.int64)
+    if column >= 0:
+        amounts = np.where(columns["kinds"][rows] == column, columns["amounts"][rows], 0).sum(1)
+    changes: dict[int, int] = {}
+    for at_ms, amount in zip(columns["preempt_ms"][rows].tolist(), amounts.tolist(), strict=True):
+        changes[at_ms] = changes.get(at_ms, 0) - amount
+    return changes
