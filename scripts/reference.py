@@ -167,7 +167,8 @@ def configuration_page() -> Iterator[str]:
     yield (
         "[`cluster.toml`](../../cluster.toml) is a complete example. Unknown keys are rejected. The "
         "environment variable `RAFTALLOC_<SECTION>_<OPTION>` overrides an option, except for the "
-        "cluster id, replica addresses and quotas."
+        "cluster id, replica addresses and quotas. See [Configure](../guides/configure.md) for YAML, "
+        "`include`, `nodes`, `providers` and `policies`."
     )
     _, *sections = re.split(r"(?m)^(?=(?:# )?\[\S+\]$)", (ROOT / "cluster.toml").read_text("utf-8"))
     for section in sections:

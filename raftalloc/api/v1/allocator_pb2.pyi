@@ -139,7 +139,9 @@ class AllocateRequest(_message.Message):
     agent_id: _builtins.str
     """Required. The agent that will hold the allocation."""
     agent_type: _builtins.str
-    """The quota to charge. Defaults to `agent_id` without a trailing `_<digits>`."""
+    """The quota to charge. Defaults to `agent_id` without a trailing `_<digits>`. If that has no quota,
+    rules version 2 uses the longest configured type that prefixes `agent_id` at `_`, `-` or `.`.
+    """
     workflow_id: _builtins.str
     priority: _types_pb2.Priority.ValueType
     """The priority class. Defaults to MEDIUM."""

@@ -138,7 +138,8 @@ class ResourceRequest:
         wait: Maximum time in the queue; 0 means grant or reject immediately.
         lease_ttl: Lease lifetime, at least 0.1 s; 0 means no lease. The manager renews the lease
             three times per TTL.
-        agent_type: Quota to charge. Defaults to `agent_id` without a trailing `_<digits>`.
+        agent_type: Quota to charge. Defaults to `agent_id` without a trailing `_<digits>`, or else
+            to the longest configured type that prefixes it.
         gpu_models: Acceptable GPU models; empty accepts any.
         constraints: Up to 16 node attribute requirements: `Constraint`s, selectors such as
             `["zone=eu", "generation>=3"]`, or required values such as `{"zone": "eu"}`.

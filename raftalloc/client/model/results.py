@@ -7,10 +7,11 @@ require (`usage["api_quota.openai"].used`). A valid kind absent from the respons
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import copy
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from raftalloc.client.model.adjustments import adjustment_statuses, effective_limit
 from raftalloc.client.model.budgets import BudgetStatus, DelegationStatus
@@ -95,6 +96,12 @@ class ByKind(Mapping[str, Stats], Generic[Stats]):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._stats!r})"
+
+    def map_values(self, convert: Callable[[Stats], Stats]) -> Self:
+        """Return a copy in which `convert` has been applied to the statistics of each kind."""
+        converted = copy(self)
+        converted._stats = {kind: convert(stats) for kind, stats in self._stats.items()}
+        return converted
 
     def _default_stats(self, kind: str) -> Stats:
         """Return the statistics for a kind that is absent from the response."""
