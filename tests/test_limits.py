@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.client.client import Client
-from raftalloc.client.stubs.quotas import update_quota
+from raftalloc.client.stubs.quotas import merge_quota
 from raftalloc.config import load_config
 from raftalloc.core.model.quota_spec import QuotaSpec
 from raftalloc.core.query import views
@@ -166,7 +166,7 @@ def test_a_new_group_starts_with_them_and_keeps_its_own_after_that(tmp_path: Pat
             await running.wait_until_leader()
             async with Client(transport=LocalTransport(running.dispatcher)) as client:
                 if change:
-                    await update_quota(client.quotas, "auditor", {"limits": {"cpu": 5}})
+                    await merge_quota(client.quotas, "auditor", {"limits": {"cpu": 5}})
                 known = await client.quotas.list_quotas()
                 limits = {quota.agent_type: list(quota.kinds) for quota in known.quotas}
                 return {name: kinds[0].limit for name, kinds in limits.items() if kinds}

@@ -22,7 +22,8 @@ from raftalloc.client.rpc.loop_thread import LoopThread
 from raftalloc.client.rpc.threaded import ThreadedTransport
 from raftalloc.config import find_client_tls, load_config
 from raftalloc.config.clients import find_local_directory
-from raftalloc.errors import DataDirectoryError
+from raftalloc.config.options import EMBEDDED_REPLICA, Config
+from raftalloc.errors import DataDirectoryError, InvalidRequest
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -47,7 +48,13 @@ class Target:
 def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
     """Open the explicit target, else the cluster in the environment, else the default directory."""
     if target.config_path is not None:
-        config = load_config(target.config_path)
+        config = load_config(target.config_path, embedded=True)
+        if not config.replicas:
+            directory = target.data_dir or config.data_directory(EMBEDDED_REPLICA)
+            return EmbeddedBackend.share(directory, config)
+        if target.data_dir is not None:
+            problem = f"is for an embedded replica, but {config.path} lists replicas"
+            raise InvalidRequest("data_dir", problem, "pass only one of config_path and data_dir")
         return ClusterBackend(config.endpoints(), target.tls or config.tls_files("client"))
     if target.data_dir is not None:
         return EmbeddedBackend.share(target.data_dir)
@@ -87,28 +94,32 @@ class EmbeddedBackend:
     _lock: ClassVar = threading.Lock()
 
     @classmethod
-    def share(cls, data_dir: str | Path) -> EmbeddedBackend:
+    def share(cls, data_dir: str | Path, config: Config | None = None) -> EmbeddedBackend:
         """Return the directory's replica, opening it if needed. Match each call with `close`."""
         directory = Path(data_dir).resolve()
         with cls._lock:
             backend = cls._open.get((os.getpid(), directory))
             if backend is None:
-                backend = cls._open[os.getpid(), directory] = cls(directory)
+                backend = cls._open[os.getpid(), directory] = cls(directory, config)
             elif not directory.exists():
                 raise DataDirectoryError(
                     f"{directory}: was deleted while open; close the earlier manager, or restart Python"
                 )
+            elif config is not None:
+                backend.thread.block_on(backend._replica.apply(config))
             backend._users += 1
             return backend
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, config: Config | None) -> None:
         from raftalloc.server.embedded import EmbeddedReplica, open_embedded
 
         self._directory = directory
         self._users = 0
         self.thread = LoopThread()
         try:
-            self._replica = self.thread.block_on(open_embedded(directory), EmbeddedReplica.close)
+            self._replica = self.thread.block_on(
+                open_embedded(directory, config=config), EmbeddedReplica.close
+            )
         except BaseException:
             self.thread.stop()
             raise

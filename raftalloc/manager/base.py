@@ -45,7 +45,8 @@ class ManagerBase:
         `RAFTALLOC_ENDPOINTS`. If that is not set, it runs a durable replica in this process.
 
         Args:
-            config_path: Path of a cluster.toml that lists the replicas to connect to.
+            config_path: A TOML or YAML file. The manager connects to the replicas that it lists or,
+                without any, runs an embedded replica with its settings.
             endpoints: Replica addresses, as "host:port".
             data_dir: Data directory of the embedded replica. Defaults to ./raftalloc-data/local.
             tls: Client certificate files, or the directory containing them. Defaults to those of
@@ -53,9 +54,9 @@ class ManagerBase:
             timeout: Deadline for each RPC in seconds, including retries.
 
         Raises:
-            InvalidRequest: More than one of `config_path`, `endpoints` and `data_dir` is set.
+            InvalidRequest: `endpoints` is combined with `config_path` or `data_dir`.
         """
-        if sum(option is not None for option in (config_path, endpoints, data_dir)) > 1:
+        if endpoints is not None and (config_path is not None or data_dir is not None):
             raise InvalidRequest(
                 "ResourceManager",
                 "conflicting connection options",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import quotas_pb2
@@ -9,6 +10,7 @@ from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.client.model.budgets import Delegation, new_token, parse_caps, parse_unit_seconds
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.queue import parse_weight
+from raftalloc.client.model.quotas import node_from_usage
 from raftalloc.client.model.results import QuotaUsage, parents_first
 from raftalloc.client.stubs import quotas
 from raftalloc.manager.base import ManagerBase
@@ -18,6 +20,8 @@ from raftalloc.values.times import Duration, Timestamp, parse_index_or_time, to_
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+_log = logging.getLogger(__name__)
 
 
 class QuotaMixin(ManagerBase):
@@ -33,14 +37,14 @@ class QuotaMixin(ManagerBase):
         weight: Amount = 0,
         **rules: Any,
     ) -> QuotaUsage:
-        """Create or update the quota of an agent type.
+        """Create the quota of an agent type, or replace its limits. See also `update_quota`.
 
         Args:
             agent_type: Name of the quota.
             resources: Limits by resource kind, replacing all current limits. An omitted kind is
                 unlimited, and 0 forbids the kind. For `api_quota` and `query_capacity`, a value such
                 as "10000/day" caps use in that period, and preempts allocations at the cap.
-            parent: Parent quota. Defaults to the root, even when updating an existing quota.
+            parent: Parent quota. Defaults to the root, with a warning if that moves the quota.
             weight: Fair-share weight, such as 2 or 0.5. 0 keeps the current weight (initially 1).
             **rules: The settings below. Each is replaced as a whole; omitted ones are unchanged.
 
@@ -68,18 +72,63 @@ class QuotaMixin(ManagerBase):
                 a cycle, or `QUOTA_CHANGED` after a concurrent update.
         """
         name = check_name(agent_type, field="agent_type")
-        if not (parse_caps(resources, field="resources") or rules):
+        if not parse_caps(resources, field="resources"):
+            parse_limits(resources)  # Reports errors under the argument's own name.
+        changes = {
+            "limits": resources,
+            "parent": check_name(parent, field="parent", optional=True),
+            **rules,
+        }
+        changes |= {"weight": weight} if parse_weight(weight) else {}
+        node, known = await quotas.prepare_update(self.client.quotas, name, changes)
+        before = node_from_usage(known, name)
+        if rules or node.allowance != before.allowance:
+            response = await quotas.apply_node(self.client.quotas, node)
+        else:  # SetQuota keeps the other settings, so it cannot conflict with a concurrent update.
             request = quotas_pb2.SetQuotaRequest(
-                agent_type=name,
-                parent=check_name(parent, field="parent", optional=True),
-                limits=parse_limits(resources),
-                weight=parse_weight(weight),
+                agent_type=name, parent=node.parent, limits=node.limits, weight=node.weight
             )
-            if not await quotas.has_caps(self.client.quotas, name):  # SetQuota would keep them.
-                return QuotaUsage((await self.client.quotas.set_quota(request)).quota)
-        changes = {"limits": resources, "parent": parent, **rules}
-        changes |= {"weight": weight} if weight else {}
-        return QuotaUsage((await quotas.update_quota(self.client.quotas, name, changes)).quota)
+            response = await self.client.quotas.set_quota(request)
+        if not parent and before.parent not in ("", "root"):
+            _log.warning(
+                "quota %s moved from %s to root; to keep its parent, pass parent= or use update_quota",
+                name,
+                before.parent,
+            )
+        await self._warn_about_subtypes(node)
+        return QuotaUsage(response.quota)
+
+    async def update_quota(
+        self,
+        /,
+        agent_type: str,
+        resources: Mapping[str, Amount | None] | None = None,
+        **settings: Any,
+    ) -> QuotaUsage:
+        """Change part of an existing quota atomically, and keep everything else.
+
+        Args:
+            agent_type: Name of the quota.
+            resources: The limits to change, by resource kind. An amount of None removes a limit.
+            **settings: Keyword arguments of `set_quota`. A mapping such as `nominal` is merged like
+                `resources`, and an empty one clears the setting.
+
+        Returns:
+            The updated quota and its usage.
+
+        Raises:
+            Rejected: `UNKNOWN_QUOTA`, `QUOTA_CYCLE`, or `QUOTA_CHANGED` if concurrent updates keep
+                winning.
+        """
+        name = check_name(agent_type, field="agent_type")
+        changes = settings | ({"limits": resources} if resources else {})
+        response = await quotas.merge_quota(self.client.quotas, name, changes)
+        await self._warn_about_subtypes(node_from_usage(response.quota, name))
+        return QuotaUsage(response.quota)
+
+    async def _warn_about_subtypes(self, node: quotas_pb2.QuotaNode) -> None:
+        for warning in await quotas.check_subtypes(self.client.usage, [node]):
+            _log.warning("%s", warning)
 
     async def set_quota_rule(self, agent_type: str, name: str, rule: str) -> QuotaUsage:
         """Add or replace a rule that adjusts a quota automatically.

@@ -41,7 +41,11 @@ def _blocking(
 
     @functools.wraps(method)
     def call(self: SyncResourceManager, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self.run(method(self.asynchronous, *args, **kwargs))
+        # Look the method up by name, because a subclass may override it.
+        coroutine: Coroutine[Any, Any, T] = getattr(self.asynchronous, method.__name__)(
+            *args, **kwargs
+        )
+        return self.run(coroutine)
 
     return call
 
@@ -53,7 +57,7 @@ def _blocking_reservation(
 
     @functools.wraps(method)
     def call(self: SyncResourceManager, /, *args: P.args, **kwargs: P.kwargs) -> SyncReservation:
-        return SyncReservation(self, self.run(method(self.asynchronous, *args, **kwargs)))
+        return SyncReservation(self, _blocking(method)(self, *args, **kwargs))
 
     return call
 
@@ -85,14 +89,15 @@ class SyncResourceManager:
 
         Args:
             manager: An uninitialized manager. If set, the other arguments are ignored.
-            config_path: Path of a cluster.toml that lists the replicas to connect to.
+            config_path: A TOML or YAML file. The manager connects to the replicas that it lists or,
+                without any, runs an embedded replica with its settings.
             endpoints: Replica addresses, as "host:port".
             data_dir: Data directory of the embedded replica.
             tls: Client certificate files, or the directory containing them.
             timeout: Deadline for each RPC in seconds, including retries.
 
         Raises:
-            InvalidRequest: More than one of `config_path`, `endpoints` and `data_dir` is set.
+            InvalidRequest: `endpoints` is combined with `config_path` or `data_dir`.
         """
         if manager and not isinstance(manager, ResourceManager):
             raise InvalidRequest(
@@ -106,6 +111,7 @@ class SyncResourceManager:
     start_resource_tracking = _blocking(ResourceManager.start_resource_tracking)
     stop_resource_tracking = _blocking(ResourceManager.stop_resource_tracking)
     set_quota = _blocking(ResourceManager.set_quota)
+    update_quota = _blocking(ResourceManager.update_quota)
     set_quota_rule = _blocking(ResourceManager.set_quota_rule)
     remove_quota_rule = _blocking(ResourceManager.remove_quota_rule)
     delegate_budget = _blocking(ResourceManager.delegate_budget)

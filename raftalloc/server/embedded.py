@@ -19,14 +19,14 @@ from google.protobuf.message import Message
 from raftalloc.api.unparsed import as_type
 from raftalloc.client.client import Client
 from raftalloc.config import Config, embedded_config
-from raftalloc.config.options import Storage
-from raftalloc.errors import OutcomeUnknown, RaftallocError, ReplicaFailed
+from raftalloc.config.options import SECTIONS, Storage
+from raftalloc.errors import ConfigError, OutcomeUnknown, RaftallocError, ReplicaFailed
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.rpc import Call
 from raftalloc.server.wiring.bootstrap import initial_commands
 from raftalloc.server.wiring.components import system_ports
 from raftalloc.server.wiring.replica import open_replica
-from raftalloc.server.wiring.settings import apply_settings
+from raftalloc.server.wiring.settings import apply_settings, quota_defaults
 from raftalloc.storage.directory import IDENTITY
 from raftalloc.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
@@ -48,7 +48,8 @@ log = get_logger(__name__)
 class EmbeddedReplica:
     """An in-process replica, bound to the event loop that called `open_embedded`."""
 
-    def __init__(self, replica: RunningReplica) -> None:
+    def __init__(self, replica: RunningReplica, config: Config) -> None:
+        self._config = config
         self._replica = replica
         self.transport = LocalTransport(replica.dispatcher)
 
@@ -56,6 +57,16 @@ class EmbeddedReplica:
     def failure(self) -> BaseException | None:
         """The fatal error, if any. Once it is set, calls raise ReplicaFailed."""
         return self._replica.failure
+
+    async def apply(self, config: Config) -> None:
+        """Apply a file's settings. Raises ConfigError if it changes what is read only at start-up."""
+        if _startup_options(config) != _startup_options(self._config):
+            raise ConfigError(
+                f"{config.path}: changes options of a replica that is open in this process; "
+                "close the earlier manager first"
+            )
+        async with Client(transport=self.transport) as client:
+            await apply_settings(client, config)
 
     async def close(self) -> None:
         """Flush pending writes and unlock the data directory. Idempotent."""
@@ -103,15 +114,15 @@ async def open_embedded(
         directory=config.storage.data_dir,
         on_fatal=_log_fatal,
     )
+    embedded = EmbeddedReplica(replica, config)
     try:
         await replica.wait_until_leader()
         if config.path:
-            async with Client(transport=LocalTransport(replica.dispatcher)) as client:
-                await apply_settings(client, config)
+            await embedded.apply(config)
     except BaseException:
         await replica.close()
         raise
-    return EmbeddedReplica(replica)
+    return embedded
 
 
 class LocalTransport:
@@ -182,6 +193,14 @@ class LocalTransport:
 
     async def close(self) -> None:
         """Do nothing: the transport does not own the replica."""
+
+
+def _startup_options(config: Config) -> tuple[object, ...]:
+    sections = (
+        getattr(config, name) for name in SECTIONS if name not in ("queue", "storage", "tls")
+    )
+    storage = replace(config.storage, data_dir="", event_store="")
+    return *sections, storage, quota_defaults(config), config.throttling, config.api_rate_limit
 
 
 def _log_fatal(error: BaseException) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.model.budgets import find_caps
 from raftalloc.client.model.quotas import (
     merge_quota_node,
     node_from_usage,
@@ -20,18 +19,6 @@ if TYPE_CHECKING:
     from raftalloc.client.stubs.services import QuotasService, UsageService
 
 _MERGE_ATTEMPTS: Final = 32
-
-
-async def update_quota(
-    quotas: QuotasService, name: str, settings: Mapping[str, Any]
-) -> quotas_pb2.SetQuotaResponse:
-    """Update the given settings of a quota and return its new state.
-
-    Raises `InvalidRequest`, or `Rejected` with QUOTA_CHANGED (concurrent update), UNKNOWN_QUOTA or
-    QUOTA_CYCLE.
-    """
-    node, _ = await prepare_update(quotas, name, settings)
-    return await apply_node(quotas, node)
 
 
 async def merge_quota(
@@ -146,11 +133,6 @@ async def is_configured(quotas: QuotasService, name: str) -> bool:
     """Check whether the quota has been explicitly configured."""
     known = await _fetch_usage(quotas, name)
     return known is not None and not known.implicit
-
-
-async def has_caps(quotas: QuotasService, name: str) -> bool:
-    """Check whether the quota has a limit such as "10000/day"."""
-    return bool(find_caps(node_from_usage(await _fetch_usage(quotas, name), name)))
 
 
 async def _fetch_usage(quotas: QuotasService, name: str) -> quotas_pb2.QuotaUsage | None:

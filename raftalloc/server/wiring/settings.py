@@ -6,6 +6,7 @@ builders raise ConfigError with the file and line.
 
 from __future__ import annotations
 
+import logging
 from datetime import timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Final
@@ -14,6 +15,7 @@ from raftalloc.api.v1 import fleet_pb2, queue_pb2, quotas_pb2, throttle_pb2
 from raftalloc.client.model.queue import build_set_queue_request
 from raftalloc.client.model.quotas import parse_quota_node
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.client.stubs.quotas import check_subtypes
 from raftalloc.config.quotas import check_parents
 from raftalloc.core.model import quantities
 from raftalloc.errors import InvalidRequest, Rejected
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
 NODES_MAX: Final = 1_000
 """Maximum nodes and providers in a file. A new cluster registers them in one log entry."""
 _GPU_MODEL: Final = "generic"
+_log = logging.getLogger(__name__)
 
 
 async def apply_settings(client: Client, config: Config) -> None:
@@ -44,6 +47,8 @@ async def apply_settings(client: Client, config: Config) -> None:
         await client.fleet.register_node(node)
     for request in limit_requests(config, nodes):
         await _update_request_rate(client, request.limit, enabled=config.throttling)
+    for warning in await check_subtypes(client.usage, quota_tree.nodes):
+        _log.warning("%s", warning)
 
 
 def quota_defaults(config: Config) -> quotas_pb2.Allowance:

@@ -1,0 +1,70 @@
+from __future__ import annotations
+
+import gzip
+
+import pytest
+
+from raftalloc.config.document import Document
+from raftalloc.errors import ConfigError
+
+FORMATS = {
+    "f.toml": '# note\n[a]\nb = "x"\n',
+    "f.yaml": "# note\na:\n  b: x\n",
+    "f.conf": "# note\na:\n  b: x\n",
+    "f.json": '{\n\t"a": {\n\t\t"b": "x"}}\n',
+}
+ENCODINGS = {
+    "plain": str.encode,
+    "bom": lambda text: text.encode("utf-8-sig"),
+    "utf-16": lambda text: text.encode("utf-16"),
+    "crlf": lambda text: text.replace("\n", "\r\n").encode(),
+    "gzip": lambda text: gzip.compress(text.encode()),
+}
+ALIASES = "a0: &a0 [x]\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for n in range(9))
+INVALID = {
+    "space.toml": ("a = 1\nb =\u00a02\n", r":2: .*U\+00A0 NO-BREAK SPACE"),
+    "quotes.toml": ("a = “x”\n", "LEFT DOUBLE QUOTATION MARK"),
+    "key.yaml": ("a:\n  risk\u200b: 1\n", ":2: .*ZERO WIDTH SPACE"),
+    "tab.yaml": ("a:\n\tb: 1\n", ":2: .*not tabs"),
+    "twice.yaml": ("a: 1\na: 2\n", ":2: 'a' is set twice"),
+    "tag.yaml": ("a: !env HOME\n", "not supported"),
+    "list.yaml": ("- a\n", "not a mapping"),
+    "two.yaml": ("a: 1\n---\nb: 1\n", ":2: expected a single document"),
+    "aliases.yaml": (ALIASES, "too many values"),
+    "cycle.yaml": ("a: &a {<<: *a}\n", "nested too deeply"),
+    "deep.yaml": ("a:\n" + "- " * 5_000, "nested too deeply"),
+    "deep.toml": ("a = " + "[" * 5_000, "nested too deeply"),
+    "dotted.toml": ("a." * 100_000 + "a = 1", "nested too deeply"),
+    "large.gz": (gzip.compress(b"#" * (2 << 20)), "larger than"),
+    "cut.gz": (gzip.compress(b"a = 1")[:-9], "damaged gzip"),
+}
+
+
+def read(path, data):
+    path.write_bytes(data.encode() if isinstance(data, str) else data)
+    return Document.read(path)
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("name", FORMATS)
+def test_formats_and_encodings_give_the_same_values_and_lines(tmp_path, name, encoding):
+    document = read(tmp_path / name, ENCODINGS[encoding](FORMATS[name]))
+    assert document.values == {"a": {"b": "x"}}
+    assert document.find_line(("a", "b")) == document.find_line(("a.b", "absent")) == 3
+
+
+@pytest.mark.parametrize("name", INVALID)
+def test_errors_name_the_cause(tmp_path, name):
+    data, message = INVALID[name]
+    with pytest.raises(ConfigError, match=message):
+        read(tmp_path / name, data)
+
+
+def test_ambiguous_yaml_scalars_stay_text(tmp_path):
+    document = read(tmp_path / "f.yaml", "7: [off, 010, 1:30, 12.10, '2', 2, 0.5, True, ~]")
+    assert document.values == {"7": ["off", "010", "1:30", "12.10", "2", 2, 0.5, True, None]}
+
+
+def test_own_keys_override_merged_ones(tmp_path):
+    document = read(tmp_path / "f.yaml", "a: &a {x: 1, y: 1}\nb: {y: 2, <<: *a}")
+    assert document.values["b"] == {"x": 1, "y": 2}
