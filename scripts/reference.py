@@ -44,6 +44,8 @@ END_REASON_MEANINGS: Final = {
     events.PREEMPTED: "The allocation was preempted.",
     events.MIGRATED: "The allocation was replaced by one on another node.",
     events.MIGRATION_UNDONE: "The migration that created this allocation was cancelled.",
+    events.NODE_LOST: "Its node or provider was lost for longer than the lost-node timeout.",
+    events.TERMINATED: "An operator terminated the allocation.",
 }
 MEMBERSHIP_MEANINGS: Final = {
     status.NO_OTHER_REPLICA: "No other voter can take over leadership.",

@@ -36,6 +36,7 @@ from raftalloc.core.model.events import (
     NodeStateChanged,
     QuotaDeleted,
     QuotaSet,
+    ReservationAtRisk,
     ReservationEnded,
     ReservationMade,
     ReservationMoved,
@@ -147,6 +148,7 @@ class Ledger:
         self._stream = UsageStream()
         self._holders: dict[int, _Holder] = {}
         self._open_reservations: dict[int, _Holder] = {}
+        self._undrawn: dict[int, Counter[str]] = {}
         self._booked: dict[int, ReservationMade] = {}
 
     # Initial state
@@ -199,20 +201,17 @@ class Ledger:
         reservation = self._booked[reservation_id]
         demand = reservation.demand if remaining is None else tuple(remaining.items())
         amounts = dict(demand)
-        parts = {
-            kind: (supplier, amounts[kind])
-            for (kind, _), supplier in zip(reservation.demand, reservation.suppliers, strict=True)
-        }
+        self._undrawn[reservation_id] = Counter(amounts)
         self._open_reservations[reservation_id] = _Holder(
             RESERVED,
             reservation.agent_id,
             reservation.agent_type,
             reservation.workflow_id,
             RESERVED,
-            parts,
+            {},
             self.now_ms,
         )
-        self._adjust_reserved(parts, +1)
+        self._update_reserved(reservation_id)
 
     # Events
 
@@ -247,6 +246,10 @@ class Ledger:
                 self._apply_quota_event(event)
             case ReservationMade() | ReservationMoved() | ReservationOpened() | ReservationEnded():
                 self._apply_reservation_event(event)
+            case ReservationAtRisk():
+                before = self._booked[event.reservation_id].suppliers
+                suppliers = tuple("" if each == event.node_id else each for each in before)
+                self._move_reservation(event.reservation_id, suppliers)
             case _:
                 pass
 
@@ -258,10 +261,7 @@ class Ledger:
             case ReservationMade():
                 self.add_reservation(event)
             case ReservationMoved():
-                reservation = self._booked[reservation_id]
-                self._booked[reservation_id] = replace(
-                    reservation, node_id=event.node_id, suppliers=event.suppliers
-                )
+                self._move_reservation(reservation_id, event.suppliers)
             case ReservationOpened():
                 self.open_reservation(reservation_id)
             case ReservationEnded():
@@ -270,6 +270,12 @@ class Ledger:
                     self._post_holder(window)
                     self._adjust_reserved(window.parts, -1)
                 self._booked.pop(reservation_id, None)
+                self._undrawn.pop(reservation_id, None)
+
+    def _move_reservation(self, reservation_id: int, suppliers: tuple[str, ...]) -> None:
+        self._booked[reservation_id] = replace(self._booked[reservation_id], suppliers=suppliers)
+        if reservation_id in self._open_reservations:
+            self._update_reserved(reservation_id)
 
     def _set_parts(self, allocation_id: int, parts: dict[str, tuple[str, int]]) -> None:
         """Post an allocation's usage so far, then replace its resources."""
@@ -307,14 +313,22 @@ class Ledger:
 
     def _draw(self, reservation_id: int, parts: Mapping[str, tuple[str, int]], sign: int) -> None:
         """Draw resources from an open reservation (`sign` +1) or return them (-1)."""
-        holder = self._open_reservations.get(reservation_id)
-        if holder is None:
-            return
+        if reservation_id in self._open_reservations:
+            for kind, (_, amount) in parts.items():
+                self._undrawn[reservation_id][kind] -= sign * amount
+            self._update_reserved(reservation_id)
+
+    def _update_reserved(self, reservation_id: int) -> None:
+        """Charge an open reservation for its undrawn resources, except those at risk."""
+        holder, booking = self._open_reservations[reservation_id], self._booked[reservation_id]
         self._post_holder(holder)
-        self._adjust_reserved(parts, -sign)
-        for kind, (_, amount) in parts.items():
-            supplier, remaining = holder.parts[kind]
-            holder.parts[kind] = supplier, remaining - sign * amount
+        self._adjust_reserved(holder.parts, -1)
+        holder.parts = {
+            kind: (supplier, max(0, self._undrawn[reservation_id][kind]))
+            for (kind, _), supplier in zip(booking.demand, booking.suppliers, strict=True)
+            if supplier
+        }
+        self._adjust_reserved(holder.parts, +1)
 
     def _post_supplier(self, supplier_id: str) -> None:
         """Post a supplier's capacity and usage since its last posting (supply side)."""

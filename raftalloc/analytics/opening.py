@@ -23,10 +23,14 @@ def open_ledger(ledger: Ledger, state: State) -> None:
         ledger.add_reservation(reservation.event)
     for allocation_id, row in state.allocations.rows.items():
         ledger.seed(allocation_id, _read_allocation(state, row))
-    # Open reservations last: `remaining` already excludes the allocations seeded above.
+    # Open reservations last: `undrawn` already excludes the allocations seeded above.
     for reservation_id, reservation in state.reservations.by_id.items():
         if reservation.open:
-            ledger.open_reservation(reservation_id, reservation.remaining)
+            undrawn = dict(reservation.event.demand)
+            for row in state.allocations.by_reservation.get(reservation_id, ()):
+                for kind, amount, _ in state.allocations.parts(row):
+                    undrawn[state.kinds.names[kind]] -= amount
+            ledger.open_reservation(reservation_id, undrawn)
 
 
 def _read_allocation(state: State, row: int) -> OpeningAllocation:

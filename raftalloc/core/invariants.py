@@ -56,7 +56,7 @@ def check(state: State) -> list[str]:
 def _used_by_row(state: State) -> Sums:
     sums: Sums = {}
     for row in work.counted(state.allocations.rows.values(), _ROW_COST):
-        for kind, amount, supplier in state.allocations.parts(row):
+        for kind, amount, supplier in state.supplied_parts(row):
             sums[supplier, kind] = sums.get((supplier, kind), 0) + amount
     return sums
 
@@ -70,7 +70,7 @@ def _held_by_row(state: State) -> Sums:
             reservation.event.demand, reservation.event.suppliers, strict=True
         ):
             key = state.fleet.row(supplier), state.kinds.column(kind)
-            sums[key] = sums.get(key, 0) + reservation.remaining[kind]
+            sums[key] = sums.get(key, 0) + reservation.held[kind]
     return sums
 
 
@@ -139,8 +139,19 @@ def _check_devices(state: State) -> Iterator[str]:
             free = capacity - used.get(key, 0) - held.get(key, 0)
             if int(fleet.device_free[key]) != free:
                 yield f"device {device} of {fleet.ids[row]}: free {fleet.device_free[key]}"
-            if device < count and free < 0:
+            # An open reservation may hold a device that victims have yet to vacate.
+            vacating = held.get(key, 0) if _is_vacating(state, row) else 0
+            if device < count and free + vacating < 0:
                 yield f"device {device} of {fleet.ids[row]} is allocated beyond its {capacity} units"
+
+
+def _is_vacating(state: State, node: int) -> bool:
+    rows = state.allocations.supplier_index.rows(node) if state.reservations.by_id else ()
+    return any(state.allocations.get(row, "preempt_ms") for row in rows)
+
+
+def _charged_rows(state: State) -> Iterator[int]:
+    yield from work.counted(state.charged_rows(state.allocations.live_rows()).tolist())
 
 
 def _check_quotas(state: State) -> Iterator[str]:
@@ -148,7 +159,7 @@ def _check_quotas(state: State) -> Iterator[str]:
     quotas = state.quotas
     used: Sums = {}
     counts: dict[int, int] = {}
-    for row in work.counted(state.allocations.rows.values(), _ROW_COST):
+    for row in _charged_rows(state):
         for ancestor in quotas.chain(state.allocations.get(row, "quota")):
             counts[ancestor] = counts.get(ancestor, 0) + 1
             for kind, amount, _ in state.allocations.parts(row):
@@ -206,7 +217,7 @@ def _check_agent_usage(state: State) -> Iterator[str]:
     if not state.quotas.agent_usage.active:
         return
     sums: dict[tuple[str, int, int], int] = {}
-    for row in work.counted(state.allocations.rows.values(), _ROW_COST):
+    for row in _charged_rows(state):
         agent, quota = (
             state.strings.text(state.allocations.get(row, "agent")),
             state.allocations.get(row, "quota"),
@@ -264,7 +275,7 @@ def _check_delegations(state: State) -> Iterator[str]:
     """Check that balance, prepayments and child delegations fit the delegated amount."""
     table, now_ms = state.delegations, state.now_ms
     expected_prepaid: dict[tuple[str, str], int] = {}
-    for row in work.counted(state.allocations.rows.values(), _ROW_COST):
+    for row in _charged_rows(state):
         token, ends_ms = get_budget_token(state, row), state.allocations.get(row, "ends_ms")
         for column, amount, _ in state.allocations.parts(row) if token and ends_ms else ():
             key = token, state.kinds.names[column]
@@ -354,10 +365,14 @@ def _check_queue(state: State) -> Iterator[str]:
 def _check_reservations(state: State) -> Iterator[str]:
     """Check that remaining + allocated = reserved for each open reservation."""
     for reservation_id, reservation in state.reservations.by_id.items():
+        if all(reservation.event.suppliers) == (reservation_id in state.reservations.at_risk):
+            yield f"reservation {reservation_id}: must be at risk exactly when it lacks a supplier"
         if not reservation.open:
             continue
         allocated: dict[str, int] = {}
         for allocation_id in state.allocations.ids_in_reservation(reservation_id):
+            if state.is_uncharged(state.allocations.row(allocation_id)):
+                continue
             for column, amount, _ in state.allocations.parts(state.allocations.row(allocation_id)):
                 name = state.kinds.names[column]
                 allocated[name] = allocated.get(name, 0) + amount
@@ -382,8 +397,8 @@ def _check_planned_starts(state: State) -> Iterator[str]:
             yield f"allocation {state.allocations.get(row, 'id')} has a preemptor but no deadline"
         if preemptor:
             victims[preemptor] = victims.get(preemptor, 0) + 1
-            if preemptor < 0:
-                continue  # `_check_budgets` covers budget victims.
+            if preemptor < 0 or preemptor in state.reservations.by_id:
+                continue  # Budgets and reservations preempt without a claim.
             claim = state.planned_starts.by_id.get(preemptor)
             if claim is None or not claim.event.held:
                 yield f"allocation {state.allocations.get(row, 'id')}: preemptor {preemptor} has no claim"
@@ -457,6 +472,8 @@ def _check_deadlines(state: State) -> Iterator[str]:
         state.current_deadline(deadlines.RESERVATION_START, subject_id)
         for subject_id in state.reservations.by_id
     ]
+    times += [item.check_ms for item in state.reservations.by_id.values()]
+    times += [state.current_deadline(deadlines.LOST_NODE, each) for each in state.fleet.ids]
     times += list(state.fleet.deadlines_ms)
     times += [attempt.retry_ms for attempt in state.fleet.drains.values()]
     times += [burst.until_ms or burst.full_ms for burst in state.quotas.bursts.values()]

@@ -31,6 +31,7 @@ from raftalloc.core.decide.node_load import measure_node
 from raftalloc.core.decide.quotas import apply_quotas
 from raftalloc.core.decide.reservations import cancel_reservation, reserve
 from raftalloc.core.decide.resize import resize
+from raftalloc.core.decide.termination import terminate
 from raftalloc.core.encoding.blocks import COMMANDS, CommandColumns
 from raftalloc.core.encoding.results import SETTLED as SETTLED
 from raftalloc.core.encoding.results import ResultCollector
@@ -67,6 +68,7 @@ from raftalloc.core.model.commands import (
     SetQuota,
     SwitchRules,
     TakeLead,
+    Terminate,
     Tick,
     Uncordon,
 )
@@ -233,6 +235,8 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return resize(state, command, origin)
         case Migrate():
             return migrate(state, command)
+        case Terminate():
+            return terminate(state, command, origin)
         case Cancel():
             return allocations.cancel(state, command, origin)
         case Reserve():

@@ -10,13 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 
 from raftalloc.core.decide.allocations import build_ended_event
-from raftalloc.core.decide.migration import build_stayed_event, retry_drain
+from raftalloc.core.decide.guarantees import check_reservation
+from raftalloc.core.decide.migration import build_stayed_event, retry_drain, undo_migration
 from raftalloc.core.decide.node_load import build_throttling_event
 from raftalloc.core.decide.reservations import (
     complete_reservation,
     end_reservation,
     open_reservation,
 )
+from raftalloc.core.decide.termination import end_lost_allocations
 from raftalloc.core.model.events import (
     BROKEN,
     CORDONED,
@@ -24,9 +26,7 @@ from raftalloc.core.model.events import (
     DRAINED,
     DURATION_ENDED,
     LEASE_EXPIRED,
-    LOST,
     MIGRATED,
-    MIGRATION_UNDONE,
     PREEMPTED,
     RESERVATION_ENDED,
     Aged,
@@ -141,6 +141,8 @@ def _spare_unclaimed_victims(state: State) -> Generator[Event, None, None]:
     """
     # Sort, because the order of a derived index can differ between replicas.
     for preemptor in sorted(state.allocations.victims):
+        if preemptor in state.reservations.by_id:
+            continue
         plan = state.planned_starts.by_id.get(preemptor)
         if preemptor > 0 and (plan is None or not plan.event.held):
             for allocation_id in state.allocations.victim_ids(preemptor):
@@ -181,6 +183,8 @@ def _fire_timer(state: State, timer: Timer) -> Generator[Event, None, None]:
             yield NodeMeasured(subject)
         elif timer_type == deadlines.NODE_THROTTLE:
             yield build_throttling_event(state, subject)
+        elif timer_type == deadlines.LOST_NODE:
+            yield from end_lost_allocations(state, subject)
         elif timer_type == deadlines.DRAIN_RETRY:
             yield from retry_drain(state, subject)
         else:
@@ -196,8 +200,7 @@ def _fire_timer(state: State, timer: Timer) -> Generator[Event, None, None]:
             requeued = build_requeued_request(state, row) if reason == PREEMPTED else None
             replacement = state.allocations.row(state.allocations.get(row, "replacement"))
             if reason == MIGRATED and _has_lost_supplier(state, replacement):
-                yield build_stayed_event(state, subject)
-                yield build_ended_event(state, replacement, MIGRATION_UNDONE)
+                yield from undo_migration(state, subject, replacement)
             else:
                 yield build_ended_event(state, row, reason)
             if requeued is not None:
@@ -215,6 +218,8 @@ def _fire_timer(state: State, timer: Timer) -> Generator[Event, None, None]:
         case deadlines.AGE:
             pending = state.queue.requests[subject]
             yield Aged(subject, state.queue.level_at(pending, state.now_ms))
+        case deadlines.RESERVATION_CHECK:
+            yield from check_reservation(state, state.reservations.by_id[subject])
         case deadlines.RESERVATION_START:
             yield from open_reservation(state, state.reservations.by_id[subject])
         case _:
@@ -244,7 +249,7 @@ def _can_spare(state: State, row: int) -> bool:
 def _has_lost_supplier(state: State, row: int) -> bool:
     """Return whether any of an allocation's suppliers is lost."""
     suppliers = state.allocations.parts(row) if row >= 0 else []
-    return any(state.fleet.states[supplier] == LOST for _, _, supplier in suppliers)
+    return any(state.fleet.is_lost(supplier) for _, _, supplier in suppliers)
 
 
 def _finish_drain(state: State, node_id: str) -> Generator[Event, None, None]:

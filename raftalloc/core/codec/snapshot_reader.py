@@ -23,6 +23,7 @@ from raftalloc.core.evolve.quotas import (
     rebuild_agent_usage,
     update_effective_values,
 )
+from raftalloc.core.evolve.reservations import recount_held
 from raftalloc.core.model.adjustments import Activation
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.drains import DrainTried
@@ -35,6 +36,7 @@ from raftalloc.core.model.events import (
     Promised,
     Queued,
     QueueSet,
+    ReservationAtRisk,
     ReservationMade,
     WorkloadSet,
 )
@@ -87,6 +89,7 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
         state.allocations.tombstones.add(record)
     _unpack_queue(state, body["queue"], strings)
     _unpack_reservations(state, body["reservations"], strings)
+    _unpack_outages(state, body, strings)
     _unpack_sessions(state, body["sessions"], strings)
     if "workload" in body:
         for event in _unpack_records(WorkloadSet, body["workload"], strings):
@@ -107,7 +110,7 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
     if "delegations" in body:
         packed, parts = body["delegations"]
         state.delegations.restore(_unpack_records(BudgetDelegated, packed, strings), parts)
-        for row in state.allocations.rows.values():
+        for row in state.charged_rows(state.allocations.live_rows()).tolist():
             link_delegation(state, row, +1)
     for row, accounts in body.get("budgets", []):
         budgets = state.quotas.specs[row].budgets
@@ -256,7 +259,17 @@ def _unpack_reservations(state: State, packed: Sequence[Any], strings: Sequence[
         if is_open:
             state.reservations.open(event.reservation_id)
             reservation.remaining = dict(remaining)
+            recount_held(state, reservation)
             reservation.devices = dict(devices)
+
+
+def _unpack_outages(state: State, body: dict[str, Any], strings: Sequence[str]) -> None:
+    state.fleet.lost_ms = {int(row): int(at_ms) for row, at_ms in body.get("lost_nodes", ())}
+    if "reservations_at_risk" in body:
+        for event in _unpack_records(ReservationAtRisk, body["reservations_at_risk"], strings):
+            state.reservations.at_risk[event.reservation_id] = event
+    for reservation_id, at_ms in body.get("reservation_checks", ()):
+        state.reservations.by_id[reservation_id].check_ms = int(at_ms)
 
 
 def _unpack_sessions(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
@@ -288,13 +301,17 @@ def _rebuild_derived_state(state: State) -> None:
     np.add.at(fleet.matrix.used, (suppliers, kinds), amounts)
     for supplier, count in _value_counts(suppliers[is_first_part]):
         fleet.allocations[supplier] += count
+    charged_rows = state.charged_rows(rows)
+    if len(charged_rows) < len(rows):
+        _refund_shared_providers(state, np.setdiff1d(rows, charged_rows))
+        part_rows, kinds, amounts, _, _ = allocations.all_parts(charged_rows)
     charged = np.ravel_multi_index((columns["quota"][part_rows], kinds), quotas.used.shape)
     sums = np.zeros(quotas.used.size, np.int64)
     np.add.at(sums, charged, amounts)
     for position in np.flatnonzero(sums).tolist():
         quota, kind = divmod(position, quotas.used.shape[1])
         quotas.change(quota, kind, used=sums.item(position))
-    for quota, count in _value_counts(columns["quota"][rows]):
+    for quota, count in _value_counts(columns["quota"][charged_rows]):
         quotas.count_allocation(quota, count)
     for row in work.counted(rows[columns["labels"][rows] != 0].tolist(), 10):
         text = state.strings.text(allocations.get(row, "labels"))
@@ -310,6 +327,14 @@ def _rebuild_derived_state(state: State) -> None:
     if quotas.agent_usage.active:
         rebuild_agent_usage(state)
     state.rebuild_deadlines()
+
+
+def _refund_shared_providers(state: State, replacements: Column) -> None:
+    for row in replacements.tolist():
+        supplied = state.supplied_parts(row)
+        for kind, amount, supplier in state.allocations.parts(row):
+            if (kind, amount, supplier) not in supplied:
+                state.fleet.matrix.used[supplier, kind] -= amount
 
 
 def _value_counts(numbers: Column) -> Iterator[tuple[int, int]]:
@@ -340,7 +365,8 @@ def _hold_reserved_capacity(state: State, reservation: Reservation) -> None:
     quota = state.quotas.row(created.agent_type)
     for (kind, _), supplier in zip(created.demand, created.suppliers, strict=True):
         column, amount = state.kinds.column(kind), reservation.remaining[kind]
-        state.fleet.matrix.held[state.fleet.row(supplier), column] += amount
+        if supplier:
+            state.fleet.matrix.held[state.fleet.row(supplier), column] += reservation.held[kind]
         state.quotas.change(quota, column, held=amount)
     for device, units in reservation.devices.items():
         state.fleet.change_device(state.fleet.row(created.node_id), device, held=units)

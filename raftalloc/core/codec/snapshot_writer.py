@@ -44,6 +44,7 @@ from raftalloc.core.model.events import (
     Promised,
     Queued,
     QueueSet,
+    ReservationAtRisk,
     ReservationMade,
     WorkloadSet,
 )
@@ -72,6 +73,7 @@ LAYOUTS = {
         Queued,
         QueueSet,
         QuotaBurst,
+        ReservationAtRisk,
         ReservationMade,
         WorkloadSet,
     )
@@ -190,6 +192,19 @@ def _capture_sections(
         )
     if state.throttle.providers:
         sections["rate_limits"] = encode_throttle(state.throttle, strings)
+    return sections | _capture_outages(state, strings)
+
+
+def _capture_outages(state: State, strings: StringTableBuilder) -> dict[str, Chunks]:
+    sections, reservations = {}, state.reservations
+    if state.fleet.lost_ms:
+        sections["lost_nodes"] = _encode_now(sorted(state.fleet.lost_ms.items()))
+    if reservations.at_risk:
+        risks = list(reservations.at_risk.values())
+        sections["reservations_at_risk"] = _encode_records(ReservationAtRisk, risks, strings)
+    checks = [(key, each.check_ms) for key, each in reservations.by_id.items() if each.check_ms]
+    if checks:
+        sections["reservation_checks"] = _encode_now(checks)
     return sections
 
 

@@ -6,6 +6,7 @@ from collections.abc import Generator, Iterable
 from dataclasses import fields, replace
 
 from raftalloc.core.decide.allocations import Decision, build_ended_event
+from raftalloc.core.decide.guarantees import check_supplier
 from raftalloc.core.decide.migration import start_drain
 from raftalloc.core.decide.reservations import relocate_reservation
 from raftalloc.core.model import rejections
@@ -34,6 +35,7 @@ from raftalloc.core.model.events import (
     READY,
     Event,
     KindDefined,
+    NodeContactChanged,
     NodeRegistered,
     NodeRemoved,
     NodeStateChanged,
@@ -104,6 +106,10 @@ def register_node(state: State, command: RegisterNode) -> Decision:
         yield event
     if row >= 0 and state.fleet.states[row] == LOST:
         yield NodeStateChanged(command.node_id, READY)
+    elif row in state.fleet.lost_ms:
+        yield NodeContactChanged(command.node_id, lost=False)
+    if existing not in (None, event):
+        yield from check_supplier(state, command.node_id)
     return Outcome(DONE)
 
 
@@ -139,7 +145,7 @@ def change_node_state(
         case Cordon():
             target = CORDONED
         case Uncordon():
-            target = READY
+            target = LOST if row in state.fleet.lost_ms else READY
         case Drain():
             target, deadline_ms = DRAINING, command.deadline_ms
         case MarkLost():
@@ -147,19 +153,29 @@ def change_node_state(
         case MarkReturned():
             target = READY
             if current != LOST:
-                return Outcome(DONE)
+                return (yield from _set_contact(state, row, lost=False))
     if current == LOST and not isinstance(command, MarkLost | MarkReturned):
         return Rejection(rejections.NODE_STATE, "node_id", command.node_id)
     if isinstance(command, MarkLost) and current != READY:
         # A cordoned or draining node keeps its state, since it already accepts no allocations.
-        return Outcome(DONE)
+        return (yield from _set_contact(state, row, lost=True))
     if (target, deadline_ms) != (current, state.fleet.deadlines_ms[row]):
         yield NodeStateChanged(command.node_id, target, deadline_ms)
+        if target in (DRAINING, LOST):
+            yield from check_supplier(state, command.node_id)
     if isinstance(command, Drain) and command.moves:
         moved = yield from start_drain(state, row, deadline_ms)
         return Outcome(DONE, count=moved)
     if isinstance(command, Drain) and row in state.fleet.drains:
         yield DrainTried(command.node_id)
+    return Outcome(DONE)
+
+
+def _set_contact(state: State, row: int, *, lost: bool) -> Decision:
+    """Record that a cordoned or draining node was lost or came back."""
+    if state.rules_version >= RULES_2 and lost != (row in state.fleet.lost_ms):
+        yield NodeContactChanged(state.fleet.ids[row], lost)
+        yield from check_supplier(state, state.fleet.ids[row])
     return Outcome(DONE)
 
 
@@ -177,8 +193,11 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
     yield NodeStateChanged(command.node_id, DRAINING)
     for allocation_id in ids:
         yield build_ended_event(state, state.allocations.row(allocation_id), NODE_REMOVED)
-    for reservation in reservations:
-        yield from relocate_reservation(state, reservation)
+    if state.rules_version >= RULES_2:
+        yield from check_supplier(state, command.node_id, NODE_REMOVED)
+    else:
+        for reservation in reservations:
+            yield from relocate_reservation(state, reservation)
     yield NodeRemoved(command.node_id)
     return Outcome(DONE, count=len(ids))
 

@@ -211,6 +211,8 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
         return Rejection(rejections.NO_LEASE, "allocation_id", str(command.allocation_id))
     if command.extension_ms and ends_ms:
         blocked = _check_extension(state, row, ends_ms, ends_ms + command.extension_ms)
+        if blocked is None and state.is_uncharged(row):
+            blocked = yield from _extend_original(state, row, ends_ms + command.extension_ms)
         if blocked is not None:
             return blocked
         ends_ms += command.extension_ms
@@ -221,9 +223,24 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
     return Outcome(DONE, command.allocation_id, 1, command.token)
 
 
+def _extend_original(
+    state: State, replacement: int, new_ends_ms: int
+) -> Generator[Event, None, Rejection | None]:
+    """Extend the allocation that bears a replacement's charge, so that it pays for the extra time."""
+    original_id = state.allocations.get(replacement, "replaces")
+    row = state.allocations.row(original_id)
+    ends_ms = state.allocations.get(row, "ends_ms")
+    if not 0 < ends_ms < new_ends_ms:
+        return None
+    blocked = _check_extension(state, row, ends_ms, new_ends_ms)
+    if blocked is None:
+        yield Renewed(original_id, state.allocations.get(row, "expires_ms"), new_ends_ms)
+    return blocked
+
+
 def _check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> Rejection | None:
     """Check an extension against budgets, its own reservation and future bookings."""
-    if state.has_budgets:
+    if state.has_budgets and not state.is_uncharged(row):
         shortfall = next(_check_extension_budgets(state, row, new_ends_ms - ends_ms), None)
         if shortfall is not None:
             return checks.to_rejection(state, shortfall)
@@ -240,7 +257,7 @@ def _check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> 
         return None
     if not state.reservations.any_upcoming():
         return None
-    for kind, amount, supplier in state.allocations.parts(row):
+    for kind, amount, supplier in state.supplied_parts(row):
         for start_ms, free, device_free in capacity_profile(state, supplier):
             if not ends_ms <= start_ms < new_ends_ms:
                 continue

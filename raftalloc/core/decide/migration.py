@@ -1,7 +1,8 @@
 """Migrate allocations make-before-break, individually or to drain a node.
 
 A replacement is granted first, on another node, with the same placement spec and end time and a
-higher fencing token. Capacity and quota must cover both allocations at once, or nothing changes.
+higher fencing token. Both use node capacity, but the original alone is charged to quotas, budgets
+and shared providers until it ends. (Rules version 1 charges both.)
 The holder receives a `Migrating` event, moves its work and releases the original. At the deadline
 the original ends regardless, with reason `MIGRATED`.
 
@@ -16,15 +17,24 @@ from dataclasses import replace
 
 import numpy as np
 
-from raftalloc.core.decide.allocations import Decision, not_live_rejection
+from raftalloc.core.decide.allocations import Decision, build_ended_event, not_live_rejection
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Migrate
 from raftalloc.core.model.drains import schedule_drain_retry
-from raftalloc.core.model.events import READY, Event, Granted, Migrating, Queued, Stayed
+from raftalloc.core.model.events import (
+    MIGRATION_UNDONE,
+    READY,
+    Event,
+    Granted,
+    Migrating,
+    Queued,
+    Stayed,
+)
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.model.saved_request import (
     NO_REQUEUE,
     NO_SAVED_REQUEST,
@@ -41,10 +51,16 @@ from raftalloc.core.scheduler.feasibility import (
     compile_request,
     try_relocate,
 )
+from raftalloc.core.scheduler.from_reservation import (
+    check_replacement,
+    draw_placement,
+    is_left_behind,
+)
 from raftalloc.core.scheduler.rejections import capacity_rejection
 from raftalloc.core.state import queue_buckets
 from raftalloc.core.state.allocation_indexes import decode_labels
 from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.reservations import SERVING_STATES
 from raftalloc.core.state.root import State
 
 MOVES_MAX = 1_000
@@ -138,7 +154,16 @@ def _evacuate(state: State, source_row: int, deadline_ms: int) -> Generator[Even
 
 def _equivalence_key(state: State, row: int) -> Hashable:
     """Return a key shared by allocations with the same placement requirements."""
-    names = ("agent", "agent_type", "workflow", "wish", "labels", "ends_ms", "node")
+    names = (
+        "agent",
+        "agent_type",
+        "workflow",
+        "wish",
+        "labels",
+        "ends_ms",
+        "node",
+        "reservation_id",
+    )
     return (
         *(state.allocations.get(row, name) for name in names),
         tuple(state.allocations.parts(row)),
@@ -157,6 +182,28 @@ def build_stayed_event(state: State, allocation_id: int) -> Stayed:
     )
 
 
+def undo_migration(
+    state: State, allocation_id: int, replacement: int
+) -> Generator[Event, None, None]:
+    """Keep an allocation and end its replacement, given by row."""
+    stayed = build_stayed_event(state, allocation_id)
+    ended = build_ended_event(state, replacement, MIGRATION_UNDONE)
+    # An uncharged replacement must not outlive its link to the original.
+    yield from (ended, stayed) if state.is_uncharged(replacement) else (stayed, ended)
+
+
+def shared_providers(state: State, row: int) -> dict[int, int]:
+    """Return the provider rows that an allocation's replacement keeps using, by kind column."""
+    fleet = state.fleet
+    return {
+        kind: supplier
+        for kind, _, supplier in state.allocations.parts(row)
+        if state.rules_version >= RULES_2
+        and not (fleet.is_node[supplier] or fleet.is_lost(supplier))
+        and fleet.states[supplier] in SERVING_STATES
+    }
+
+
 def place_replacement(
     state: State, row: int, allowed_nodes: Mask | None
 ) -> tuple[Queued, Placement] | Rejection:
@@ -164,12 +211,33 @@ def place_replacement(
     queued = build_replacement_request(state, row)
     demand = compile_request(state, queued)
     assert isinstance(demand, Demand), "a live allocation has an unknown resource kind"
+    if reservation_id := state.allocations.get(row, "reservation_id"):
+        return _place_draw(
+            state, row, replace(queued, reservation_id=reservation_id), demand, allowed_nodes
+        )
+    if shared := shared_providers(state, row):
+        moving = tuple(part for part in demand.provider_parts if part[0] not in shared)
+        demand = replace(demand, provider_parts=moving)
     result = try_relocate(state, queued, demand, allowed_nodes)
     if not isinstance(result, Blocked):
+        result.suppliers.update(shared)
         return queued, result
     if result.reason == queue_buckets.CAPACITY:
         return capacity_rejection(state, demand, 1, allowed_nodes)
     return build_rejection(state, demand, result)
+
+
+def _place_draw(
+    state: State, row: int, queued: Queued, demand: Demand, allowed_nodes: Mask | None
+) -> tuple[Queued, Placement] | Rejection:
+    """Place the replacement of a draw on the suppliers that its reservation has moved to."""
+    if rejection := check_replacement(state, row, demand):
+        return rejection
+    placement = draw_placement(state, queued, demand)
+    if allowed_nodes is not None and not allowed_nodes[placement.node]:
+        allocation_id = str(state.allocations.get(row, "id"))
+        return Rejection(rejections.NOT_MIGRATABLE, "reservation_id", allocation_id)
+    return queued, placement
 
 
 def check_migratable(state: State, row: int, to: str) -> Rejection | None:
@@ -182,13 +250,14 @@ def _check_allocation(state: State, row: int) -> Rejection | None:
     allocations, allocation_id = state.allocations, str(state.allocations.get(row, "id"))
     for column, field in (
         ("reservation_id", "reservation_id"),
-        ("preemptor", "preempt_ms"),
+        # An over-quota victim has a deadline but no preemptor.
+        ("preempt_ms" if state.rules_version >= RULES_2 else "preemptor", "preempt_ms"),
         ("replacement", "replacement"),
         ("replaces", "replaces"),
     ):
         other = allocations.get(row, column)
-        if other:
-            numbers = ((field, other),) if column == field else ()
+        if other and not (column == "reservation_id" and is_left_behind(state, row)):
+            numbers = ((field, other),) if field != "preempt_ms" else ()
             return Rejection(rejections.NOT_MIGRATABLE, field, allocation_id, numbers)
     layout = _load_saved_request(state, row).terms.gang_layout
     if layout in (GANG_STRICT_PACK, GANG_STRICT_SPREAD):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
+from raftalloc.core.decide import guarantees
 from raftalloc.core.decide.allocations import Decision, build_ended_event
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import BEST_FIT, CancelReservation, Origin, Reserve
@@ -20,12 +21,11 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand, compile_demand
-from raftalloc.core.placement.devices import choose_devices
-from raftalloc.core.placement.filters import feasible_nodes, max_members_when_empty
-from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
-from raftalloc.core.placement.pipeline import choose_node
-from raftalloc.core.placement.timeline import allocations_released_by, min_free_during
+from raftalloc.core.placement.filters import max_members_when_empty
+from raftalloc.core.placement.reservations import charged_at, place_reservation, placement_ids
+from raftalloc.core.preemption.for_reservation import evictable_rows
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge, booked_peak
 from raftalloc.core.scheduler.admission import check_agent_type, ensure_quota
@@ -34,7 +34,7 @@ from raftalloc.core.scheduler.rejections import (
     quota_rejection,
     unsatisfiable_rejection,
 )
-from raftalloc.core.state.matrix import weighted_score
+from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.quotas import NO_LIMIT
 from raftalloc.core.state.reservations import RESERVATIONS_MAX, SERVING_STATES, Reservation
 from raftalloc.core.state.root import State
@@ -54,21 +54,24 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
     if not isinstance(demand, Demand):
         return Rejection(rejections.UNKNOWN_KIND, f"resources.{demand}", demand)
     end_ms = command.start_ms + command.duration_ms
+    evictable = evictable_rows(state, command.priority)
     rejection = (
         check_agent_type(state, command.agent_type)
-        or _check_limits(state, command.agent_type, demand, command.start_ms, end_ms)
+        or _check_limits(state, command.agent_type, demand, command.start_ms, end_ms, evictable)
         or _check_spec_rules(state, command, demand, end_ms)
     )
     if rejection is not None:
         return rejection
     placement = place_reservation(state, demand, command.start_ms, end_ms)
+    if placement is None and len(evictable):
+        placement = place_reservation(state, demand, command.start_ms, end_ms, ended=evictable)
     if placement is None:
         if max_members_when_empty(state, demand) < 1:
             return unsatisfiable_rejection(state, demand, 1)
         return capacity_rejection(state, demand, 1)
     yield from ensure_quota(state, command.agent_type)
     reservation_id = state.next_id
-    node_id, suppliers, devices = _placement_ids(state, command.demand, placement)
+    node_id, suppliers, devices = placement_ids(state, command.demand, placement)
     yield ReservationMade(
         reservation_id=reservation_id,
         agent_id=command.agent_id,
@@ -89,7 +92,7 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
 
 
 def _check_limits(
-    state: State, agent_type: str, demand: Demand, start_ms: int, end_ms: int
+    state: State, agent_type: str, demand: Demand, start_ms: int, end_ms: int, evictable: Column
 ) -> Rejection | None:
     """Check limits against overlapping bookings and usage that lasts into the window."""
     quotas = state.quotas
@@ -98,7 +101,7 @@ def _check_limits(
             limit = int(quotas.limit[row, column])
             if limit == NO_LIMIT or row in quotas.soft:
                 continue
-            usage = _charged_at(state, row, column, start_ms)
+            usage = charged_at(state, row, column, start_ms, evictable)
             usage += booked_peak(state, row, column, start_ms, end_ms)
             if usage + amount > limit:
                 return quota_rejection(state, row, column, amount, usage)
@@ -114,7 +117,7 @@ def _check_spec_rules(
 
     def usage_in_window(row: int, column: int) -> int:
         booked = booked_peak(state, row, column, command.start_ms, end_ms)
-        return booked + _charged_at(state, row, column, command.start_ms)
+        return booked + charged_at(state, row, column, command.start_ms)
 
     def agent_booked(column: int) -> int:
         kind, booked = state.kinds.names[column], state.reservations.upcoming()
@@ -128,71 +131,6 @@ def _check_spec_rules(
     charge = Charge(command.agent_type, command.agent_id, demand.parts, 1, end_ms)
     shortfall = checks.check_reservation(state, charge, usage_in_window, agent_booked)
     return checks.to_rejection(state, shortfall) if shortfall else None
-
-
-def _charged_at(state: State, quota: int, column: int, at_ms: int) -> int:
-    """Return the part of a quota's usage that remains at `at_ms`. O(live allocations)."""
-    usage = state.quotas.charged(quota, column)
-    for row in allocations_released_by(state, at_ms).tolist():
-        if state.quotas.in_subtree(state.allocations.get(row, "quota"), quota):
-            usage -= sum(
-                amount for kind, amount, _ in state.allocations.parts(row) if kind == column
-            )
-    for reservation in state.reservations.by_id.values():
-        event = reservation.event
-        if (
-            reservation.open
-            and event.end_ms <= at_ms
-            and state.quotas.in_subtree(state.quotas.row(event.agent_type), quota)
-        ):
-            usage -= dict(event.demand).get(state.kinds.names[column], 0)
-    return usage
-
-
-def place_reservation(
-    state: State, demand: Demand, start_ms: int, end_ms: int, *, moving_id: int = 0
-) -> Placement | None:
-    """Find the best-fit placement that is free throughout a window, or return None.
-
-    `moving_id` is the reservation being relocated, whose current booking is ignored.
-    """
-    capacity = FreeCapacity(state).copy()
-    capacity.free, capacity.device_free = min_free_during(
-        state, start_ms, end_ms, moving_id=moving_id
-    )
-    capacity.score = weighted_score(capacity.free, capacity.weights)
-    suppliers: dict[int, int] = {}
-    for column, amount in demand.provider_parts:
-        rows = [
-            row
-            for row in state.fleet.providers()
-            if state.fleet.is_ready[row] and capacity.free[row, column] >= amount
-        ]
-        if not rows:
-            return None
-        suppliers[column] = min(rows, key=lambda row: int(capacity.free[row, column]))
-    if not demand.node_parts:
-        return Placement(-1, suppliers, ())
-    row = choose_node(state, capacity, demand, feasible_nodes(state, capacity, demand))
-    if row < 0:
-        return None
-    suppliers.update((column, row) for column, _ in demand.node_parts)
-    if not demand.gpu:
-        return Placement(row, suppliers, ())
-    models = state.fleet.model_mask(demand.models)[row]
-    devices = choose_devices(capacity.device_free[row], models, demand.gpu)
-    assert devices is not None, "a feasible node lacks the requested devices"
-    return Placement(row, suppliers, devices)
-
-
-def _placement_ids(
-    state: State, demand: tuple[tuple[str, int], ...], placement: Placement
-) -> tuple[str, tuple[str, ...], tuple[tuple[str, int], ...]]:
-    """Convert a placement to the node, supplier and device IDs used in events."""
-    ids = state.fleet.ids
-    suppliers = tuple(ids[placement.suppliers[state.kinds.column(kind)]] for kind, _ in demand)
-    devices = tuple((str(device), amount) for device, amount in placement.devices)
-    return ids[placement.node] if placement.node >= 0 else "", suppliers, devices
 
 
 def can_open(state: State, reservation: Reservation) -> bool:
@@ -209,16 +147,18 @@ def can_open(state: State, reservation: Reservation) -> bool:
 
 
 def open_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
-    """Open a reservation, first relocating it if necessary. Failing that, it breaks."""
+    """Open a reservation, first relocating it if necessary."""
     reservation_id = reservation.event.reservation_id
-    if not can_open(state, reservation):
+    if state.rules_version >= RULES_2:
+        yield from guarantees.check_reservation(state, reservation)
+    elif not can_open(state, reservation):
         yield from relocate_reservation(state, reservation)
     if reservation_id in state.reservations.by_id:
         yield ReservationOpened(reservation_id)
 
 
 def relocate_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
-    """Move a reservation to other rows, or end it as `BROKEN` if open or unplaceable."""
+    """Under rules version 1, move a reservation, or end it as `BROKEN` if open or unplaceable."""
     booking = reservation.event
     placement = None
     if not reservation.open:
@@ -233,9 +173,7 @@ def relocate_reservation(state: State, reservation: Reservation) -> Generator[Ev
     if placement is None:
         yield from end_reservation(state, reservation, BROKEN)
         return
-    yield ReservationMoved(
-        booking.reservation_id, *_placement_ids(state, booking.demand, placement)
-    )
+    yield ReservationMoved(booking.reservation_id, *placement_ids(state, booking.demand, placement))
 
 
 def end_reservation(
@@ -250,7 +188,8 @@ def end_reservation(
 
 def complete_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
     """End a reservation that has reached its end time."""
-    yield from end_reservation(state, reservation, COMPLETED)
+    is_at_risk = reservation.event.reservation_id in state.reservations.at_risk
+    yield from end_reservation(state, reservation, BROKEN if is_at_risk else COMPLETED)
 
 
 def cancel_reservation(state: State, command: CancelReservation, origin: Origin) -> Decision:

@@ -89,6 +89,8 @@ def _check_resizable(state: State, row: int, demand: Vector) -> Rejection | None
         return Rejection(rejections.NOT_RESIZABLE, "preempt_ms", subject)
     if allocations.get(row, "replacement"):
         return Rejection(rejections.NOT_RESIZABLE, "replacement", subject)
+    if state.is_uncharged(row):
+        return Rejection(rejections.NOT_RESIZABLE, "replaces", subject)
     on_node = any(kind_scope(kind) == NODE for kind, _ in demand)
     if on_node != (allocations.get(row, "node") >= 0):
         return Rejection(rejections.NOT_RESIZABLE, "resources", subject)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.evolve import quotas
 from raftalloc.core.evolve.queue import (
     consume_planned_start,
@@ -128,16 +130,37 @@ def _charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
     """
     allocations = state.allocations
     reservation = state.reservations.by_id.get(allocations.get(row, "reservation_id"))
-    held_sign = -sign if reservation is not None else 0
-    quota = allocations.get(row, "quota")
-    rows: dict[int, None] = {}
+    rows = dict.fromkeys(supplier for _, _, supplier in parts)
+    if state.is_uncharged(row):
+        parts = state.supplied_parts(row)
+    else:
+        _charge_quotas(state, row, parts, sign, reservation)
     for kind, amount, supplier in parts:
-        state.fleet.matrix.change(supplier, kind, used=sign * amount, held=held_sign * amount)
+        held = 0
+        if (
+            reservation
+            and reservation.supplier(state.kinds.names[kind]) == state.fleet.ids[supplier]
+        ):
+            held = -sign * amount
+            reservation.held[state.kinds.names[kind]] += held
+        state.fleet.matrix.change(supplier, kind, used=sign * amount, held=held)
+    _charge_devices(state, row, sign, reservation)
+    for supplier in rows:
+        state.fleet.allocations[supplier] += sign
+        if sign < 0:
+            state.freed.rows[supplier] = None
+    if state.timeline_cache or state.planned_starts.by_id:
+        timeline.update_projections(state, row, rows, parts, sign)
+
+
+def _charge_quotas(
+    state: State, row: int, parts: Sequence[Part], sign: int, reservation: Reservation | None
+) -> None:
+    quota, held_sign = state.allocations.get(row, "quota"), -sign if reservation else 0
+    for kind, amount, _ in parts:
         state.quotas.change(quota, kind, used=sign * amount, held=held_sign * amount)
-        rows[supplier] = None
         if reservation is not None:
             reservation.remaining[state.kinds.names[kind]] -= sign * amount
-    _charge_devices(state, row, sign, reservation)
     state.quotas.count_allocation(quota, sign)
     if state.quotas.agent_usage.active:
         charge_agent(state, row, sign)
@@ -147,14 +170,20 @@ def _charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
     if state.delegations.by_id:
         quotas.charge_delegation(state, row, sign)
     invalidate_shares(state, quota)
-    for supplier in rows:
-        state.fleet.allocations[supplier] += sign
-        if sign < 0:
-            state.freed.rows[supplier] = None
-    if state.timeline_cache or state.planned_starts.by_id:
-        timeline.update_projections(state, row, rows, parts, sign)
     if sign < 0:
         state.freed.quotas.update(dict.fromkeys(state.quotas.chain(quota)))
+
+
+@contextmanager
+def recharging_replacements(state: State) -> Iterator[None]:
+    """Refund all migration replacements, and charge them again under the rules set in the block."""
+    allocations = state.allocations
+    rows = np.flatnonzero(allocations.table.columns["replaces"]).tolist()
+    for row in work.counted(rows):
+        _charge(state, row, allocations.parts(row), -1)
+    yield
+    for row in work.counted(rows):
+        _charge(state, row, allocations.parts(row), +1)
 
 
 def invalidate_shares(state: State, quota: int) -> None:
@@ -165,7 +194,7 @@ def invalidate_shares(state: State, quota: int) -> None:
 def _charge_devices(state: State, row: int, sign: int, reservation: Reservation | None) -> None:
     node, amount = state.allocations.get(row, "node"), state.allocations.get(row, "device_amount")
     for device in state.allocations.devices(row):
-        if reservation is None:
+        if reservation is None or not reservation.has_device(state.fleet.ids[node], device):
             state.fleet.change_device(node, device, used=sign * amount)
         else:
             state.fleet.change_device(node, device, used=sign * amount, held=-sign * amount)
@@ -179,8 +208,11 @@ def apply_ended(state: State, event: Ended) -> None:
     if not state.allocations.known_end_ms(row):
         state.unplannable.clear()
     on_order_changed(state)
+    successor = _uncharged_replacement(state, row)
+    if successor >= 0:
+        _charge(state, successor, state.allocations.parts(successor), -1)
     _charge(state, row, state.allocations.parts(row), -1)
-    if state.delegations.by_id:
+    if state.delegations.by_id and successor < 0:
         quotas.prune_delegation(state, row)
     labels = state.allocations.get(row, "labels")
     if labels:
@@ -194,6 +226,14 @@ def apply_ended(state: State, event: Ended) -> None:
     for column in ("agent", "agent_type", "workflow", "principal"):
         state.strings.release(state.allocations.get(row, column))
     state.allocations.remove(row, event.reason, state.now_ms)
+    if successor >= 0:  # It no longer replaces anything, so it now bears the whole charge.
+        _charge(state, successor, state.allocations.parts(successor), +1)
+
+
+def _uncharged_replacement(state: State, row: int) -> int:
+    replacement_id = state.allocations.get(row, "replacement")
+    replacement = state.allocations.row(replacement_id) if replacement_id else -1
+    return replacement if replacement >= 0 and state.is_uncharged(replacement) else -1
 
 
 def apply_resized(state: State, event: Resized) -> None:
@@ -219,7 +259,11 @@ def apply_renewed(state: State, event: Renewed) -> None:
         for _, _, supplier in state.allocations.parts(row):
             state.invalidate_timeline(supplier)
     state.allocations.set(row, "expires_ms", event.expires_ms)
-    recharge = state.allocations.get(row, "ends_ms") != event.ends_ms and state.has_budgets
+    recharge = (
+        state.allocations.get(row, "ends_ms") != event.ends_ms
+        and state.has_budgets
+        and not state.is_uncharged(row)
+    )
     if recharge:
         quotas.charge_delegation(state, row, -1)
         quotas.charge_commitments(state, row, -1)

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from typing import assert_never
 
-from raftalloc.core.evolve import quotas
+from raftalloc.core.evolve import quotas, reservations
 from raftalloc.core.evolve.allocations import (
     apply_ended,
     apply_granted,
     apply_leader_change,
     apply_renewed,
     apply_resized,
-    invalidate_shares,
+    recharging_replacements,
 )
 from raftalloc.core.evolve.node_load import apply_load_report
 from raftalloc.core.evolve.queue import (
@@ -34,12 +34,13 @@ from raftalloc.core.evolve.quotas import (
     apply_overrun_or_burst,
     apply_quota_deleted,
     apply_quota_set,
-    charge_reservation_agent,
 )
 from raftalloc.core.evolve.throttle import apply_throttle_event
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
+    LOST,
+    READY,
     Aged,
     Answered,
     BudgetDelegated,
@@ -53,6 +54,7 @@ from raftalloc.core.model.events import (
     KindDefined,
     LeaderTook,
     Migrating,
+    NodeContactChanged,
     NodeMeasured,
     NodeRegistered,
     NodeRemoved,
@@ -69,10 +71,6 @@ from raftalloc.core.model.events import (
     QuotaSet,
     Refused,
     Renewed,
-    ReservationEnded,
-    ReservationMade,
-    ReservationMoved,
-    ReservationOpened,
     Resized,
     RulesSwitched,
     SessionOpened,
@@ -80,6 +78,7 @@ from raftalloc.core.model.events import (
     Sought,
     Spared,
     Stayed,
+    Terminated,
     Unpromised,
     WeightsSet,
     Withdrawn,
@@ -87,11 +86,11 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaOverrun, QuotaPassed
 from raftalloc.core.model.records import EndedRecord
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.model.throttle_events import ThrottleEvent
 from raftalloc.core.scheduler.overdue import is_overdue
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.queue import PendingRequest
-from raftalloc.core.state.reservations import Reservation
 from raftalloc.core.state.root import RULES_VERSION, NewerRules, State
 
 
@@ -111,7 +110,9 @@ def evolve(state: State, event: Event) -> None:
         case Granted():
             apply_granted(state, event)
         case Ended():
+            rows = _supplier_rows(state, event.allocation_id) if state.reservations.at_risk else ()
             apply_ended(state, event)
+            reservations.on_capacity_freed(state, rows)
         case Renewed():
             apply_renewed(state, event)
         case Resized():
@@ -127,16 +128,18 @@ def evolve(state: State, event: Event) -> None:
             state.next_id = max(state.next_id, event.session + 1)
         case SessionsExpired():
             state.sessions.expire(event.before_ms)
-        case Refused() | EntrySkipped() | QuotaPassed():
+        case Refused() | EntrySkipped() | Terminated() | QuotaPassed():
             """These events are recorded but do not change the state."""
-        case ReservationMade() | ReservationMoved() | ReservationOpened() | ReservationEnded():
-            _apply_reservation_event(state, event)
+        case _ if isinstance(event, reservations.ReservationEvent):
+            reservations.apply_reservation_event(state, event)
+        case NodeContactChanged():
+            _set_lost(state, state.fleet.row(event.node_id), lost=event.lost)
         case LeaderTook():
             apply_leader_change(state, event)
         case RulesSwitched():
             if event.version > RULES_VERSION:
                 raise NewerRules(event.version)
-            state.rules_version = event.version
+            _switch_rules(state, event.version)
         case QueueSet():
             _apply_queue_settings(state, event)
         case PastReset():
@@ -145,6 +148,8 @@ def evolve(state: State, event: Event) -> None:
             _apply_aged(state, event)
         case Promised() | PromiseDropped() | Unpromised() | Sought() | Preempting() | Spared():
             apply_scheduling_event(state, event)
+            if isinstance(event, Spared):
+                reservations.on_victim_spared(state, _supplier_rows(state, event.allocation_id))
         case Migrating() | Stayed():
             apply_migration_event(state, event)
         case WorkloadSet():
@@ -193,11 +198,15 @@ def _apply_fleet_or_quota_event(
             row = state.fleet.register(event, capacity, len(state.kinds))
             state.invalidate_timelines()  # The GPU arrays may have been widened.
             _invalidate_fleet_caches(state, row)
+            reservations.on_supplier_ready(state, row)
         case NodeStateChanged():
             row = state.fleet.row(event.node_id)
             state.fleet.set_state(row, event.state, event.deadline_ms)
             state.deadlines.push(event.deadline_ms, deadlines.DRAIN, event.node_id)
             _invalidate_fleet_caches(state, row)
+            if event.state in (READY, LOST):
+                _set_lost(state, row, lost=event.state == LOST)
+                reservations.on_supplier_ready(state, row)
         case NodeRemoved():
             row = state.fleet.row(event.node_id)
             _invalidate_fleet_caches(state, row)
@@ -220,6 +229,30 @@ def _apply_fleet_or_quota_event(
             quotas.apply_delegation_event(state, event)
         case _:
             assert_never(event)
+
+
+def _supplier_rows(state: State, allocation_id: int) -> dict[int, None]:
+    parts = state.allocations.parts(state.allocations.row(allocation_id))
+    return dict.fromkeys(supplier for _, _, supplier in parts)
+
+
+def _switch_rules(state: State, version: int) -> None:
+    """Bring migrations, lost nodes and reservations that already exist under the new rules."""
+    with recharging_replacements(state):
+        state.rules_version = version
+    for row, node_state in enumerate(state.fleet.states):
+        if node_state == LOST:
+            _set_lost(state, row, lost=True)
+    reservations.check_all(state)
+    state.freed.everything = True
+
+
+def _set_lost(state: State, row: int, *, lost: bool) -> None:
+    if not lost:
+        state.fleet.lost_ms.pop(row, None)
+    elif state.rules_version >= RULES_2:
+        state.fleet.lost_ms.setdefault(row, state.now_ms)
+        state.schedule_lost_timeouts((row,))
 
 
 def _apply_drain_attempt(state: State, event: DrainTried) -> None:
@@ -278,77 +311,13 @@ def _apply_aged(state: State, event: Aged) -> None:
 
 
 def _apply_queue_settings(state: State, event: QueueSet) -> None:
+    before = state.queue.settings
+    if (before.preemption, before.grace_ms) != (event.preemption, event.grace_ms):
+        reservations.check_all(state)
     state.queue.settings, state.queue.configured = event, True
+    state.schedule_lost_timeouts(state.fleet.lost_ms)
     state.quotas.needs_overrun_check = True
     for bucket in state.queue.buckets.by_key.values():
         state.schedule_head_timers(bucket.head)
     apply_history_settings(state, event)
     state.schedule_node_throttling(state.fleet.load_reports.by_row)
-
-
-# Reservation events.
-
-
-def _apply_reservation_event(
-    state: State,
-    event: ReservationMade | ReservationMoved | ReservationOpened | ReservationEnded,
-) -> None:
-    reservations = state.reservations
-    match event:
-        case ReservationMade():
-            reservations.add(event, state.index)
-            reservation_id = event.reservation_id
-            state.next_id = max(state.next_id, reservation_id + 1)
-            state.deadlines.push(event.start_ms, deadlines.RESERVATION_START, reservation_id)
-            state.deadlines.push(event.end_ms, deadlines.RESERVATION_END, reservation_id)
-        case ReservationMoved():
-            _invalidate_timelines(state, reservations.by_id[event.reservation_id])
-            _mark_reservation_freed(state, reservations.by_id[event.reservation_id])
-            reservations.move(event)
-            state.freed.everything = True
-        case ReservationOpened():
-            _hold_capacity(state, reservations.open(event.reservation_id), +1)
-        case ReservationEnded():
-            reservation = reservations.by_id[event.reservation_id]
-            if reservation.open:
-                _hold_capacity(state, reservation, -1)
-            reservations.remove(event.reservation_id)
-            _invalidate_timelines(state, reservation)
-            _mark_reservation_freed(state, reservation)
-            state.allocations.tombstones.add(
-                EndedRecord(event.reservation_id, event.reason, state.now_ms)
-            )
-            return
-        case _:
-            assert_never(event)
-    _invalidate_timelines(state, reservations.by_id[event.reservation_id])
-
-
-def _hold_capacity(state: State, reservation: Reservation, sign: int) -> None:
-    """Hold (+1) or release (-1) an open reservation's unallocated capacity."""
-    event = reservation.event
-    quota = state.quotas.row(event.agent_type)
-    for (kind, _), supplier in zip(event.demand, event.suppliers, strict=True):
-        amount = sign * reservation.remaining[kind]
-        column = state.kinds.column(kind)
-        state.fleet.matrix.change(state.fleet.row(supplier), column, held=amount)
-        state.quotas.change(quota, column, held=amount)
-    if state.quotas.agent_usage.active:
-        charge_reservation_agent(state, reservation, sign)
-    invalidate_shares(state, quota)
-    on_order_changed(state)
-    for device, units in reservation.devices.items():
-        state.fleet.change_device(state.fleet.row(event.node_id), device, held=sign * units)
-
-
-def _mark_reservation_freed(state: State, reservation: Reservation) -> None:
-    """Mark a reservation's suppliers and quotas as freed, to retry the requests it blocked."""
-    event = reservation.event
-    for supplier in event.suppliers:
-        state.freed.rows[state.fleet.row(supplier)] = None
-    state.freed.quotas.update(dict.fromkeys(state.quotas.chain(state.quotas.row(event.agent_type))))
-
-
-def _invalidate_timelines(state: State, reservation: Reservation) -> None:
-    for supplier in reservation.event.suppliers:
-        state.invalidate_timeline(state.fleet.row(supplier))

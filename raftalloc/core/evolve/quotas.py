@@ -153,7 +153,7 @@ def on_agent_limits_toggled(state: State) -> None:
 
 def rebuild_agent_usage(state: State) -> None:
     """Sum per-agent usage over all allocations and open reservations. O(allocations)."""
-    for row in state.allocations.rows.values():
+    for row in state.charged_rows(state.allocations.live_rows()).tolist():
         _add_agent_usage(state, row, +1)
     for reservation in state.reservations.by_id.values():
         if reservation.open:

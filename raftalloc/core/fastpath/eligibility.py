@@ -229,10 +229,12 @@ def is_state_eligible(state: State) -> bool:
 def can_batch_releases(state: State) -> bool:
     """Return whether ending an allocation affects only its suppliers and quota usage.
 
-    This is false while there are victims, migrations, delegated budgets or quota overruns.
+    This is false while there are victims, migrations, delegated budgets, quota overruns or
+    reservations at risk.
     """
     return not (
         state.allocations.victims
+        or state.reservations.at_risk
         or state.allocations.orphaned_migrations
         or state.delegations.by_id
         or state.quotas.overruns

@@ -358,6 +358,7 @@ class SetQueue:
     reclaim: int = UNCHANGED
     cpu_threshold: int = UNCHANGED
     memory_threshold: int = UNCHANGED
+    lost_timeout_ms: int = UNCHANGED
 
 
 @dataclass(frozen=True, slots=True)
@@ -437,6 +438,14 @@ class ReturnBudget:
     delegation_id: int
 
 
+@dataclass(frozen=True, slots=True)
+class Terminate:
+    """End an allocation regardless of its owner, and record the reason."""
+
+    allocation_id: int
+    reason: str
+
+
 Command = (
     Allocate
     | Renew
@@ -470,6 +479,7 @@ Command = (
     | throttle.DrawRate
     | throttle.AcquirePermit
     | throttle.SettlePermit
+    | Terminate
 )
 
 

@@ -65,13 +65,17 @@ GANG_REDUCED: Final = "GANG_REDUCED"
 PREEMPTED: Final = "PREEMPTED"
 MIGRATED: Final = "MIGRATED"
 MIGRATION_UNDONE: Final = "MIGRATION_UNDONE"
+NODE_LOST: Final = "NODE_LOST"
+TERMINATED: Final = "TERMINATED"
 END_REASONS: Final = (
     RELEASED, LEASE_EXPIRED, DURATION_ENDED, NODE_REMOVED, DRAINED, RESERVATION_ENDED, CANCELLED, DEADLINE,
-    GANG_REDUCED, PREEMPTED, MIGRATED, MIGRATION_UNDONE,
+    GANG_REDUCED, PREEMPTED, MIGRATED, MIGRATION_UNDONE, NODE_LOST, TERMINATED,
 )  # fmt: skip
 
 COMPLETED: Final = "COMPLETED"
 BROKEN: Final = "BROKEN"
+NODE_CHANGED: Final = "NODE_CHANGED"
+OVERBOOKED: Final = "OVERBOOKED"
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +98,7 @@ class QueueSet:
         reclaim: Mode for reclaiming borrowed quota.
         cpu_threshold: Measured CPU use above which a node is throttled, in percent; 0 means never.
         memory_threshold: The same for memory.
+        lost_timeout_ms: Time after which the allocations on a lost node end; 0 means never.
     """
 
     order: int = PRIORITY_WITH_FAIRSHARE
@@ -110,6 +115,7 @@ class QueueSet:
     reclaim: int = NO_RECLAIM
     cpu_threshold: int = 0
     memory_threshold: int = 0
+    lost_timeout_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,8 +217,8 @@ class Preempting:
 
     Attributes:
         allocation_id: The victim.
-        preemptor: ID of the preempting request; 0 for an exceeded quota, negative for an exhausted
-            budget.
+        preemptor: ID of the preempting request or reservation; 0 for an exceeded quota, negative
+            for an exhausted budget.
         deadline_ms: Time when the victim ends, unless it is released or spared first.
         agent_id: The victim's agent.
         workflow_id: The victim's workflow.
@@ -576,7 +582,7 @@ class ReservationMade:
 
 @dataclass(frozen=True, slots=True)
 class ReservationMoved:
-    """An upcoming reservation moved because its node or provider could no longer serve it.
+    """A reservation was bound to another node, provider or set of devices.
 
     Attributes:
         reservation_id: The reservation.
@@ -925,6 +931,73 @@ class DelegationEnded:
     left: Vector
 
 
+@dataclass(frozen=True, slots=True)
+class ReservationAtRisk:
+    """A reservation lost a node or provider and no other could take over. It will be retried.
+
+    Attributes:
+        reservation_id: The reservation.
+        reason: `NODE_LOST`, `DRAINED`, `NODE_REMOVED`, `NODE_CHANGED` (its attributes, taints or
+            GPU models no longer match) or `OVERBOOKED` (it has too little capacity).
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+        node_id: The node or provider that can no longer serve it.
+    """
+
+    reservation_id: int
+    reason: str
+    agent_id: str
+    workflow_id: str
+    node_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class ReservationChecked:
+    """The scheduler checked whether a reservation needs a new placement or preemption victims.
+
+    Attributes:
+        reservation_id: The reservation.
+        next_ms: Time of the next check, or 0 if there is none.
+    """
+
+    reservation_id: int
+    next_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class NodeContactChanged:
+    """A cordoned or draining node was lost or came back. It keeps its state.
+
+    Attributes:
+        node_id: The node or provider.
+        lost: Whether its heartbeats have timed out.
+    """
+
+    node_id: str
+    lost: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Terminated:
+    """An operator terminated an allocation. Its `Ended` event follows.
+
+    Attributes:
+        allocation_id: The allocation.
+        principal: The operator.
+        reason: The operator's explanation.
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+        node_id: The allocation's node.
+    """
+
+    allocation_id: int
+    principal: str
+    reason: str
+    agent_id: str
+    workflow_id: str
+    node_id: str
+
+
 Event = (
     KindDefined
     | WeightsSet
@@ -986,6 +1059,10 @@ Event = (
     | throttle_events.ProviderPaused
     | throttle_events.ProviderBlocked
     | throttle_events.ProviderResumed
+    | ReservationAtRisk
+    | ReservationChecked
+    | NodeContactChanged
+    | Terminated
 )
 
 

@@ -271,6 +271,8 @@ class Reservation:
     start_ms: int
     end_ms: int
     index: int
+    risk_reason: str = ""
+    risk_node_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -340,6 +342,7 @@ class Explanation:
         bursts: (quota, latest end time) for each burst that the request would use.
         rules: (quota, rule) for active or scheduled adjustments of the request's quotas.
         never: The reason the request would be rejected even by an idle cluster.
+        imposed_end_ms: The end that a reservation would impose on a request without a duration.
     """
 
     verdict: int
@@ -354,6 +357,7 @@ class Explanation:
     bursts: tuple[tuple[str, int], ...] = ()
     rules: tuple[tuple[str, AdjustmentStatus], ...] = ()
     never: Rejection | None = None
+    imposed_end_ms: int = 0
 
 
 RAISE_QUOTA: Final = "RAISE_QUOTA"

@@ -61,6 +61,7 @@ QUOTA_CYCLE: Final = "QUOTA_CYCLE"
 UNKNOWN_RESERVATION: Final = "UNKNOWN_RESERVATION"
 RESERVATION_NOT_OPEN: Final = "RESERVATION_NOT_OPEN"
 RESERVATION_EXHAUSTED: Final = "RESERVATION_EXHAUSTED"
+RESERVATION_AT_RISK: Final = "RESERVATION_AT_RISK"
 WINDOW_PAST: Final = "WINDOW_PAST"
 KEY_EXPIRED: Final = "KEY_EXPIRED"
 KEY_REUSED: Final = "KEY_REUSED"
@@ -215,7 +216,7 @@ SPECS: Final = (
                     "capacity is free on {nodes_able} nodes, but a reservation or a planned start "
                     "needs it before this request would end"
                 ),
-                "request a shorter duration",
+                "set a duration that ends before then",
             ),
             Variant(
                 "extension_ms",
@@ -521,6 +522,20 @@ SPECS: Final = (
         remedy="request less or release allocations that use the reservation",
     ),
     RejectionSpec(
+        code=RESERVATION_AT_RISK,
+        category="FAILED_PRECONDITION",
+        meaning="The reservation is open, but its capacity is not available at present.",
+        message="reservation {id} is at risk: {subject} can no longer serve it, and it fits nowhere else",
+        remedy="restore, free or add capacity; the reservation then recovers automatically",
+        variants=(
+            Variant(
+                "resources",
+                "the capacity of reservation {id} on {subject} is still used by allocations that are being preempted or migrated",
+                "try again after their grace period",
+            ),
+        ),
+    ),
+    RejectionSpec(
         code=WINDOW_PAST,
         category="INVALID_ARGUMENT",
         meaning="The reservation's start time has already passed.",
@@ -576,7 +591,12 @@ SPECS: Final = (
             Variant(
                 "replacement",
                 "cannot resize allocation {subject}: it is being migrated",
-                "resize the replacement or wait for the migration to finish",
+                "finish the migration, then resize the replacement",
+            ),
+            Variant(
+                "replaces",
+                "cannot resize allocation {subject}: the allocation that it replaces is still active",
+                "release the original allocation first",
             ),
         ),
     ),

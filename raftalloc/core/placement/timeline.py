@@ -67,6 +67,9 @@ def releases_of(state: State, rows: Column, times: Column) -> Changes:
     work.spend(30 + len(rows) // 4)
     columns = state.allocations.table.columns
     held = np.arange(columns["kinds"].shape[1]) < columns["kind_count"][rows][:, None]
+    for index in work.counted(columns["replaces"][rows].nonzero()[0].tolist(), 15):
+        parts, supplied = state.allocations.parts(rows[index]), state.supplied_parts(rows[index])
+        held[index, : len(parts)] = [part in supplied for part in parts]
     owners, positions = held.nonzero()
     suppliers, kinds, amounts = (
         columns[name][rows[owners], positions].astype(np.int64)
@@ -125,10 +128,20 @@ def _row_cache(state: State, row: int) -> RowCache:
     return cache
 
 
-def build_profile(state: State, row: int, times: Column, *, victims: bool = False) -> Profile:
-    """Project a row to ascending `times` in one pass over its allocations and reservations."""
-    rows = np.array(state.allocations.supplier_index.rows(row), np.int64)
-    changes = releases_of(state, rows, release_times(state, rows, victims=victims))
+def allocations_on(state: State, row: int) -> Column:
+    """Return the rows of the allocations on a node or provider."""
+    return np.array(state.allocations.supplier_index.rows(row), np.int64)
+
+
+def build_profile(
+    state: State, row: int, times: Column, *, victims: bool = False, ended: Column | None = None
+) -> Profile:
+    """Project a row to ascending `times` in one pass, without the allocation rows in `ended`."""
+    rows = allocations_on(state, row)
+    ends = release_times(state, rows, victims=victims)
+    if ended is not None:
+        ends[np.isin(rows, ended)] = 0
+    changes = releases_of(state, rows, ends)
     if state.reservations.by_id:
         changes = _join(changes, _booking_changes(state.reservations.bookings.on_row(row)))
     changes = changes.select(changes.rows == row)
@@ -321,9 +334,11 @@ def _bookings_during(state: State, start_ms: int, end_ms: int) -> BookingColumns
 
 
 def allocations_released_by(state: State, at_ms: int, *, victims: bool = False) -> Column:
-    """Return the allocation rows, other than draws, that have ended by `at_ms`."""
+    """Return the allocation rows whose quota is available to others by `at_ms`."""
     ends = release_times(state, slice(state.allocations.table.high_water), victims=victims)
-    return np.flatnonzero(ends <= at_ms)
+    for reservation_id, draws in state.allocations.by_reservation.items():
+        ends[list(draws)] = state.reservations.by_id[reservation_id].event.end_ms
+    return state.charged_rows(np.flatnonzero(ends <= at_ms))
 
 
 def project_fleet(releases: ReleaseSchedule, at_ms: int) -> tuple[Column, Column]:

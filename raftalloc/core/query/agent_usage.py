@@ -72,7 +72,9 @@ def _add_allocations(state: State, subtree: list[int], totals: _UsageTotals) -> 
     """Sum live allocations by agent, quota and kind, using NumPy."""
     table = state.allocations.table
     columns = {name: column[: table.high_water] for name, column in table.columns.items()}
-    rows = np.flatnonzero((columns["id"] > 0) & np.isin(columns["quota"], subtree))
+    rows = state.charged_rows(
+        np.flatnonzero((columns["id"] > 0) & np.isin(columns["quota"], subtree))
+    )
     if not len(rows):
         return
     pairs = np.stack((columns["agent"][rows], columns["quota"][rows]))

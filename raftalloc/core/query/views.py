@@ -394,7 +394,7 @@ def reservation(state: State, reservation_id: int) -> Reservation | None:
     found = state.reservations.by_id.get(reservation_id)
     if found is None:
         return None
-    event = found.event
+    event, risk = found.event, state.reservations.at_risk.get(reservation_id)
     remaining: Vector = tuple(sorted((k, a) for k, a in found.remaining.items() if a))
     return Reservation(
         reservation_id=event.reservation_id,
@@ -412,6 +412,8 @@ def reservation(state: State, reservation_id: int) -> Reservation | None:
         start_ms=event.start_ms,
         end_ms=event.end_ms,
         index=found.index,
+        risk_reason=risk.reason if risk else "",
+        risk_node_id=risk.node_id if risk else "",
     )
 
 

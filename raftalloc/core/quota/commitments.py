@@ -58,7 +58,10 @@ def recount(state: State, quota: int, account: Account) -> Commitments:
     subtree = [quota]
     for row in subtree:
         subtree += state.quotas.child_rows.get(row, ())
-    live, columns = state.allocations.live_rows(), state.allocations.table.columns
+    live, columns = (
+        state.charged_rows(state.allocations.live_rows()),
+        state.allocations.table.columns,
+    )
     timed = live[(columns["ends_ms"][live] > 0) & np.isin(columns["quota"][live], subtree)]
     rows, kinds, amounts, _, _ = state.allocations.all_parts(timed)
     rows, amounts = rows[kinds == account.column], amounts[kinds == account.column]

@@ -180,7 +180,7 @@ def try_relocate(
     state: State, queued: Queued, demand: Demand, allowed_nodes: Mask | None
 ) -> Placement | Blocked:
     """Place a migrating allocation around all planned starts, or return the blocker."""
-    blocked = quota_blocker(state, queued, demand, 1)
+    blocked = quota_blocker(state, queued, demand, 1) if state.rules_version < RULES_2 else None
     if blocked is not None:
         return blocked
     capacity = FreeCapacity(state)

@@ -1,16 +1,21 @@
 """Allocate from an open reservation.
 
 A draw takes part of the capacity held on the reservation's rows and devices. It needs no quota or
-fleet capacity check, because both were set aside when the reservation opened.
+fleet capacity check, because both were set aside when the reservation opened. Allocation counts and
+rate budgets are not set aside, so they are checked.
 """
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 import numpy as np
 
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import choose_devices
 from raftalloc.core.placement.free_capacity import Placement
@@ -39,9 +44,63 @@ def check_draw(state: State, queued: Queued, demand: Demand) -> Rejection | None
             return Rejection(
                 rejections.RESERVATION_EXHAUSTED, f"resources.{kind}", subject, numbers
             )
-    return _check_rows(state, reservation, demand, queued.count) or _check_rate_budgets(
-        state, reservation, queued, demand
+    return (
+        _check_available(state, reservation, demand, queued.count)
+        or _check_rows(state, reservation, demand, queued.count)
+        or _check_counts(state, reservation, queued)
+        or _check_rate_budgets(state, reservation, queued, demand)
     )
+
+
+def is_left_behind(state: State, row: int) -> bool:
+    """Return whether a draw uses a supplier that its reservation has moved away from."""
+    reservation = state.reservations.by_id[state.allocations.get(row, "reservation_id")]
+    return any(
+        state.fleet.ids[supplier] != reservation.supplier(state.kinds.names[kind])
+        for kind, _, supplier in state.allocations.parts(row)
+    )
+
+
+def check_replacement(state: State, row: int, demand: Demand) -> Rejection | None:
+    """Return a rejection unless a draw's reservation has room for its replacement."""
+    reservation = state.reservations.by_id[state.allocations.get(row, "reservation_id")]
+    moving = tuple(
+        (kind, amount)
+        for kind, amount, supplier in state.allocations.parts(row)
+        if not state.fleet.is_node[supplier]
+        and state.fleet.ids[supplier] != reservation.supplier(state.kinds.names[kind])
+    )
+    return _check_available(
+        state, reservation, replace(demand, provider_parts=moving), 1
+    ) or _check_rows(state, reservation, demand, 1)
+
+
+def _check_available(
+    state: State, reservation: Reservation, demand: Demand, count: int
+) -> Rejection | None:
+    """Check that the reserved capacity has suppliers, and that departing work has vacated it."""
+    reservation_id, matrix = reservation.event.reservation_id, state.fleet.matrix
+    numbers = (("id", reservation_id),)
+    for column, amount in demand.parts if state.rules_version >= RULES_2 else ():
+        kind = state.kinds.names[column]
+        row = state.fleet.row(reservation.supplier(kind))
+        if row < 0:
+            failed = state.reservations.at_risk[reservation_id].node_id
+            return Rejection(rejections.RESERVATION_AT_RISK, "reservation_id", failed, numbers)
+        vacant = matrix.capacity.item(row, column) - matrix.used.item(row, column)
+        if min(vacant, reservation.held[kind]) < amount * count:
+            return Rejection(
+                rejections.RESERVATION_AT_RISK, "resources", state.fleet.ids[row], numbers
+            )
+    return None
+
+
+def _check_counts(state: State, reservation: Reservation, queued: Queued) -> Rejection | None:
+    if state.rules_version < RULES_2:
+        return None
+    charge = checks.Charge(reservation.event.agent_type, queued.agent_id, (), queued.count, 0)
+    shortfall = next(checks.find_shortfalls(state, charge), None)
+    return checks.to_rejection(state, shortfall) if shortfall else None
 
 
 def _check_rate_budgets(
@@ -114,5 +173,7 @@ def _choose_reserved_devices(
     row = state.fleet.row(reservation.event.node_id)
     free = np.zeros_like(state.fleet.device_free[row])
     for device, amount in remaining.items():
-        free[device] = amount
+        # Preempted allocations may still be using the device.
+        vacant = DEVICE_UNITS - state.fleet.device_used.item(row, device)
+        free[device] = amount - max(0, reservation.devices[device] - vacant)
     return choose_devices(free, state.fleet.model_mask(demand.models)[row], demand.gpu)

@@ -31,11 +31,13 @@ NODE_THROTTLE = 13
 RATE_HOLD = 14
 RATE_HEALTH = 15
 RATE_SWEEP = 16
+RESERVATION_CHECK = 17
+LOST_NODE = 18
 
 IMMEDIATELY = 1
 """A deadline that has always passed, for work that must precede all other timers."""
 
-PASSIVE_TIMERS = (LOAD_REPORT, DRAIN_RETRY, DELEGATION, ADJUSTMENT, NODE_THROTTLE)
+PASSIVE_TIMERS = (LOST_NODE, LOAD_REPORT, DRAIN_RETRY, DELEGATION, ADJUSTMENT, NODE_THROTTLE)
 """Timers that do not need the cluster clock to be kept current before they are due."""
 
 Timer = tuple[int, int, int | str]

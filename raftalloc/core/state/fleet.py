@@ -22,7 +22,7 @@ from raftalloc.core.encoding.fields import select_strings
 from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.drains import DrainTried
-from raftalloc.core.model.events import READY, NodeRegistered, NodeThrottled
+from raftalloc.core.model.events import LOST, READY, NodeRegistered, NodeThrottled
 from raftalloc.core.model.placement_spec import Toleration
 from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX, Vector
 from raftalloc.core.state.allocations import unpack_devices
@@ -50,6 +50,8 @@ class Fleet:
         self.load_reports = LoadReports()
         self.throttled: dict[int, NodeThrottled] = {}
         self.drains: dict[int, DrainTried] = {}
+        # When each row was lost, including cordoned and draining ones. Kept from rules version 2.
+        self.lost_ms: dict[int, int] = {}
         self.ids: list[str] = []
         self.locations = LocationCache(self.ids_for_rows)
         self.registered: list[NodeRegistered | None] = []
@@ -194,6 +196,10 @@ class Fleet:
             self._domains[key] = domains
         return domains
 
+    def is_lost(self, row: int) -> bool:
+        """Return whether a row's heartbeats have timed out, whatever its state."""
+        return self.states[row] == LOST or row in self.lost_ms
+
     def attributes(self, row: int) -> dict[str, str]:
         return self._attributes[row]
 
@@ -254,6 +260,7 @@ class Fleet:
         self.is_node[row] = self.is_ready[row] = False
         self.matrix.set_capacity(row, {})
         self.load_reports.discard(row)
+        self.lost_ms.pop(row, None)
         self.set_throttled(row, None)
         self.drains.pop(row, None)
         self._update_device_free(row)

@@ -9,11 +9,16 @@ closes, those allocations end and the remainder is freed.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.events import CORDONED, READY, ReservationMade, ReservationMoved
-from raftalloc.core.model.quantities import GPU, Vector
+from raftalloc.core.model.events import (
+    CORDONED,
+    READY,
+    ReservationAtRisk,
+    ReservationMade,
+    ReservationMoved,
+)
 from raftalloc.core.state.bookings import Booking, Bookings
 
 RESERVATIONS_MAX = 4096
@@ -28,8 +33,14 @@ SERVING_STATES = (READY, CORDONED)
 class Reservation:
     """An upcoming or open reservation.
 
-    Once open, `remaining` has its unallocated units by kind (in demand order) and `devices` has
-    them by GPU number.
+    A supplier is empty while the reservation is at risk. The amounts below are set once it is open.
+
+    Attributes:
+        remaining: Undrawn units by kind, in demand order. The quota is charged for these.
+        devices: Units held on its node, by GPU number.
+        held: Units held on its suppliers, by kind. This derived value also covers draws that were
+            left behind by a move, so that they can be replaced.
+        check_ms: When to retry its placement or look for victims, or 0.
     """
 
     event: ReservationMade
@@ -37,6 +48,16 @@ class Reservation:
     open: bool
     remaining: dict[str, int]
     devices: dict[int, int]
+    held: dict[str, int] = field(default_factory=dict)
+    check_ms: int = 0
+
+    def rank(self) -> tuple[int, int]:
+        """Return a sort key that puts the highest priority first, then the oldest."""
+        return -self.event.priority, self.event.reservation_id
+
+    def has_device(self, node_id: str, device: int) -> bool:
+        """Return whether this open reservation is bound to a GPU."""
+        return node_id == self.event.node_id and device in self.devices
 
     def supplier_ids(self) -> list[str]:
         """Return the distinct nodes and providers that it is bound to."""
@@ -56,6 +77,7 @@ class Reservations:
     def __init__(self, to_bookings: Callable[[Reservation], list[Booking]]) -> None:
         self.by_id: dict[int, Reservation] = {}
         self.bookings = Bookings()
+        self.at_risk: dict[int, ReservationAtRisk] = {}
         self._to_bookings = to_bookings
         self._upcoming_by_supplier: dict[str, dict[int, None]] = {}
         self._open_by_supplier: dict[str, dict[int, None]] = {}
@@ -79,6 +101,17 @@ class Reservations:
             devices=event.devices,
         )
         self._link(reservation)
+        if all(event.suppliers):
+            self.at_risk.pop(event.reservation_id, None)
+
+    def put_at_risk(self, event: ReservationAtRisk) -> None:
+        """Unbind a reservation from the supplier that failed."""
+        booking = self.by_id[event.reservation_id].event
+        suppliers = tuple("" if each == event.node_id else each for each in booking.suppliers)
+        node_id = "" if booking.node_id == event.node_id else booking.node_id
+        devices = booking.devices if node_id else ()
+        self.move(ReservationMoved(event.reservation_id, node_id, suppliers, devices))
+        self.at_risk[event.reservation_id] = event
 
     def open(self, reservation_id: int) -> Reservation:
         """Open a reservation, making its whole demand available."""
@@ -86,12 +119,14 @@ class Reservations:
         self._unlink(reservation)
         reservation.open = True
         reservation.remaining = dict(reservation.event.demand)
+        reservation.held = dict(reservation.event.demand)
         reservation.devices = {int(device): amount for device, amount in reservation.event.devices}
         self._link(reservation)
         return reservation
 
     def remove(self, reservation_id: int) -> None:
         self._unlink(self.by_id.pop(reservation_id))
+        self.at_risk.pop(reservation_id, None)
 
     def cutoffs_ms(self, now_ms: int) -> Column:
         """Return the ends that may be imposed on a request without a duration, earliest first."""
@@ -148,24 +183,6 @@ class Reservations:
             if not index[supplier]:
                 del index[supplier]
         self.bookings.replace(reservation_id, ())
-
-
-def reserved_amounts(reservation: Reservation, node_id: str) -> Vector:
-    """Return the amounts reserved on one supplier."""
-    event = reservation.event
-    return tuple(
-        pair
-        for pair, supplier in zip(event.demand, event.suppliers, strict=True)
-        if supplier == node_id
-    )
-
-
-def reserved_devices(reservation: Reservation, node_id: str) -> dict[int, int]:
-    """Return the units reserved on one node, by GPU number."""
-    event = reservation.event
-    if event.node_id != node_id or all(kind != GPU for kind, _ in event.demand):
-        return {}
-    return {int(device): amount for device, amount in event.devices}
 
 
 def _by_start(reservation: Reservation) -> tuple[int, int]:

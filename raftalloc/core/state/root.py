@@ -20,11 +20,13 @@ from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.commands import NO_PREEMPTION
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.allocation_indexes import LabelIndex
-from raftalloc.core.state.allocations import AllocationTable
+from raftalloc.core.state.allocations import AllocationTable, Part
 from raftalloc.core.state.bookings import Booking
 from raftalloc.core.state.budgets import Budgets
 from raftalloc.core.state.deadlines import Deadlines
@@ -148,6 +150,29 @@ class State:
         """Return whether an allocation is a replacement whose original still bears the charge."""
         return self.rules_version >= RULES_2 and self.allocations.get(row, "replaces") != 0
 
+    def charged_rows(self, rows: Column) -> Column:
+        """Return the allocation rows that are not `is_uncharged`."""
+        if self.rules_version < RULES_2:
+            return rows
+        charged: Column = rows[self.allocations.table.columns["replaces"][rows] == 0]
+        return charged
+
+    def supplied_parts(self, row: int) -> list[Part]:
+        """Return the parts that use capacity. A replacement shares its original's providers."""
+        allocations = self.allocations
+        parts = allocations.parts(row)
+        if not self.is_uncharged(row):
+            return parts
+        original = allocations.parts(allocations.row(allocations.get(row, "replaces")))
+        return [part for part in parts if self.fleet.is_node[part[2]] or part not in original]
+
+    def notice_ms(self, reservation: Reservation) -> int:
+        """Return when a reservation's victims must be notified, or 0 if it cannot have any."""
+        settings = self.queue.settings
+        if self.rules_version < RULES_2 or settings.preemption == NO_PREEMPTION:
+            return 0
+        return max(reservation.event.start_ms - settings.grace_ms, 1)
+
     @property
     def has_budgets(self) -> bool:
         """Whether budgets or delegations exist, which makes quota checks depend on duration."""
@@ -181,6 +206,8 @@ class State:
         reservation = self.reservations.by_id.get(subject)
         if reservation is None:
             return 0
+        if timer_type == deadlines.RESERVATION_CHECK:
+            return reservation.check_ms
         if timer_type == deadlines.RESERVATION_END:
             return reservation.event.end_ms
         return 0 if reservation.open else reservation.event.start_ms
@@ -193,6 +220,10 @@ class State:
         if timer_type == deadlines.NODE_THROTTLE:
             is_current = self.exceeded_thresholds(row) == self.fleet.throttled_by(row)
             return 0 if is_current else deadlines.IMMEDIATELY
+        if timer_type == deadlines.LOST_NODE:
+            timeout_ms = self.queue.settings.lost_timeout_ms
+            applies = timeout_ms and row in self.fleet.lost_ms and self.fleet.allocations[row]
+            return self.fleet.lost_ms[row] + timeout_ms if applies else 0
         if timer_type == deadlines.DRAIN_RETRY:
             attempt = self.fleet.drains.get(row)
             return attempt.retry_ms if attempt else 0
@@ -235,6 +266,12 @@ class State:
             at_ms = self._node_deadline(deadlines.NODE_THROTTLE, row)
             self.deadlines.push(at_ms, deadlines.NODE_THROTTLE, self.fleet.ids[row])
 
+    def schedule_lost_timeouts(self, rows: Iterable[int]) -> None:
+        """Schedule the end of the allocations on these lost rows."""
+        for row in rows:
+            at_ms = self._node_deadline(deadlines.LOST_NODE, row)
+            self.deadlines.push(at_ms, deadlines.LOST_NODE, self.fleet.ids[row])
+
     def invalidate_timeline(self, row: int) -> None:
         """Drop a row's cached capacity forecast and flag its planned starts for revalidation.
 
@@ -272,6 +309,7 @@ class State:
             self.schedule_head_timers(request_id)
         for subject_id, reservation in self.reservations.by_id.items():
             push(reservation.event.end_ms, deadlines.RESERVATION_END, subject_id)
+            push(reservation.check_ms, deadlines.RESERVATION_CHECK, subject_id)
             if not reservation.open:
                 push(reservation.event.start_ms, deadlines.RESERVATION_START, subject_id)
         for subject_id, delegation in self.delegations.by_id.items():
@@ -282,6 +320,7 @@ class State:
         for event in self.fleet.load_reports.by_row.values():
             push(event.until_ms, deadlines.LOAD_REPORT, event.node_id)
         self.schedule_node_throttling((*self.fleet.load_reports.by_row, *self.fleet.throttled))
+        self.schedule_lost_timeouts(self.fleet.lost_ms)
         self.throttle.rebuild_deadlines()
         for attempt in self.fleet.drains.values():
             push(attempt.retry_ms, deadlines.DRAIN_RETRY, attempt.node_id)

@@ -23,6 +23,7 @@ from raftalloc.core.encoding.fields import select_strings
 from raftalloc.core.encoding.results import EventColumns
 from raftalloc.core.model.events import (
     Event,
+    NodeContactChanged,
     NodeMeasured,
     NodeRegistered,
     NodeRemoved,
@@ -173,6 +174,7 @@ _NODE_KEY_BUILDERS: Final = {**_KEY_BUILDERS, "node_id": node_key}
 _ID_FIELDS: Final = ("allocation_id", "request_id")
 _ZERO_ID: Final = np.zeros(1, np.int64)
 _NODE_EVENTS: Final = (
+    NodeContactChanged,
     NodeRegistered,
     NodeStateChanged,
     NodeRemoved,

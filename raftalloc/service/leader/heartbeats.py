@@ -25,7 +25,16 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model.commands import MeasureNode
-from raftalloc.core.model.events import LOST, READY, NodeRegistered, NodeRemoved, NodeStateChanged
+from raftalloc.core.model.events import (
+    LOST,
+    READY,
+    NodeContactChanged,
+    NodeRegistered,
+    NodeRemoved,
+    NodeStateChanged,
+    RulesSwitched,
+)
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.query import views
 from raftalloc.core.state.node_load import FULL_UTILIZATION, exceeded_thresholds
 
@@ -53,11 +62,17 @@ class HeartbeatTracker:
     def __init__(self) -> None:
         self._last_seen: dict[str, float] = {}
         self._states: dict[str, int] = {}
+        self._lost_while_cordoned: set[str] = set()
+        self._rules_version = 0
 
     def reset(self, state: State, now: float) -> None:
         """Restart every node's timeout when this replica becomes leader."""
         self._last_seen.clear()
         self._states.clear()
+        self._rules_version, fleet = state.rules_version, state.fleet
+        self._lost_while_cordoned = {
+            fleet.ids[row] for row in fleet.lost_ms if fleet.states[row] != LOST
+        }
         after = ""
         while page := views.nodes(state, after=after, limit=_PAGE_SIZE):
             for node in page:
@@ -66,15 +81,26 @@ class HeartbeatTracker:
 
     def apply_events(self, events: Iterable[EventRecord], now: float) -> None:
         """Track the node registrations, removals and state changes in an entry."""
-        for event in filter_by_type(events, NodeRegistered, NodeRemoved, NodeStateChanged):
+        for event in filter_by_type(
+            events, NodeRegistered, NodeRemoved, NodeStateChanged, NodeContactChanged, RulesSwitched
+        ):
             match event:
                 case NodeRegistered():
                     self._register(event, now)
                 case NodeRemoved():
+                    self._lost_while_cordoned.discard(event.node_id)
                     self._last_seen.pop(event.node_id, None)
                     self._states.pop(event.node_id, None)
                 case NodeStateChanged() if event.node_id in self._states:
                     self._states[event.node_id] = event.state
+                    if event.state in (READY, LOST):
+                        self._lost_while_cordoned.discard(event.node_id)
+                case NodeContactChanged(lost=True):
+                    self._lost_while_cordoned.add(event.node_id)
+                case NodeContactChanged():
+                    self._lost_while_cordoned.discard(event.node_id)
+                case RulesSwitched():
+                    self._rules_version = event.version
                 case _:
                     continue
 
@@ -88,27 +114,32 @@ class HeartbeatTracker:
         return node_id in self._last_seen
 
     def timed_out_nodes(self, now: float, timeout: float) -> list[str]:
-        """Return ready nodes with no heartbeat for `timeout` seconds, in registration order."""
+        """Return newly lost nodes, with no heartbeat for `timeout` seconds, in registration order."""
         return [
             node_id
             for node_id, last_seen in self._last_seen.items()
-            if now - last_seen > timeout and self._states[node_id] == READY
+            if now - last_seen > timeout
+            and not self._is_lost(node_id)
+            and (self._states[node_id] == READY or self._rules_version >= RULES_2)
         ]
 
     def returned_nodes(self, now: float, timeout: float) -> list[str]:
         """Return lost nodes that have resumed heartbeats."""
         return [
             node_id
-            for node_id, state in self._states.items()
-            if state == LOST and now - self._last_seen[node_id] <= timeout
+            for node_id in self._states
+            if self._is_lost(node_id) and now - self._last_seen[node_id] <= timeout
         ]
+
+    def _is_lost(self, node_id: str) -> bool:
+        return self._states[node_id] == LOST or node_id in self._lost_while_cordoned
 
     def _add(self, node: Node, now: float) -> None:
         if node.static or node.provider:
             return
-        # A lost node gets no fresh timeout: only a real heartbeat brings it back.
-        self._last_seen[node.node_id] = float("-inf") if node.state == LOST else now
         self._states[node.node_id] = node.state
+        # A lost node gets no fresh timeout: only a real heartbeat brings it back.
+        self._last_seen[node.node_id] = float("-inf") if self._is_lost(node.node_id) else now
 
     def _register(self, event: NodeRegistered, now: float) -> None:
         if event.static or event.provider:

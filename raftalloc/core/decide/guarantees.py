@@ -1,0 +1,200 @@
+"""Keep every reservation on suppliers that can serve it, from rules version 2.
+
+A reservation moves as soon as a supplier fails it, before or during its window. If it fits nowhere
+it is at risk: it keeps its quota and its other suppliers, and is retried on a timer and whenever
+capacity appears (see `evolve.reservations`). Scarce capacity goes to the highest priority, then the
+oldest. A reservation never displaces another that is being served.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import BEST_FIT, PRIORITIES
+from raftalloc.core.model.events import (
+    DRAINED,
+    HOUR_MS,
+    NODE_CHANGED,
+    NODE_LOST,
+    OVERBOOKED,
+    Event,
+    ReservationAtRisk,
+    ReservationChecked,
+    ReservationMoved,
+)
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.placement.demand import Demand, compile_demand
+from raftalloc.core.placement.reservations import place_reservation, placement_ids
+from raftalloc.core.preemption import for_reservation
+from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.reservations import SERVING_STATES, Reservation
+from raftalloc.core.state.root import State
+
+RETRY_MS_MIN: Final = 30_000
+RETRY_MS_MAX: Final = HOUR_MS
+_UNPLACED: Final = ""
+
+Events = Generator[Event, None, None]
+
+
+def check_supplier(state: State, node_id: str, reason: str = "") -> Events:
+    """Move the reservations that a changed node or provider cannot serve, or all for a `reason`."""
+    if state.rules_version < RULES_2:
+        return
+    reservations = sorted(state.reservations.on_supplier(node_id), key=Reservation.rank)
+    for reservation in work.counted(reservations, 5):
+        if failure := reason or _find_failure(state, reservation, node_id):
+            yield from _relocate(state, reservation, node_id, failure)
+    if reservations:
+        yield from _resolve_overbooking(state, node_id)
+    for reservation in state.reservations.on_supplier(node_id):
+        yield from _preempt(state, reservation)
+
+
+def check_reservation(state: State, reservation: Reservation) -> Events:
+    """Retry or verify a reservation's placement, notify its victims, and set its timer."""
+    reservation_id = reservation.event.reservation_id
+    if reservation.event.end_ms > state.now_ms:
+        if reservation_id in state.reservations.at_risk:
+            yield from _move(state, reservation, _UNPLACED)
+        for node_id in reservation.supplier_ids():
+            if failure := _find_failure(state, reservation, node_id):
+                yield from _relocate(state, reservation, node_id, failure)
+        for node_id in reservation.supplier_ids():
+            yield from _resolve_overbooking(state, node_id)
+        yield from _preempt(state, reservation)
+    next_ms = _next_check_ms(state, reservation)
+    if next_ms != reservation.check_ms:
+        yield ReservationChecked(reservation_id, next_ms)
+
+
+def _next_check_ms(state: State, reservation: Reservation) -> int:
+    times = [state.notice_ms(reservation)]
+    if reservation.event.reservation_id in state.reservations.at_risk:
+        # Retry most often around the start of the window.
+        wait_ms = abs(reservation.event.start_ms - state.now_ms) // 8
+        times.append(state.now_ms + min(max(wait_ms, RETRY_MS_MIN), RETRY_MS_MAX))
+    return min((at_ms for at_ms in times if at_ms > state.now_ms), default=0)
+
+
+def _find_failure(state: State, reservation: Reservation, node_id: str) -> str:
+    """Return the reason, other than capacity, why a supplier cannot serve a reservation."""
+    fleet, booking, row = state.fleet, reservation.event, state.fleet.row(node_id)
+    if row in fleet.lost_ms:
+        return NODE_LOST
+    if fleet.states[row] not in SERVING_STATES:
+        return DRAINED
+    matches = not fleet.is_node[row] or (
+        fleet.constraint_mask(booking.constraints)[row]
+        and not fleet.count_untolerated_taints(())[row]
+        and all(fleet.model_mask(booking.gpu_models)[row, int(each)] for each, _ in booking.devices)
+    )
+    return "" if matches else NODE_CHANGED
+
+
+def _resolve_overbooking(state: State, node_id: str) -> Events:
+    # A departing reservation takes its right to preempt with it, which can displace lower ones.
+    for _ in PRIORITIES:
+        displaced = _select_displaced(state, node_id)
+        if not displaced:
+            return
+        for reservation in displaced:
+            yield from _relocate(state, reservation, node_id, OVERBOOKED)
+
+
+def _select_displaced(state: State, node_id: str) -> list[Reservation]:
+    """Book a supplier's reservations again in rank order, and return those that no longer fit."""
+    profile = for_reservation.profile_after_evictions(state, state.fleet.row(node_id))
+    if not for_reservation.is_overbooked(profile):
+        return []
+    # Reversing the devices lets `~number` index them.
+    spare = np.hstack([profile.free, profile.device_free[:, ::-1]])
+    bookings = []
+    for reservation in work.counted(
+        sorted(state.reservations.on_supplier(node_id), key=Reservation.rank)
+    ):
+        event = reservation.event
+        needs = {
+            state.kinds.column(kind): amount
+            for kind, amount in event.demand
+            if reservation.supplier(kind) == node_id
+        }
+        if event.node_id == node_id:
+            needs.update((~int(device), units) for device, units in event.devices)
+        cells = slice(*profile.times.searchsorted((event.start_ms, event.end_ms))), list(needs)
+        spare[cells] += list(needs.values())
+        bookings.append((reservation, cells, list(needs.values())))
+    displaced = []
+    for reservation, cells, amounts in work.counted(bookings):
+        if (spare[cells] >= amounts).all():
+            spare[cells] -= amounts
+        else:
+            displaced.append(reservation)
+    return displaced
+
+
+def _relocate(state: State, reservation: Reservation, node_id: str, reason: str) -> Events:
+    """Move a reservation off a supplier, or report that it is at risk."""
+    booking = reservation.event
+    for allocation_id in state.allocations.victim_ids(booking.reservation_id):
+        yield build_spared_event(state, allocation_id)
+    if not (yield from _move(state, reservation, node_id)):
+        yield ReservationAtRisk(
+            booking.reservation_id, reason, booking.agent_id, booking.workflow_id, node_id
+        )
+
+
+def _move(state: State, reservation: Reservation, node_id: str) -> Generator[Event, None, bool]:
+    """Replace one supplier, preferring free capacity to preemption. Return whether it worked."""
+    moved = _plan_move(state, reservation, (node_id,))
+    if moved is None:
+        evictable = for_reservation.evictable_rows(state, reservation.event.priority)
+        moved = _plan_move(state, reservation, (node_id,), evictable) if len(evictable) else None
+    if moved is not None:
+        yield moved
+    return moved is not None
+
+
+def _plan_move(
+    state: State, reservation: Reservation, leaving: Sequence[str], ended: Column | None = None
+) -> ReservationMoved | None:
+    """Place the resources that the suppliers in `leaving` provide. The rest stay in place."""
+    booking = reservation.event
+    resources = tuple(pair for pair in booking.demand if reservation.supplier(pair[0]) in leaving)
+    demand = compile_demand(state, resources, booking.gpu_models, booking.constraints, BEST_FIT)
+    assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
+    start_ms = max(booking.start_ms, state.now_ms)
+    placement = place_reservation(
+        state, demand, start_ms, booking.end_ms, moving_id=booking.reservation_id, ended=ended
+    )
+    if placement is None:
+        return None
+    node_id, chosen, devices = placement_ids(state, resources, placement)
+    replacements = iter(chosen)
+    suppliers = tuple(next(replacements) if old in leaving else old for old in booking.suppliers)
+    if not node_id:
+        node_id, devices = booking.node_id, booking.devices
+    return ReservationMoved(booking.reservation_id, node_id, suppliers, devices)
+
+
+def _preempt(state: State, reservation: Reservation) -> Events:
+    """Notify the allocations in the way of an imminent or open reservation, unless it can move."""
+    booking = reservation.event
+    if not 0 < state.notice_ms(reservation) <= state.now_ms:
+        return
+    victims = for_reservation.select_victims(state, reservation)
+    if victims and not reservation.open and booking.reservation_id not in state.allocations.victims:
+        moved = _plan_move(state, reservation, booking.suppliers)
+        if moved and (moved.suppliers, moved.devices) != (booking.suppliers, booking.devices):
+            yield moved
+            victims = for_reservation.select_victims(state, reservation)
+    deadline_ms = state.now_ms + state.queue.settings.grace_ms
+    if reservation.check_ms == state.notice_ms(reservation) and state.now_ms < booking.start_ms:
+        deadline_ms = booking.start_ms  # A timer that fires late must not delay the window.
+    for row in victims:
+        yield build_preempting_event(state, row, booking.reservation_id, deadline_ms)

@@ -1,0 +1,49 @@
+"""End allocations without their owners: at an operator's request, or on a lost node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftalloc.core.decide.allocations import Decision, build_ended_event, not_live_rejection
+from raftalloc.core.decide.migration import undo_migration
+from raftalloc.core.model.commands import Origin, Terminate
+from raftalloc.core.model.events import (
+    MIGRATED,
+    NODE_LOST,
+    TERMINATED,
+    Event,
+    Terminated,
+)
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.state.root import State
+
+
+def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
+    """End an allocation, and its replacement if it is migrating. The server checks the role."""
+    allocations = state.allocations
+    row = allocations.row(command.allocation_id)
+    if row < 0:
+        return not_live_rejection(state, command.allocation_id)
+    replacement = allocations.row(allocations.get(row, "replacement"))
+    if replacement >= 0:
+        yield from undo_migration(state, command.allocation_id, replacement)
+    ended = build_ended_event(state, row, TERMINATED)
+    yield Terminated(
+        ended.allocation_id,
+        origin.principal,
+        command.reason,
+        ended.agent_id,
+        ended.workflow_id,
+        ended.node_id,
+    )
+    yield ended
+    return Outcome(DONE, command.allocation_id, 1)
+
+
+def end_lost_allocations(state: State, node_id: str) -> Iterator[Event]:
+    """End the allocations on a node or provider whose lost-node timeout has passed."""
+    allocations = state.allocations
+    for allocation_id in allocations.ids_on_supplier(state.fleet.row(node_id)):
+        row = allocations.row(allocation_id)
+        has_moved = allocations.row(allocations.get(row, "replacement")) >= 0
+        yield build_ended_event(state, row, MIGRATED if has_moved else NODE_LOST)

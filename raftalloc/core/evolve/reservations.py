@@ -1,0 +1,214 @@
+"""Apply reservation events, and bring a reservation's next check forward when it may help."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable
+from typing import Final, assert_never
+
+from raftalloc.core import work
+from raftalloc.core.evolve.allocations import invalidate_shares
+from raftalloc.core.evolve.queue import on_order_changed
+from raftalloc.core.evolve.quotas import charge_reservation_agent
+from raftalloc.core.model.commands import CRITICAL
+from raftalloc.core.model.events import (
+    ReservationAtRisk,
+    ReservationChecked,
+    ReservationEnded,
+    ReservationMade,
+    ReservationMoved,
+    ReservationOpened,
+)
+from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.records import EndedRecord
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.placement.timeline import project_row
+from raftalloc.core.state import deadlines
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.reservations import Reservation
+from raftalloc.core.state.root import State
+
+RETRIED_PER_RELEASE_MAX: Final = 8
+"""Reservations at risk that are matched against each release. The rest wait for their timers."""
+
+ReservationEvent = (
+    ReservationMade
+    | ReservationMoved
+    | ReservationOpened
+    | ReservationEnded
+    | ReservationAtRisk
+    | ReservationChecked
+)
+
+
+def apply_reservation_event(state: State, event: ReservationEvent) -> None:
+    if isinstance(event, ReservationMade):
+        _apply_made(state, event)
+        return
+    reservation = state.reservations.by_id[event.reservation_id]
+    match event:
+        case ReservationMoved() | ReservationAtRisk():
+            _rebind(state, reservation, event)
+        case ReservationOpened():
+            _hold(state, state.reservations.open(event.reservation_id), +1)
+        case ReservationChecked():
+            _schedule_check(state, reservation, event.next_ms)
+        case ReservationEnded():
+            _hold(state, reservation, -1)
+            state.reservations.remove(event.reservation_id)
+            state.allocations.tombstones.add(
+                EndedRecord(event.reservation_id, event.reason, state.now_ms)
+            )
+            on_capacity_freed(state, _rows(state, reservation))
+        case _:
+            assert_never(event)
+
+
+def _apply_made(state: State, event: ReservationMade) -> None:
+    reservation = state.reservations.add(event, state.index)
+    state.next_id = max(state.next_id, event.reservation_id + 1)
+    state.deadlines.push(event.start_ms, deadlines.RESERVATION_START, event.reservation_id)
+    state.deadlines.push(event.end_ms, deadlines.RESERVATION_END, event.reservation_id)
+    _hold(state, reservation, +1)
+    _schedule_check(state, reservation, state.notice_ms(reservation))
+    _on_placed(state, reservation)
+    if state.rules_version >= RULES_2 and state.queue.requests:
+        state.freed.everything = True  # Its start is a new cutoff for requests without a duration.
+
+
+def _rebind(
+    state: State, reservation: Reservation, event: ReservationMoved | ReservationAtRisk
+) -> None:
+    _hold(state, reservation, -1)
+    if isinstance(event, ReservationMoved):
+        state.reservations.move(event)
+    else:
+        state.reservations.put_at_risk(event)
+        _check_now(state, reservation)
+    if reservation.open:
+        recount_held(state, reservation)
+    _hold(state, reservation, +1)
+    _on_placed(state, reservation)
+    state.freed.everything = True
+
+
+def recount_held(state: State, reservation: Reservation) -> None:
+    """Derive an open reservation's holdings: its demand, less the draws on the same suppliers."""
+    allocations, ids, booking = state.allocations, state.fleet.ids, reservation.event
+    reservation.held = dict(booking.demand)
+    reservation.devices = {int(device): units for device, units in booking.devices}
+    for row in work.counted(allocations.by_reservation.get(booking.reservation_id, ()), 10):
+        for column, amount, supplier in state.supplied_parts(row):
+            kind = state.kinds.names[column]
+            if reservation.supplier(kind) == ids[supplier]:
+                reservation.held[kind] -= amount
+        for device in allocations.devices(row):
+            if reservation.has_device(ids[allocations.get(row, "node")], device):
+                reservation.devices[device] -= allocations.get(row, "device_amount")
+
+
+def _hold(state: State, reservation: Reservation, sign: int) -> None:
+    """Take (+1) or give up (-1) a reservation's booking and, if it is open, its undrawn capacity."""
+    event, rows = reservation.event, _rows(state, reservation)
+    quota = state.quotas.row(event.agent_type)
+    for row in rows:
+        state.invalidate_timeline(row)
+    if sign < 0:
+        state.freed.rows.update(dict.fromkeys(rows))
+        state.freed.quotas.update(dict.fromkeys(state.quotas.chain(quota)))
+    if not reservation.open:
+        return
+    for (kind, _), supplier in zip(event.demand, event.suppliers, strict=True):
+        column = state.kinds.column(kind)
+        if supplier:
+            held = sign * reservation.held[kind]
+            state.fleet.matrix.change(state.fleet.row(supplier), column, held=held)
+        state.quotas.change(quota, column, held=sign * reservation.remaining[kind])
+    if state.quotas.agent_usage.active:
+        charge_reservation_agent(state, reservation, sign)
+    invalidate_shares(state, quota)
+    on_order_changed(state)
+    for device, units in reservation.devices.items():
+        state.fleet.change_device(state.fleet.row(event.node_id), device, held=sign * units)
+
+
+def _rows(state: State, reservation: Reservation) -> list[int]:
+    return [state.fleet.row(supplier) for supplier in reservation.supplier_ids()]
+
+
+# Checks. Timers fire before the queue is served, so reservations have first call on capacity.
+
+
+def _schedule_check(state: State, reservation: Reservation, at_ms: int) -> None:
+    if at_ms != reservation.check_ms:
+        reservation.check_ms = at_ms
+        state.deadlines.push(at_ms, deadlines.RESERVATION_CHECK, reservation.event.reservation_id)
+
+
+def _check_now(state: State, reservation: Reservation) -> None:
+    """Schedule a check in the past. The offset makes checks fire in order of priority."""
+    _schedule_check(
+        state, reservation, deadlines.IMMEDIATELY + CRITICAL - reservation.event.priority
+    )
+
+
+def _is_imminent(state: State, reservation: Reservation) -> bool:
+    return 0 < state.notice_ms(reservation) <= state.now_ms
+
+
+def _on_placed(state: State, reservation: Reservation) -> None:
+    if _is_imminent(state, reservation):
+        _check_now(state, reservation)
+
+
+def check_all(state: State) -> None:
+    """Check every reservation after a change of rules version or preemption settings."""
+    if state.rules_version >= RULES_2:
+        for reservation in work.counted(state.reservations.by_id.values(), 2):
+            _check_now(state, reservation)
+
+
+def on_victim_spared(state: State, rows: Iterable[int]) -> None:
+    """Check the reservations that may have counted on a preemption on these fleet rows."""
+    for row in rows if state.rules_version >= RULES_2 else ():
+        for reservation in work.counted(state.reservations.on_supplier(state.fleet.ids[row]), 2):
+            if reservation.open or _is_imminent(state, reservation):
+                _check_now(state, reservation)
+
+
+def on_supplier_ready(state: State, row: int) -> None:
+    """Retry the reservations at risk that a new, changed or returning supplier could serve."""
+    for reservation in _at_risk_suited_to(state, row):
+        _check_now(state, reservation)
+
+
+def on_capacity_freed(state: State, rows: Iterable[int]) -> None:
+    """Retry the reservations at risk that would now fit on one of these fleet rows."""
+    for row in rows:
+        suited = _at_risk_suited_to(state, row)
+        for reservation in heapq.nsmallest(RETRIED_PER_RELEASE_MAX, suited, Reservation.rank):
+            free, _ = project_row(state, row, max(reservation.event.start_ms, state.now_ms))
+            if _covers(state, reservation, row, free):
+                _check_now(state, reservation)
+
+
+def _at_risk_suited_to(state: State, row: int) -> list[Reservation]:
+    reservations, capacity = state.reservations, state.fleet.matrix.capacity[row]
+    return [
+        reservations.by_id[each]
+        for each in work.counted(reservations.at_risk if state.fleet.is_ready[row] else (), 5)
+        if _covers(state, reservations.by_id[each], row, capacity)
+    ]
+
+
+def _covers(state: State, reservation: Reservation, row: int, available: Column) -> bool:
+    """Return whether a row could stand in for a reservation's missing node, or a missing provider."""
+    booking, is_node = reservation.event, bool(state.fleet.is_node[row])
+    enough = [
+        available.item(state.kinds.column(kind)) >= amount
+        for (kind, amount), supplier in zip(booking.demand, booking.suppliers, strict=True)
+        if not supplier and (kind_scope(kind) == NODE) == is_node
+    ]
+    if not is_node or not enough:
+        return any(enough)
+    return all(enough) and bool(state.fleet.constraint_mask(booking.constraints)[row])

@@ -1,0 +1,101 @@
+"""Place a reservation on rows that are free throughout its window."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.devices import choose_devices
+from raftalloc.core.placement.filters import feasible_nodes
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.pipeline import choose_node
+from raftalloc.core.placement.timeline import min_free_during, release_times
+from raftalloc.core.state.matrix import Column, weighted_score
+from raftalloc.core.state.root import State
+
+
+def place_reservation(
+    state: State,
+    demand: Demand,
+    start_ms: int,
+    end_ms: int,
+    *,
+    moving_id: int = 0,
+    ended: Column | None = None,
+) -> Placement | None:
+    """Find the best-fit placement that is free throughout a window, or return None.
+
+    `moving_id` is the reservation being relocated, whose current booking is ignored. So are the
+    allocation rows in `ended`.
+    """
+    capacity = FreeCapacity(state)
+    capacity.free, capacity.device_free = min_free_during(
+        state, start_ms, end_ms, moving_id=moving_id, ended=ended
+    )
+    _credit_draws_left_behind(state, capacity, moving_id)
+    capacity.score = weighted_score(capacity.free, capacity.weights)
+    suppliers: dict[int, int] = {}
+    for column, amount in demand.provider_parts:
+        rows = [
+            row
+            for row in state.fleet.providers()
+            if state.fleet.is_ready[row] and capacity.free[row, column] >= amount
+        ]
+        if not rows:
+            return None
+        suppliers[column] = min(rows, key=lambda row: int(capacity.free[row, column]))
+    if not demand.node_parts:
+        return Placement(-1, suppliers, ())
+    row = choose_node(state, capacity, demand, feasible_nodes(state, capacity, demand))
+    if row < 0:
+        return None
+    suppliers.update((column, row) for column, _ in demand.node_parts)
+    if not demand.gpu:
+        return Placement(row, suppliers, ())
+    models = state.fleet.model_mask(demand.models)[row]
+    devices = choose_devices(capacity.device_free[row], models, demand.gpu)
+    assert devices is not None, "a feasible node lacks the requested devices"
+    return Placement(row, suppliers, devices)
+
+
+def placement_ids(
+    state: State, demand: Vector, placement: Placement
+) -> tuple[str, tuple[str, ...], Vector]:
+    """Convert a placement to the node, supplier and device IDs used in events."""
+    ids = state.fleet.ids
+    suppliers = tuple(ids[placement.suppliers[state.kinds.column(kind)]] for kind, _ in demand)
+    devices = tuple((str(device), amount) for device, amount in placement.devices)
+    return ids[placement.node] if placement.node >= 0 else "", suppliers, devices
+
+
+def _credit_draws_left_behind(state: State, capacity: FreeCapacity, reservation_id: int) -> None:
+    """Count draws on earlier suppliers as free: the reservation absorbs them if it moves back."""
+    allocations = state.allocations
+    for row in work.counted(allocations.by_reservation.get(reservation_id, ()), 10):
+        reservation, node = state.reservations.by_id[reservation_id], allocations.get(row, "node")
+        for kind, amount, supplier in state.supplied_parts(row):
+            if state.fleet.ids[supplier] != reservation.supplier(state.kinds.names[kind]):
+                capacity.free[supplier, kind] += amount
+        for device in allocations.devices(row):
+            if not reservation.has_device(state.fleet.ids[node], device):
+                capacity.device_free[node, device] += allocations.get(row, "device_amount")
+
+
+def charged_at(
+    state: State, quota: int, column: int, at_ms: int, ended: Column | None = None
+) -> int:
+    """Return a quota's usage that remains at `at_ms`, without the allocation rows in `ended`."""
+    allocations, booked = state.allocations, state.reservations.bookings.columns
+    work.spend(100 + allocations.table.high_water // 10)
+    is_gone = release_times(state, slice(allocations.table.high_water), victims=False) <= at_ms
+    if ended is not None:
+        is_gone[ended] = True
+    rows, kinds, amounts, _, _ = allocations.all_parts(state.charged_rows(np.flatnonzero(is_gone)))
+    closed = (booked.start_ms == 0) & (booked.end_ms <= at_ms) & (booked.slot == column)
+    freed = np.zeros(len(state.quotas.parents), np.int64)
+    np.add.at(freed, allocations.table.columns["quota"][rows], amounts * (kinds == column))
+    np.add.at(freed, booked.quota[closed], booked.amount[closed])
+    inside = [row for row in np.flatnonzero(freed).tolist() if state.quotas.in_subtree(row, quota)]
+    return state.quotas.charged(quota, column) - int(freed[inside].sum())

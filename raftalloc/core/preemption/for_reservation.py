@@ -1,0 +1,157 @@
+"""Select the allocations that must make way for a reservation.
+
+With preemption enabled, a reservation may be booked over allocations of lower priority. They are
+notified one grace period before its window. The minimum run time and the hourly cap do not apply,
+because the capacity has already been promised.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import NO_PREEMPTION
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.placement.reservations import charged_at
+from raftalloc.core.placement.timeline import Profile, build_profile, release_times
+from raftalloc.core.preemption.eligibility import Gangs, column, in_victim_order, is_preemptible
+from raftalloc.core.quota.checks import booked_peak
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.quotas import NO_LIMIT
+from raftalloc.core.state.reservations import Reservation
+from raftalloc.core.state.root import State
+
+_CAPACITY: Final = 0
+_QUOTA: Final = 1
+Amounts = Counter[tuple[int, int, int]]
+"""Units by `(_CAPACITY, fleet row, slot)` and `(_QUOTA, quota row, kind column)`."""
+
+
+def evictable_rows(state: State, priority: int) -> Column:
+    """Return the allocation rows that a reservation of this priority may preempt."""
+    if state.rules_version < RULES_2 or state.queue.settings.preemption == NO_PREEMPTION:
+        return np.zeros(0, np.int64)
+    work.spend(20 + state.allocations.table.high_water // 100)
+    is_lower = column(state, "priority") < priority
+    return np.flatnonzero(is_preemptible(state, any_age=True) & is_lower)
+
+
+def _notified_rows(state: State) -> Column:
+    return np.flatnonzero(
+        (column(state, "preempt_ms") > 0) & (column(state, "reservation_id") == 0)
+    )
+
+
+def profile_after_evictions(state: State, row: int) -> Profile:
+    """Project a row to each reservation's start, less the work that could be preempted then."""
+    found, notified = state.reservations.bookings.on_row(row), _notified_rows(state)
+    times = np.unique(np.maximum(found.start_ms, state.now_ms))
+    profile = build_profile(state, row, times, ended=notified)
+    for priority in np.unique(found.priority).tolist() if is_overbooked(profile) else ():
+        ended = np.concatenate([notified, evictable_rows(state, priority)])
+        relieved = build_profile(state, row, times, ended=ended)
+        opened, closed = (
+            np.sort(edges[found.priority == priority], kind="stable").searchsorted(times, "right")
+            for edges in (found.start_ms, found.end_ms)
+        )
+        is_active = opened > closed
+        profile.free[is_active] = relieved.free[is_active]
+        profile.device_free[is_active] = relieved.device_free[is_active]
+    return profile
+
+
+def is_overbooked(profile: Profile) -> bool:
+    return bool((profile.free < 0).any() or (profile.device_free < 0).any())
+
+
+def select_victims(state: State, reservation: Reservation) -> list[int]:
+    """Return a minimal list of allocation rows whose end lets a reservation be served."""
+    at_ms, notified = max(reservation.event.start_ms, state.now_ms), _notified_rows(state)
+    victims: list[int] = []
+    # The node comes first, because its victims may also free the providers and the quota.
+    suppliers = sorted(
+        reservation.supplier_ids(), key=lambda each: each != reservation.event.node_id
+    )
+    for row in map(state.fleet.row, suppliers):
+        found = state.reservations.bookings.on_row(row)
+        ended = np.append(notified, victims).astype(np.int64)
+        _, free, device_free = build_profile(state, row, np.array([at_ms]), ended=ended)
+        missing: Amounts = Counter()
+        for slot in found.slot[found.reservation_id == reservation.event.reservation_id].tolist():
+            spare = free.item(0, slot) if slot >= 0 else device_free.item(0, ~slot)
+            missing[_CAPACITY, row, slot] = -spare
+        # The shortage may be due to a concurrent reservation that was booked over running work.
+        is_active = (found.start_ms <= at_ms) & (found.end_ms > at_ms)
+        priority = int(found.priority[is_active].max(initial=0))
+        victims += _cover(state, +missing, priority, at_ms, victims)
+    if not reservation.open:
+        ended = np.append(notified, victims).astype(np.int64)
+        missing = _missing_quota(state, reservation, at_ms, ended)
+        victims += _cover(state, missing, reservation.event.priority, at_ms, victims)
+    return sorted(dict.fromkeys(victims), key=lambda row: state.allocations.get(row, "id"))
+
+
+def _missing_quota(state: State, reservation: Reservation, at_ms: int, ended: Column) -> Amounts:
+    quotas, booking = state.quotas, reservation.event
+    missing: Amounts = Counter()
+    for row in quotas.chain(quotas.row(booking.agent_type)):
+        for kind in state.kinds.columns(booking.demand):
+            limit = quotas.limit.item(row, kind)
+            if limit != NO_LIMIT and row not in quotas.soft:
+                usage = charged_at(state, row, kind, at_ms, ended)
+                usage += booked_peak(state, row, kind, at_ms, booking.end_ms)
+                missing[_QUOTA, row, kind] = usage - limit
+    return +missing
+
+
+def _cover(
+    state: State, missing: Amounts, priority: int, at_ms: int, taken: list[int]
+) -> list[int]:
+    """Take victims in order until nothing is missing, then drop unneeded ones. Return [] on failure."""
+    if not missing:
+        return []
+    rows = np.setdiff1d(evictable_rows(state, priority), taken)
+    rows = rows[release_times(state, rows, victims=False) > at_ms]
+    if suppliers := [row for scope, row, _ in missing if scope == _CAPACITY]:
+        rows = np.intersect1d(rows, state.allocations.supplier_index.rows(suppliers[0])).astype(
+            np.int64
+        )
+    gangs, groups, seen = Gangs(state), [], Counter[int]()
+    for row in work.counted(in_victim_order(state, rows).tolist(), 20):
+        if row in seen or not _freed(state, [row], at_ms) & +missing:
+            continue
+        group = gangs.with_stranded([row])
+        seen.update(group)
+        groups.append((group, _freed(state, group, at_ms)))
+        missing.subtract(groups[-1][1])
+        if not +missing:
+            break
+    else:
+        return []
+    victims: list[int] = []
+    for group, freed in reversed(groups):
+        if any(missing[key] + amount > 0 for key, amount in freed.items()):
+            victims += group
+        else:
+            missing.update(freed)
+    return gangs.with_stranded(victims)
+
+
+def _freed(state: State, rows: list[int], at_ms: int) -> Amounts:
+    """Return the capacity and quota that allocations would still hold at `at_ms`."""
+    allocations = state.allocations
+    freed: Amounts = Counter()
+    for row in work.counted(rows, 15):
+        if 0 < allocations.get(row, "ends_ms") <= at_ms or state.is_uncharged(row):
+            continue
+        for kind, amount, supplier in allocations.parts(row):
+            freed[_CAPACITY, supplier, kind] += amount
+            for quota in state.quotas.chain(allocations.get(row, "quota")):
+                freed[_QUOTA, quota, kind] += amount
+        for device in allocations.devices(row):
+            node, units = allocations.get(row, "node"), allocations.get(row, "device_amount")
+            freed[_CAPACITY, node, ~device] += units
+    return freed
