@@ -106,7 +106,7 @@ def apply(state: State, entry: Entry, index: int) -> ApplyResult:
         batched = runner.apply_run(state, batch, row, log) if batch is not None else 0
         if not batched:
             log.add_outcome(_apply_command(state, entry.envelopes[row], row, log, batch))
-        work.spend(2 * batched)
+        work.spend(batched)
         row += batched or 1
     _run_decision(state, settle(state, expire, last=True), SETTLED, log)
     return ApplyResult(log.events(), log.outcomes())

@@ -19,7 +19,7 @@ WAITS: Final[dict[str, Any]] = {"wait_ms": 6 * HOUR_MS}
 
 
 def _request(
-    agent: str = "job_1", cores: float = 1, *, memory: int = 512, gpu: int = 0, **fields: Any
+    agent: str = "job_1", cores: float = 0.5, *, memory: int = 512, gpu: int = 0, **fields: Any
 ) -> dict[str, Any]:
     resources = {"cpu": int(cores * 1000), "memory": memory} | ({"gpu": gpu} if gpu else {})
     return {"agent_id": agent, "resources": resources, **fields}

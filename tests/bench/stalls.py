@@ -100,9 +100,10 @@ class Probe:
         status = await self.call("Admin/Status")
         index = status.commit_index
         for name in self._cluster.replica_ids:
-            while (
-                status := await self._cluster.status(name, seconds=CALL_SECONDS)
-            ).applied_index < index:
+            while True:
+                status = await self._cluster.status(name, seconds=CALL_SECONDS)
+                if status.applied_index >= index:
+                    break
                 await asyncio.sleep(0.02)
         return int(status.term)
 

@@ -10,11 +10,14 @@ import dataclasses
 import json
 import types
 import typing
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
+
+from raftalloc.core import work
 
 _CACHE_SIZE = 1024
 """Caching pays off because an agent's requests are mostly alike and each is encoded several times."""
+_type_hints = cache(typing.get_type_hints)
 
 
 @lru_cache(_CACHE_SIZE)
@@ -38,6 +41,7 @@ def _to_lists(value: Any) -> Any:
         return [_to_lists(item) for item in value]
     if not dataclasses.is_dataclass(value):
         return value
+    work.spend(10)
     fields = [(field, getattr(value, field.name)) for field in dataclasses.fields(value)]
     while fields and fields[-1][1] == fields[-1][0].default:
         fields.pop()
@@ -63,7 +67,8 @@ def _build(hint: Any, value: Any) -> Any:
 
 
 def _build_record(record_type: Any, values: list[Any]) -> Any:
-    hints = typing.get_type_hints(record_type)
+    work.spend(20)
+    hints = _type_hints(record_type)
     fields = dataclasses.fields(record_type)
     if len(values) > len(fields):
         raise ValueError(f"{record_type.__name__} has more fields than this build supports")

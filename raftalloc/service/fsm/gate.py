@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 Arguments = TypeVarTuple("Arguments")
 
-WORK_BUDGET: Final = 20_000
+WORK_BUDGET: Final = 10_000
 """Work per event loop iteration, in the estimated microseconds of `core.work`."""
 _WAKE_MAX: Final = 32
 """Waiting steps to wake at once. Waking all of them after every pause would be quadratic."""
