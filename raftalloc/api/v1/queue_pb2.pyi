@@ -496,6 +496,7 @@ class ListQueueResponse(_message.Message):
         SHARE_MILLIONTHS_FIELD_NUMBER: _builtins.int
         PROMISED_START_MS_FIELD_NUMBER: _builtins.int
         CLAIM_FIELD_NUMBER: _builtins.int
+        HELD_UNTIL_MS_FIELD_NUMBER: _builtins.int
         standing: _builtins.int
         """The effective priority after ageing: 1 to 4 as in Priority, or 5 for an overdue request,
         which is ordered by arrival only.
@@ -507,6 +508,10 @@ class ListQueueResponse(_message.Message):
         claim: _builtins.bool
         """Whether the request is waiting for preemption victims to end. The resources that they release
         are held for it.
+        """
+        held_until_ms: _builtins.int
+        """Freed resources are held for the request until this time, or 0 if it has no hold. Its start
+        time is then unknown.
         """
         @_builtins.property
         def request(self) -> _types_pb2.Allocation:
@@ -520,10 +525,11 @@ class ListQueueResponse(_message.Message):
             share_millionths: _builtins.int = ...,
             promised_start_ms: _builtins.int = ...,
             claim: _builtins.bool = ...,
+            held_until_ms: _builtins.int = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "promised_start_ms", b"promised_start_ms", "request", b"request", "share_millionths", b"share_millionths", "standing", b"standing"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "held_until_ms", b"held_until_ms", "promised_start_ms", b"promised_start_ms", "request", b"request", "share_millionths", b"share_millionths", "standing", b"standing"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -353,6 +353,8 @@ def _format_estimate(estimate: types_pb2.StartEstimate) -> str:
 
 def _format_planned_start(row: queue_pb2.ListQueueResponse.Row) -> str:
     """Format the planned start time, or a dash if there is none."""
+    if row.held_until_ms:
+        return f"holding until {output.format_time(row.held_until_ms)}"
     if not row.promised_start_ms:
         return "-"
     return output.format_time(row.promised_start_ms) + (" (preempting)" if row.claim else "")

@@ -40,6 +40,7 @@ from raftalloc.core.scheduler.feasibility import (
     quota_blocker,
 )
 from raftalloc.core.scheduler.from_reservation import check_draw, draw_placement
+from raftalloc.core.scheduler.held import check_held
 from raftalloc.core.scheduler.rejections import quota_rejection
 from raftalloc.core.state import queue, queue_buckets
 from raftalloc.core.state.quotas import NO_LIMIT
@@ -98,7 +99,9 @@ def allocate(
     if blocker is None:
         return _granted_outcome(state, queued.request_id, started)
     throttled = check_throttled_alternatives(state, queued)
-    rejection = throttled or build_rejection(state, demand, blocker)
+    rejection = (
+        check_held(state, queued, demand) or throttled or build_rejection(state, demand, blocker)
+    )
     if not started:
         impossible = check_satisfiable(state, queued, demand)
         if impossible is not None or not command.wait_ms:

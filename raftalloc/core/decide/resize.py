@@ -8,20 +8,28 @@ node, only critical allocations may take more node resources.
 
 from __future__ import annotations
 
-from raftalloc.core.decide.allocations import Decision, find_owned_allocation
+from collections.abc import Generator
+
+from raftalloc.core import work
+from raftalloc.core.decide.allocations import Decision, find_owned_allocation, to_queued
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import CRITICAL, FIRST_FIT, Origin, Resize
-from raftalloc.core.model.events import READY, Resized
+from raftalloc.core.model.commands import CRITICAL, FIRST_FIT, Allocate, Origin, Resize
+from raftalloc.core.model.events import READY, Event, Resized
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector, kind_scope
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pipeline import choose_provider, free_until
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
+from raftalloc.core.scheduler import backfill, planned_quota
+from raftalloc.core.scheduler.held import held_rejection
+from raftalloc.core.scheduler.ordering import ProtectedStarts
 from raftalloc.core.scheduler.rejections import quota_rejection, throttled_rejection
 from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.planned_starts import PlannedStarts
 from raftalloc.core.state.quotas import NO_LIMIT
 from raftalloc.core.state.root import State
 
@@ -41,7 +49,10 @@ def resize(state: State, command: Resize, origin: Origin) -> Decision:
     if blocked is not None:
         return blocked
     capacity = FreeCapacity(state)
-    capacity.planned_starts = state.planned_starts
+    if state.rules_version < RULES_2:
+        capacity.planned_starts = state.planned_starts
+    elif held := (yield from _yield_to_queue(state, capacity, row, command.demand)):
+        return held
     suppliers = _choose_suppliers(state, capacity, row, command.demand)
     if isinstance(suppliers, Rejection):
         return suppliers
@@ -53,6 +64,46 @@ def resize(state: State, command: Resize, origin: Origin) -> Decision:
     if command.demand != _current_resources(state, row):
         yield _build_resized_event(state, row, command.demand, suppliers, devices)
     return Outcome(DONE, command.allocation_id, 1, command.token)
+
+
+def _yield_to_queue(
+    state: State, capacity: FreeCapacity, row: int, demand: Vector
+) -> Generator[Event, None, Rejection | None]:
+    """Rank growth like a new request, and add the planned starts ahead of it to `capacity`."""
+    growth = tuple(_increases(state, row, demand))
+    if not (growth and state.queue.requests and _fits(state, capacity, row, demand)):
+        return None
+    get, text = state.allocations.get, state.strings.text
+    agent, agent_type = text(get(row, "agent")), text(get(row, "agent_type"))
+    request = Allocate(
+        agent_id=agent,
+        agent_type=agent_type,
+        workflow_id="",
+        priority=get(row, "priority"),
+        demand=state.kinds.vector(dict(growth)),
+    )
+    queued = to_queued(state, request, Origin())
+    yield from backfill.plan_starts_ahead(state, queued)
+    protected = ProtectedStarts(state, queued)
+    charge = Charge(agent_type, agent, growth, 1, get(row, "ends_ms"))
+    conflict = planned_quota.find_conflict(
+        state, charge, protected.without_claims(), is_resize=True
+    )
+    if conflict is not None:
+        return held_rejection(state, *conflict)
+    ahead = capacity.planned_starts = PlannedStarts()
+    for plan in work.counted(filter(protected.includes, state.planned_starts.by_id.values())):
+        ahead.add(plan.event)
+        if not _fits(state, capacity, row, demand):
+            return held_rejection(state, plan)
+    return None
+
+
+def _fits(state: State, capacity: FreeCapacity, row: int, demand: Vector) -> bool:
+    return (
+        not isinstance(_choose_suppliers(state, capacity, row, demand), Rejection)
+        and _choose_devices(state, capacity, row, dict(demand).get(GPU, 0)) is not None
+    )
 
 
 def _current_resources(state: State, row: int) -> Vector:
@@ -195,6 +246,8 @@ def _choose_devices(state: State, capacity: FreeCapacity, row: int, gpu: int) ->
     allocations, node = state.allocations, state.allocations.get(row, "node")
     free = free_until(state, capacity, node, allocations.get(row, "ends_ms"))[1].copy()
     held = allocations.devices(row)
+    if state.rules_version >= RULES_2:
+        free = free.clip(min=0)  # A hold on its devices does not take them from the allocation.
     for device in held:
         free[device] += allocations.get(row, "device_amount")
     candidates = _candidate_devices(state, node, held)

@@ -123,6 +123,7 @@ class QueueRow:
         share_millionths: Weighted share of the request's agent type.
         planned_start_ms: Start time that later requests must not delay.
         claim: Whether victims are being preempted for this request.
+        held_until_ms: When its hold expires, or 0. A request with a hold has no known start time.
     """
 
     request: PendingRequestView
@@ -130,6 +131,7 @@ class QueueRow:
     share_millionths: int
     planned_start_ms: int
     claim: bool
+    held_until_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -93,6 +93,9 @@ _RESIZE_GPU: Final = "(resize GPU)"
 _NO_MATCH: Final = " (no match)"
 _NO_NODE: Final = "(no node)"
 _NO_GPU: Final = "(no GPU)"
+HELD_FOR: Final = "queue"
+"""The field of a rejection for resources that are kept for a pending request."""
+_PLANNED: Final = "(planned)"
 _NO_PROVIDER: Final = "(no provider)"
 _COMPACTED: Final = "(compacted)"
 
@@ -149,6 +152,16 @@ SPECS: Final = (
         remedy="release allocations or raise the quota",
         waiting_helps=True,
         variants=(
+            Variant(
+                HELD_FOR,
+                "the rest of quota {subject} is held for pending request {request}",
+                "retry after that request has started",
+            ),
+            Variant(
+                _PLANNED,
+                "the rest of quota {subject} is held for pending request {request}, which is planned to start in {starts_in_ms}",
+                "request a duration that ends before then",
+            ),
             Variant(
                 "borrowing",
                 (
@@ -209,6 +222,16 @@ SPECS: Final = (
                     " nodes could fit at least one"
                 ),
                 "submit without `gang` so that members can start separately",
+            ),
+            Variant(
+                HELD_FOR,
+                "the free capacity is held for pending request {request}",
+                "retry after that request has started",
+            ),
+            Variant(
+                _PLANNED,
+                "the free capacity is held for pending request {request}, which is planned to start in {starts_in_ms}",
+                "request a duration that ends before then",
             ),
             Variant(
                 "duration_ms",
@@ -801,6 +824,8 @@ def _variant_key(rejection: Rejection) -> str:
         if kind_scope(kind) == PROVIDER:
             return _NO_PROVIDER
         return _NO_GPU if kind == "gpu" else _NO_NODE
+    if field == "duration_ms" and "request" in numbers:
+        return _PLANNED
     if code == UNKNOWN_ALLOCATION and numbers:
         return _COMPACTED
     # A new request reports its member count; a resize does not.

@@ -60,8 +60,6 @@ from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.node_load import resume_level
 from raftalloc.core.state.root import State
 
-PROMISED: Final = "PROMISED"
-"""Blocker code for capacity needed by other requests' planned starts. No change is suggested."""
 MEMBERS_TRIED_MAX: Final = 1_000
 """The largest gang for which the number of members that fit is computed."""
 SHORTFALL_MAX: Final = 1 << 42
@@ -153,12 +151,11 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
         throttled = (Blocker(rejections.NODE_THROTTLED, "", "", 1, 0),) if is_throttled else ()
         sets += [each + throttled for each, _ in found]
         changes += [change for _, change in found]
-    may_be_deferred = not sets and bool(state.queue.requests)
-    if (
-        may_be_deferred
-        and explain.explain_queued(state, queued, allowed_nodes=allowed_nodes).verdict != FITS_NOW
-    ):
-        sets.append((Blocker(PROMISED, "", "", 1, 0),))
+    if not sets and state.queue.requests:
+        explanation = explain.explain_queued(state, queued, allowed_nodes=allowed_nodes)
+        if explanation.verdict != FITS_NOW:  # A planned start needs the resources.
+            named = tuple(each for each in explanation.blockers if each.code == explain.PROMISED)
+            sets.append(named or (Blocker(explain.PROMISED, "", "", 1, 0),))
     # No fleet change helps a request whose affinity target does not exist.
     unfixable = bool(demand.node_parts) and lacks_affinity_target(state, demand.spec)
     return BlockerSets(tuple(sets), () if unfixable else tuple(changes))

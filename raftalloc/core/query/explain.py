@@ -47,9 +47,10 @@ from raftalloc.core.scheduler.feasibility import (
     try_start,
 )
 from raftalloc.core.scheduler.from_reservation import check_draw, draw_placement
+from raftalloc.core.scheduler.held import check_held
 from raftalloc.core.scheduler.rejections import max_gpu_available
 from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.planned_starts import build_planned_start
+from raftalloc.core.state.planned_starts import PlannedStart, build_planned_start
 from raftalloc.core.state.root import State
 from raftalloc.core.state.shares import to_millionths
 
@@ -59,6 +60,7 @@ CONSTRAINTS = "CONSTRAINTS"
 NO_ATTRIBUTE = "NO_ATTRIBUTE"
 NODE_STATE = "NODE_STATE"
 RESERVED = "RESERVED"
+PROMISED = "PROMISED"
 """Blocker codes used in addition to the rejection codes."""
 
 
@@ -127,6 +129,7 @@ def explain_queued(
         result = [result] if isinstance(result, Placement) else result
     else:
         result = try_start(state, queued, demand)
+    extra_starts: tuple[PlannedStart, ...] = ()
     if isinstance(result, list) and allowed_nodes is None:
         plan_events = backfill.plan_starts_ahead(state, queued)
         extra_starts = tuple(
@@ -141,6 +144,9 @@ def explain_queued(
         )
         return replace(explanation, bursts=_bursts(state, queued, demand, result))
     impossible = check_satisfiable(state, queued, demand) or _check_attributes(state, demand)
+    if allowed_nodes is None and (held := check_held(state, queued, demand, extra_starts)):
+        rule = result.shortfall.rule if result.held_for and result.shortfall else ""
+        blockers.append(Blocker(PROMISED, str(held.number("request")), "", 1, 0, rule=rule))
     if not blockers:
         # One member fits now, but not the whole gang or not for the whole duration.
         kind, amount = queued.demand[0]

@@ -210,7 +210,8 @@ def queue(state: State, *, after: int = 0, limit: int = 100) -> list[QueueRow]:
                 request=request,
                 priority_class=-sort_keys[pending_id][0],
                 share_millionths=to_millionths(share),
-                planned_start_ms=event.start_ms if event else 0,
+                planned_start_ms=event.start_ms if event and not event.expires_ms else 0,
+                held_until_ms=event.expires_ms if event else 0,
                 claim=event.held if event else False,
             )
         )

@@ -26,7 +26,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.fairshare.hierarchy import is_flat
-from raftalloc.core.model.commands import CRITICAL
+from raftalloc.core.model.commands import CRITICAL, NO_BACKFILL
 from raftalloc.core.model.events import Event, Promised, PromiseDropped, Queued, Unpromised
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement import timeline
@@ -99,7 +99,7 @@ def _unplanned_ahead(
 ) -> Iterator[Queued]:
     """Yield the heads within the backfill depth that are due for a search, unless overdue."""
     depth, plans = state.queue.backfill_depth(), state.planned_starts
-    if not depth or not _has_end_times(state):
+    if not depth or not _can_plan(state):
         return
     key = _order_key(state)
     if key is not None and state.backfill_cache_key == key:
@@ -121,7 +121,7 @@ def unplanned_heads(state: State) -> Iterator[tuple[Queued, list[int] | None]]:
     """
     yield from ((head, None) for head in overdue.unplanned(state))
     depth, buckets = state.queue.backfill_depth(), state.queue.buckets
-    if not depth or not _has_end_times(state):
+    if not depth or not _can_plan(state):
         return
     key = _order_key(state)
     if key is not None and (state.backfill_cache_key == key or all_heads_planned(state, depth)):
@@ -144,7 +144,7 @@ def unplanned_heads(state: State) -> Iterator[tuple[Queued, list[int] | None]]:
 
 def lacks_end_times(state: State) -> bool:
     """Return whether backfill is enabled but has no end time to plan from."""
-    return state.queue.backfill_depth() > 0 and not _has_end_times(state)
+    return state.queue.backfill_depth() > 0 and not _can_plan(state)
 
 
 def all_heads_planned(state: State, depth: int) -> bool:
@@ -156,6 +156,8 @@ def all_heads_planned(state: State, depth: int) -> bool:
 def _order_key(state: State) -> tuple[object, ...] | None:
     """Return a cache key for the order and plans, or None if any grant can reorder them."""
     queue = state.queue
+    if queue.settings.backfill == NO_BACKFILL:
+        return None  # Any release can outdate a hold.
     if queue.uses_shares() and (queue.buckets.agent_type_count() > 1 or not is_flat(state)):
         return None
     return (
@@ -167,14 +169,18 @@ def _order_key(state: State) -> tuple[object, ...] | None:
 
 
 def _needs_plan(state: State, request_id: int) -> bool:
-    """Return whether a request has no plan and is due for a search."""
-    if request_id in state.planned_starts.by_id or request_id in state.unplannable:
+    """Return whether a request within the backfill depth is due for a search."""
+    pending, plan = state.queue.requests[request_id], state.planned_starts.by_id.get(request_id)
+    if pending.next_plan_ms > state.now_ms or overdue.is_overdue(state, pending):
         return False
-    return state.queue.requests[request_id].next_plan_ms <= state.now_ms
+    if state.queue.settings.backfill == NO_BACKFILL:
+        return plan is None or overdue.is_outdated(state, plan)
+    return plan is None and request_id not in state.unplannable
 
 
-def _has_end_times(state: State) -> bool:
-    return bool(
+def _can_plan(state: State) -> bool:
+    """Return whether some end time is known, or holds make that unnecessary."""
+    return state.queue.settings.backfill == NO_BACKFILL or bool(
         state.allocations.timed_count or state.reservations.by_id or state.planned_starts.by_id
     )
 
@@ -286,7 +292,9 @@ def drop_infeasible_starts(state: State) -> Iterator[Event]:
 def drop_missed_starts(state: State) -> Iterator[Event]:
     """Drop expired holds, and starts that were missed because of a quota or an earlier request."""
     for request_id, planned in state.planned_starts.by_id.items():
-        if planned.missed_ms <= state.now_ms:
+        pending = state.queue.requests[request_id]
+        is_disabled = planned.is_hold and not overdue.may_hold(state, pending)
+        if is_disabled or planned.missed_ms <= state.now_ms:
             yield PromiseDropped(request_id)
 
 

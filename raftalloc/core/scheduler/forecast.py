@@ -5,8 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.placement import timeline
 from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import ReleaseSchedule
 from raftalloc.core.state.matrix import Column, score_rows
 from raftalloc.core.state.planned_starts import (
@@ -90,19 +92,26 @@ class IntervalCapacity:
                 free_then, devices_then = self._cache.get(time_ms) or self._project(time_ms)
                 np.minimum(free, free_then, out=free)
                 np.minimum(device_free, devices_then, out=device_free)
-        return self._wrap(start_ms, free, device_free)
+        return self._wrap(free, device_free)
 
     def upper_bound(self, at_ms: int) -> FreeCapacity:
         """Return the capacity without bookings and plans, which never decreases with time."""
         releases = self._forecast.schedule(victims=True)
-        return self._wrap(at_ms, *timeline.project_releases(releases, at_ms))
+        return self._wrap(*timeline.project_releases(releases, at_ms))
 
     def ended_by(self, at_ms: int) -> Column:
         """Return the rows of the allocations that are gone at `at_ms`."""
         released = timeline.allocations_released_by(self._forecast.state, at_ms)
         return np.concatenate([released, self._awaited])
 
-    def _wrap(self, at_ms: int, free: Column, device_free: Column) -> FreeCapacity:
+    def label_counts(self, label: Label, at_ms: int) -> Column:
+        """Count the allocations with a label that remain on each node at `at_ms`."""
+        state = self._forecast.state
+        rows = rows_with_label(state, label)
+        nodes = state.allocations.table.columns["node"][rows[~np.isin(rows, self.ended_by(at_ms))]]
+        return np.bincount(nodes[nodes >= 0], minlength=len(state.fleet.is_node))
+
+    def _wrap(self, free: Column, device_free: Column) -> FreeCapacity:
         """Wrap projected arrays, disabling further lookahead."""
         state = self._forecast.state
         work.spend(50 + free.size // 100)

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from raftalloc.core.model.commands import NO_BACKFILL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.scheduler import ordering
@@ -50,7 +51,7 @@ def overdue_slots(state: State) -> SlotMask:
 
 def may_hold(state: State, pending: PendingRequest) -> bool:
     """Return whether a request's plan may wait for allocations that have no end time."""
-    return is_overdue(state, pending)
+    return state.queue.settings.backfill == NO_BACKFILL or is_overdue(state, pending)
 
 
 def unplanned(
@@ -74,7 +75,7 @@ def unplanned(
     for request_id, plan in plans.items():
         slot = queue.requests[request_id].slot
         if slots[slot] and buckets.head[slot] == request_id:
-            slots[slot] = _is_outdated(state, plan)
+            slots[slot] = is_outdated(state, plan)
     for _ in range(FAILURES_MAX - np.count_nonzero(deferred)):
         _apply_plan_limits(state, slots, [*plans.values(), *new_starts])
         found = np.flatnonzero(slots)
@@ -87,7 +88,7 @@ def unplanned(
             yield head.queued
 
 
-def _is_outdated(state: State, plan: PlannedStart) -> bool:
+def is_outdated(state: State, plan: PlannedStart) -> bool:
     """Return whether a plan predates the right to a hold, or holds only quota that is now free."""
     pending = state.queue.requests[plan.event.request_id]
     if plan.event.held:

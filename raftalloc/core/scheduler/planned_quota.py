@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
+from dataclasses import replace
 
 import numpy as np
 
@@ -148,8 +149,8 @@ class QuotaForecast:
             np.add.at(totals, columns["quota"][rows], amounts.sum(axis=1))
             for each in () if agent else state.reservations.by_id.values():
                 if each.open and each.event.end_ms <= self._at_ms:
-                    undrawn = each.remaining.get(state.kinds.names[column], 0)
-                    totals[state.quotas.row(each.event.agent_type)] += undrawn
+                    amount = dict(each.event.demand).get(state.kinds.names[column], 0)
+                    totals[state.quotas.row(each.event.agent_type)] += amount
         return {leaf: totals.item(leaf) for leaf in np.flatnonzero(totals).tolist()}
 
 
@@ -184,12 +185,14 @@ def bounded_quotas(state: State, agent_type: str) -> list[int]:
 
 
 def find_conflict(
-    state: State, charge: Charge, plans: Sequence[PlannedStart]
+    state: State, charge: Charge, plans: Sequence[PlannedStart], *, is_resize: bool = False
 ) -> tuple[PlannedStart, Shortfall] | None:
     """Return the first of `plans` that a charge would leave short of quota, and the rule."""
     quotas, bounded = state.quotas, bounded_quotas(state, charge.agent_type)
     if not bounded:
         return None
+    # A resize leaves the number of allocations unchanged.
+    new = [charge, replace(charge, parts=(), members=-1)] if is_resize else [charge]
     charges = [(plan, planned_charge(state, plan)) for plan in plans]
     for plan, planned in work.counted(charges):
         start_ms = plan.event.start_ms
@@ -200,8 +203,8 @@ def find_conflict(
             each for other, each in charges if other is not plan and other.is_active(start_ms)
         ]
         # The first forecast counts no releases, which usually saves a pass over all allocations.
-        if QuotaForecast(state, start_ms).conflict(planned, others, [charge]):
+        if QuotaForecast(state, start_ms).conflict(planned, others, new):
             forecast = QuotaForecast(state, start_ms, allocations_released_by(state, start_ms))
-            if shortfall := forecast.conflict(planned, others, [charge]):
+            if shortfall := forecast.conflict(planned, others, new):
                 return plan, shortfall
     return None

@@ -7,10 +7,16 @@ from collections.abc import Sequence
 import numpy as np
 
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.placement_spec import IMPLIED_LABELS
+from raftalloc.core.model.placement_spec import IMPLIED_LABELS, Affinity, PlacementSpec, Spread
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.state.planned_starts import PlannedStart
 from raftalloc.core.state.root import State
+
+
+def repelling_rules(spec: PlacementSpec) -> list[Spread | Affinity]:
+    """Return the hard rules that another allocation with the rule's label can break."""
+    rules = spec.spread + tuple(rule for rule in spec.affinity if rule.anti)
+    return [rule for rule in rules if not rule.soft]
 
 
 def exclude_planned_domains(
@@ -18,7 +24,7 @@ def exclude_planned_domains(
 ) -> FreeCapacity | None:
     """Return a copy with nothing free where the request would count against a plan's rules.
 
-    Those are its hard spread and anti-affinity rules. Return None if no such rule applies.
+    Return None if no such rule applies.
     """
     if not plans or not state.queue.buckets.topology_request_count:
         return None
@@ -29,8 +35,8 @@ def exclude_planned_domains(
         if 0 < queued.duration_ms <= plan.event.start_ms - state.now_ms:
             continue
         terms = state.queue.requests[plan.event.request_id].queued.terms
-        for rule in terms.spread + tuple(each for each in terms.affinity if each.anti):
-            if not rule.soft and rule.label in labels:
+        for rule in repelling_rules(terms):
+            if rule.label in labels:
                 domains = state.fleet.domains(rule.key)
                 rows = [row for row in map(state.fleet.row, plan.amounts) if row >= 0]
                 excluded = np.isin(domains, domains[rows]) & (domains >= 0) & state.fleet.is_node

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from raftalloc.core.model.commands import BEST_FIT
+from raftalloc.core.model.commands import BEST_FIT, NO_BACKFILL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.model.rules import RULES_2
@@ -40,6 +40,7 @@ from raftalloc.core.scheduler.forecast import (
     open_ended_rows,
 )
 from raftalloc.core.scheduler.planned_quota import QuotaForecast, active_charges, bounded_quotas
+from raftalloc.core.scheduler.planned_topology import repelling_rules
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.queue import NOT_OVERDUE_YET, PendingRequest
 from raftalloc.core.state.root import State
@@ -80,7 +81,10 @@ def earliest_start(
             continue
         # A more certain start is worth waiting for, but not for longer than the hold would last.
         if best is None or best.start_ms >= min(start.start_ms + hold_ms, queued.deadline_ms):
-            best = _to_hold(state, start, hold_ms)
+            best = _to_hold(state, pending, start)
+    if best is not None and state.queue.settings.backfill == NO_BACKFILL:
+        hold = best if best.expires_ms else _to_hold(state, pending, best)
+        return replace(hold, start_ms=state.now_ms)
     return best
 
 
@@ -96,14 +100,14 @@ def _awaitable(state: State, pending: PendingRequest) -> Iterator[Column]:
         yield rows
 
 
-def _to_hold(state: State, start: Start, hold_ms: int) -> Start:
+def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
     """Extend a start into a hold. It keeps no capacity if only quota is short."""
     ((option, demand),) = known_options(state, start.option)
-    capacity = FreeCapacity(state)
+    hold_ms, capacity = state.queue.hold_ms(pending), FreeCapacity(state)
     capacity.planned_starts = ordering.ProtectedStarts(state, option)
-    lacks_only_quota = not any(
-        options_within_quota(state, state.queue.requests[option.request_id].queued)
-    ) and place_members(state, capacity, option, demand, end_time_ms(state, option), start.members)
+    lacks_only_quota = not any(options_within_quota(state, pending.queued)) and place_members(
+        state, capacity, option, demand, end_time_ms(state, option), start.members
+    )
     return replace(
         start,
         placements=[] if lacks_only_quota else start.placements,
@@ -177,12 +181,19 @@ class _Search:
             yield index
 
     def _possible_ends(self, option: Queued, start_ms: int) -> Iterator[int]:
+        """Yield the end of the run. One without a duration may also stop at a reservation."""
         yield start_ms + option.duration_ms if option.duration_ms else 0
+        may_be_cut = self._state.rules_version >= RULES_2 and not option.duration_ms
+        if may_be_cut and (cutoff_ms := self._state.reservations.earliest_cutoff_ms(start_ms)):
+            yield cutoff_ms
 
     def _place(
         self, capacity: FreeCapacity, option: Queued, demand: Demand, at_ms: int
     ) -> list[Placement] | None:
         state = self._state
+        if state.rules_version >= RULES_2:
+            for rule in repelling_rules(demand.spec):
+                capacity.label_counts[rule.label] = self._capacity.label_counts(rule.label, at_ms)
         # Quota is checked, and resources are held, only for an elastic gang's minimum.
         members = required_members(state, option) if self._is_hold or self._plans_quota else 0
         return place_members(state, capacity, option, demand, 0, members)

@@ -194,7 +194,8 @@ class Queue:
 
     def hold_ms(self, pending: PendingRequest) -> int:
         """Return how long a request's next hold waits for open-ended allocations."""
-        return HOLD_INTERVALS * self.settings.ageing_ms << pending.expired_holds
+        interval_ms = self.settings.ageing_ms or QueueSet().ageing_ms
+        return (HOLD_INTERVALS * interval_ms) << pending.expired_holds
 
     def search_due_ms(self, pending: PendingRequest) -> int:
         """Return when a bucket's head next searches for victims, or 0 if it cannot preempt."""

@@ -20,6 +20,7 @@ from raftalloc.core.model.events import CORDONED, DRAINING, LOST, READY, QueueSe
 from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.quantities import display_unit, format_quantity, unit_scale
 from raftalloc.core.query import views
+from raftalloc.core.query.explain import PROMISED
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota import checks
 from raftalloc.server.status import rejection_to_proto
@@ -320,6 +321,9 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
         )
     elif record.code == rejections.NODE_THROTTLED:
         message = "nodes throttled for high CPU or memory use accept only critical requests"
+    elif record.code == PROMISED:
+        owner = f"pending request {record.subject}" if record.subject else "a pending request"
+        message = f"the free {'quota' if record.rule else 'capacity'} is held for {owner}"
     elif not record.kind and record.requested == 1:
         message = _describe_node_filter(record)
     elif record.code == rejections.BUDGET_EXCEEDED:
@@ -393,6 +397,7 @@ def queue_row_to_proto(record: records.QueueRow) -> queue_pb2.ListQueueResponse.
         standing=record.priority_class,
         share_millionths=record.share_millionths,
         promised_start_ms=record.planned_start_ms,
+        held_until_ms=record.held_until_ms,
         claim=record.claim,
     )
 
