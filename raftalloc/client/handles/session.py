@@ -53,9 +53,11 @@ class Session:
         """Await a coroutine on the session's loop."""
         return await (coroutine if self.thread is None else self.thread.call(coroutine))
 
-    async def allocate(self, request: allocator_pb2.AllocateRequest) -> Allocation:
+    async def allocate(
+        self, request: allocator_pb2.AllocateRequest, *, always_name_holders: bool = False
+    ) -> Allocation:
         """Submit a request and return its handle, whether granted or not."""
-        decision = await self._decide(request)
+        decision = await self._decide(request, always_name_holders)
         allocation = Allocation(
             self, decision.allocations, refusal=decision.refusal, waited=decision.waited
         )
@@ -64,7 +66,7 @@ class Session:
 
     async def acquire(self, request: allocator_pb2.AllocateRequest) -> Allocation:
         """Return a full grant that `aclose` releases, or raise `Rejected` and hold nothing."""
-        allocation = await self.allocate(request)
+        allocation = await self.allocate(request, always_name_holders=True)
         granted, needed = len(allocation.members), request.terms.gang_min or max(request.count, 1)
         if granted < needed:
             await discard(allocation)
@@ -102,7 +104,9 @@ class Session:
         finally:
             await self.client.close()
 
-    async def _decide(self, request: allocator_pb2.AllocateRequest) -> Decision:
+    async def _decide(
+        self, request: allocator_pb2.AllocateRequest, always_name_holders: bool
+    ) -> Decision:
         task = asyncio.current_task()
         assert task is not None
         if self.thread is not None:  # On any other loop, the task is the application's.
@@ -114,7 +118,7 @@ class Session:
         refusal = decision.refusal
         if decision.allocations or refusal is None or refusal.code != "NO_CAPACITY":
             return decision
-        if loop_time() < self._next_holder_lookup:
+        if loop_time() < self._next_holder_lookup and not always_name_holders:
             return decision
         self._next_holder_lookup = loop_time() + HOLDER_LOOKUP_INTERVAL_S
         return replace(decision, refusal=await name_holders(self.client, refusal))

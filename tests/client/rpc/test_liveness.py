@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftalloc.api.v1 import admin_pb2, allocator_pb2, types_pb2, usage_pb2
+from raftalloc.api.v1 import admin_pb2, allocator_pb2, events_pb2, types_pb2, usage_pb2
 from raftalloc.client.client import Client
+from raftalloc.client.rpc import liveness
 from raftalloc.errors import OutcomeUnknown
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from tests.conftest import Run
@@ -142,3 +144,30 @@ def test_a_lone_replica_is_nobody_to_ask_about(run: Run, replicas: Any) -> None:
             assert await client.allocator.allocate(REQUEST) == GRANTED
 
     run(scene())
+
+
+def test_idle_watch_moves_only_when_its_replica_stops_responding(run, replicas, monkeypatch):
+    monkeypatch.setattr(liveness, "STREAM_IDLE_S", 0.05)
+    monkeypatch.setattr("raftalloc.client.batching.watch_mux.IDLE_TIMEOUT_S", 3600)
+
+    def idle_at(index):
+        async def watch(requests, context):
+            await anext(requests)
+            yield events_pb2.WatchManyResponse(index=index, filters=1)
+            await asyncio.Event().wait()
+
+        return watch
+
+    async def scenario():
+        async with replicas(2) as (old, new), Client([old.address, new.address]) as client:
+            old.answers |= {"Events/WatchMany": idle_at(1), STATUS: leader_is(old.address)}
+            new.answers |= {"Events/WatchMany": idle_at(2), STATUS: leader_is(old.address)}
+            watch = client.events.watch(events_pb2.WatchRequest())
+            assert (await anext(watch)).index == 1
+            await until(lambda: len(old.requests(STATUS)) >= 2)
+            assert client.faults == 0
+            old.answers[STATUS], new.answers[STATUS] = nothing, leader_is(new.address)
+            assert (await anext(watch)).index == 2
+            await watch.aclose()
+
+    run(scenario())

@@ -1,0 +1,167 @@
+"""`acquire`, and what a holder is told."""
+
+import asyncio
+import time
+from unittest.mock import AsyncMock
+
+import pytest
+
+from raftalloc import InvalidRequest, NoLeader, Rejected, ResourceRequest
+from raftalloc.api.v1.allocator_pb2 import ListRequest
+from raftalloc.client.handles import monitor, rebalance
+from tests.manager.fleet import furnish, until_waiting, waiting
+from tests.waiting import PATIENCE_S, until
+
+
+@pytest.fixture
+def manager(embedded, monkeypatch):
+    monkeypatch.setattr(monitor, "POLL_INTERVAL_S", 0.01)
+    with embedded().sync as manager:
+        manager.register_node("box", {"cpu": 4, "memory": 16})
+        yield manager
+
+
+def entries(manager):
+    return list(manager.run(manager.client.allocator.list(ListRequest())).allocations)
+
+
+def test_block_holds_a_lease_and_releases_after_an_error(manager):
+    allocation = manager.acquire({"cpu": 1}, memory="8Gi", agent_id="a")
+    assert allocation.allocated_resources == {"cpu": 1, "memory": 8}
+    assert entries(manager)[0].lease_ttl_ms == 30_000
+    with pytest.raises(KeyError), allocation:
+        raise KeyError
+    assert entries(manager) == []
+
+
+def test_a_whole_request_also_gets_a_lease(manager):
+    assert manager.acquire(ResourceRequest(agent_id="a", resources={"cpu": 1})).expires_at
+
+
+def test_rejection_is_falsy_or_raised_and_names_the_holders(manager):
+    request = ResourceRequest(agent_id="leaky", resources={"cpu": 3})
+    assert manager.allocate_resources(request)
+    rejected = manager.allocate_resources(request)
+    assert not rejected
+    assert not rejected.asynchronous
+    assert "leaky (3, no lease)" in rejected.reason
+    for wait in (0, 0.05):
+        with pytest.raises(Rejected, match="leaky") as raised:
+            manager.acquire(cpu=2, agent_id="a", wait=wait)
+        assert raised.value.code == "NO_CAPACITY"
+
+
+@pytest.mark.parametrize("wait", [0, 0.05])
+def test_partial_grant_is_released_and_raised(manager, wait):
+    with pytest.raises(Rejected):
+        manager.acquire(cpu=3, count=2, agent_id="a", wait=wait)
+    assert entries(manager) == []
+
+
+def test_mistakes_get_a_remedy(manager):
+    with pytest.raises(InvalidRequest, match="agent_id: is required"):
+        manager.acquire(cpu=1)
+    with pytest.raises(InvalidRequest, match=r"did you mean .?wait"):
+        manager.acquire(cpu=1, agent_id="a", wiat=5)
+    with pytest.raises(InvalidRequest, match="given twice"):
+        manager.acquire({"cpu": 1}, cpu=2, agent_id="a")
+    with pytest.raises(InvalidRequest, match="must be a ResourceRequest, not dict"):
+        manager.allocate_resources({"cpu": 1})
+
+
+def test_holder_learns_of_preemption_and_end_without_waiting(manager):
+    manager.set_queue(preemption="lower_priority", grace="1h", min_run=0)
+    victim = manager.acquire(cpu=4, agent_id="a", priority="low", lease_ttl="1h")
+    urgent = ResourceRequest(agent_id="b", resources={"cpu": 4}, priority="high", wait="2h")
+    manager.run(manager.client.allocator.allocate(urgent.to_message()))
+    manager.run(until(lambda: victim.preempt_at))
+    manager.allocations_of("a", keep_alive=False)[0].release()
+    manager.run(until(lambda: victim.lost))
+    assert victim.lost.code in ("RELEASED", "PREEMPTED")
+
+
+def test_unconfirmed_lease_is_reported_until_a_renewal_succeeds(manager, monkeypatch):
+    allocator = manager.client.allocator
+    allocate = allocator.allocate
+
+    async def shorten_lease(request):  # On the client only, as if an outage had extended it.
+        response = await allocate(request)
+        response.granted.allocations[0].lease_ttl_ms = 100
+        return response
+
+    with monkeypatch.context() as patch:
+        patch.setattr(allocator, "allocate", shorten_lease)
+        patch.setattr(allocator, "renew", AsyncMock(side_effect=NoLeader("down")))
+        allocation = manager.acquire(cpu=1, agent_id="a")
+        assert allocation.wait_lost().code == "LEASE_UNCONFIRMED"
+    manager.run(until(lambda: allocation.lost is None))
+
+
+def test_failed_release_does_not_hide_the_blocks_error(manager, monkeypatch):
+    monkeypatch.setattr(manager.client.allocator, "release", AsyncMock(side_effect=NoLeader()))
+    with pytest.raises(KeyError), manager.acquire(cpu=1, agent_id="a"):
+        raise KeyError
+
+
+def test_close_releases_and_withdraws(run, manager, embedded):
+    async def scenario():
+        async with embedded() as other:
+            await other.acquire(cpu=4, agent_id="a")
+            waiter = asyncio.create_task(other.acquire(cpu=4, agent_id="b", wait="1h"))
+            await until_waiting(other, "b")
+        with pytest.raises(InvalidRequest, match="is closed"):
+            await waiter
+
+    run(scenario())
+    assert entries(manager) == []
+
+
+@pytest.mark.parametrize("races_with_grant", [False, True])
+def test_cancelled_waiter_holds_nothing(run, manager, embedded, races_with_grant):
+    async def scenario():
+        holder = manager.acquire(cpu=4, agent_id="a")
+        async with embedded() as other:
+            waiter = asyncio.create_task(other.acquire(cpu=4, agent_id="b", wait="1h"))
+            await until_waiting(other, "b")
+            if races_with_grant:
+                holder.release()
+                manager.run(until(lambda: other._connection.background.acquired))
+            waiter.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await waiter
+            assert await waiting(other, "b") == []
+
+    run(scenario())
+
+
+@pytest.mark.slow
+def test_leases_survive_a_blocked_loop(run, make):
+    async def scenario():
+        async with make() as manager:
+            await furnish(manager)
+            request = ResourceRequest(agent_id="blocked", resources={"cpu": 1}, lease_ttl=2)
+            async with manager.acquire(request), await manager.allocate_resources(request):
+                time.sleep(3)  # noqa: ASYNC251
+                assert len(await waiting(manager, "blocked")) == 2
+            assert await waiting(manager, "blocked") == []
+
+    run(scenario())
+
+
+@pytest.mark.slow
+def test_early_members_are_renewed_while_the_rest_wait(manager):
+    manager.acquire(cpu=2, agent_id="a", duration=3)
+    array = manager.acquire(cpu=2, count=2, agent_id="b", wait=PATIENCE_S, lease_ttl=2)
+    assert len(array.members) == 2
+
+
+def test_rebalance_reports_rejected_moves(manager, monkeypatch):
+    held = [manager.acquire(cpu=2, agent_id="a") for _ in range(2)]
+    manager.register_node("spare", {"cpu": 4})
+    move = rebalance.Move(held[0].id, "a", "box", "spare", 250_000, {"cpu": 2000})
+    stale = rebalance.Plan(1, 500_000, 250_000, (move,))
+    monkeypatch.setattr(rebalance, "plan", AsyncMock(return_value=stale))
+    held[0].release()
+    plan = manager.rebalance(apply=True)
+    assert [result.move for result in plan.rejected] == [move]
+    assert plan.after == plan.before

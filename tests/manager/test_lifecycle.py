@@ -1,0 +1,129 @@
+"""First use, choosing a backend, several managers, forks and exits."""
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from raftalloc import InvalidRequest, ResourceManager, ResourceRequest, SyncResourceManager
+from tests.waiting import PATIENCE_S
+
+
+@pytest.fixture(autouse=True)
+def _empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
+
+
+def test_manager_opens_on_first_use_and_outlives_its_loop(run):
+    before = set(threading.enumerate())
+    manager = ResourceManager()
+    run(manager.register_node("box", {"cpu": 1}))
+    allocation = run(manager.acquire(cpu=1, agent_id="a"))
+    assert run(manager.get_utilization_metrics()).cpu.used == 1
+    run(allocation.release())
+    run(manager.close())
+    assert set(threading.enumerate()) <= before
+    with pytest.raises(InvalidRequest, match="is closed"):
+        run(manager.get_queue())
+
+
+def test_managers_of_one_directory_share_the_replica():
+    first = SyncResourceManager()
+    first.register_node("box", {"cpu": 1})
+    with SyncResourceManager(data_dir="raftalloc-data/../raftalloc-data/local") as second:
+        first.close()
+        assert second.acquire(cpu=1, agent_id="a").node_id == "box"
+
+
+def test_bidirectional_stream_reaches_the_embedded_replica(run):
+    async def requests():
+        for _ in range(3):
+            await asyncio.sleep(0.001)
+            yield ResourceRequest(agent_id="a", resources={"cpu": 1}).to_message()
+
+    async def scenario():
+        async with ResourceManager() as manager:
+            await manager.register_node("box", {"cpu": 2})
+            stream = manager.client.allocator.allocate_stream(requests())
+            return [response.WhichOneof("outcome") async for response in stream]
+
+    assert run(scenario()) == ["granted", "granted", "rejected"]
+
+
+def test_environment_selects_the_cluster_unless_an_argument_does(monkeypatch, free_ports):
+    endpoints = tuple(f"127.0.0.1:{port}" for port in free_ports(2))
+    monkeypatch.setenv("RAFTALLOC_ENDPOINTS", ", ".join(endpoints))
+    manager = SyncResourceManager()
+    assert manager.client.endpoints == endpoints
+    manager.close()
+    with SyncResourceManager(data_dir="data") as manager:
+        assert manager.client.endpoints == ("in-process",)
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_warns_beside_a_running_local_cluster(caplog, is_running):
+    replicas = {"n1": {"pid": os.getpid() if is_running else 1 << 30}}
+    Path("local").mkdir()
+    Path("local/run.json").write_text(json.dumps({"config": "group.toml", "replicas": replicas}))
+    with SyncResourceManager():
+        assert ("private embedded allocator" in caplog.text) == is_running
+
+
+PRELUDE = """
+import os, sys
+from raftalloc import *
+
+def in_child(function):
+    if os.fork() == 0:
+        try:
+            function()
+            print("ok")
+        except RaftallocError as error:
+            print(error)
+        sys.stdout.flush()
+        os._exit(0)
+    assert os.wait()[1] == 0
+"""
+
+
+def run_script(script):
+    command = [sys.executable, "-u", "-c", PRELUDE + script]
+    return subprocess.check_output(command, text=True, timeout=PATIENCE_S).splitlines()
+
+
+@pytest.mark.slow
+def test_embedded_fork_and_exit():
+    inherited, second = run_script("""
+manager = SyncResourceManager()
+manager.register_node("box", {"cpu": 1})
+manager.acquire(cpu=1, agent_id="a")
+in_child(manager.get_queue)
+in_child(SyncResourceManager().get_queue)
+""")
+    assert "spawn" in inherited
+    assert "raftalloc up" in second
+    with SyncResourceManager() as manager:
+        assert manager.allocations_of("a") == []
+
+
+@pytest.mark.cluster
+def test_fork_needs_a_parent_without_connections(group):
+    before, inherited, new, after = run_script(f"""
+make = lambda: SyncResourceManager(config_path={group.config.path!r})
+manager = make()
+in_child(manager.get_queue)
+manager.get_queue()
+in_child(manager.get_queue)
+in_child(make().get_queue)
+manager.close()
+in_child(make().get_queue)
+""")
+    assert before == after == "ok"
+    assert "spawn" in inherited
+    assert "spawn" in new
