@@ -117,7 +117,9 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "policy": CommandSpec("policy", "app", "Compare scheduling policies on past requests."),
         "events": CommandSpec("events", "app", "Read and follow the event log."),
         "admin": CommandSpec(
-            "admin", "app", "Transfer leadership, take snapshots and upgrade the rules version."
+            "admin",
+            "app",
+            "Transfer leadership, take snapshots, apply settings and upgrade the rules.",
         ),
         "replica": CommandSpec("replica", "app", "List, add, remove and replace replicas."),
         "log": CommandSpec("log", "app", "Inspect or repair the Raft log of a stopped replica."),

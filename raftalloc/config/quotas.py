@@ -44,7 +44,6 @@ class QuotaFile:
     sections: tuple[Section, ...]
     defaults: Section
     deleted: Sequence[str]
-    source: Source
 
 
 def load_quota_file(path: Path) -> QuotaFile:
@@ -60,7 +59,7 @@ def load_quota_file(path: Path) -> QuotaFile:
         values = schema.validate(schema.QuotaFile, source)
         tables = values.get("quotas", {})
         sections = tuple(_section(source, name, ("quotas", name), tables[name]) for name in tables)
-    return QuotaFile(sections, quota_defaults(source, values), values.get("deleted", ()), source)
+    return QuotaFile(sections, quota_defaults(source, values), values.get("deleted", ()))
 
 
 def parse_limits(source: Source, limits: Mapping[str, Any]) -> tuple[Section, ...]:

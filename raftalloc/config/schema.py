@@ -40,6 +40,7 @@ _NOT_A_TABLE: Final = ("is not a table", "list its settings below it, one key pe
 _MESSAGES: Final = {
     "model_type": _NOT_A_TABLE,
     "dict_type": _NOT_A_TABLE,
+    "list_type": ("must be a list", 'use the form ["a", "b"]'),
     "missing": ("is required", "add it"),
 }
 

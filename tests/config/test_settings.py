@@ -100,19 +100,25 @@ def test_every_key_takes_effect_embedded(run):
 
 @pytest.mark.slow
 @pytest.mark.cluster
-def test_every_key_takes_effect_on_a_cluster(run, program):
+def test_every_key_takes_effect_on_a_cluster(run, monkeypatch):
     async def scenario():
         async with ResourceManager("local/group.toml") as manager:
             await check_every_key(manager)
 
     def cli(line):
-        done = subprocess.run([program("raftalloc"), *line.split()], capture_output=True, text=True)
+        done = subprocess.run(
+            [Path(sys.executable).with_name("raftalloc"), *line.split()],
+            capture_output=True,
+            text=True,
+        )
         assert done.returncode == 0, done.stderr
         return done.stdout + done.stderr
 
     cli(f"up --detach --replicas 1 --any-ports --config {split_files()}")
     try:
         run(scenario())
+        monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
+        assert "pydantic" not in cli("quota list")
         cli("admin apply-config limits.yaml")
         cli("quota update audit gpu=none memory=12")
         assert "removed: limit api_quota=50, limit cpu=6" in cli("quota set audit memory=1")

@@ -11,7 +11,7 @@ from raftalloc.client.model.quotas import (
     subtype_warnings,
     update_quota_node,
 )
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -125,7 +125,10 @@ async def fetch_defaults(quotas: QuotasService) -> quotas_pb2.Allowance:
 
 async def check_subtypes(usage: UsageService, nodes: Iterable[quotas_pb2.QuotaNode]) -> list[str]:
     """Return a warning for each limit on a kind of which the fleet has only subtypes."""
-    offered = [kind.kind for kind in (await usage.utilization()).kinds if kind.capacity]
+    try:
+        offered = [kind.kind for kind in (await usage.utilization()).kinds if kind.capacity]
+    except RaftallocError:
+        return []  # Advice must not make a completed change look as if it had failed.
     return [warning for node in nodes for warning in subtype_warnings(node, offered)]
 
 

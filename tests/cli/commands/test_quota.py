@@ -8,12 +8,23 @@ from dataclasses import fields
 import pytest
 
 from raftalloc.api.quota_fields import FIELDS
-from raftalloc.api.v1 import queue_pb2, quotas_pb2
+from raftalloc.api.v1 import queue_pb2, quotas_pb2, usage_pb2
 from raftalloc.cli.commands.quota.options import QuotaOptions
 from raftalloc.cli.output import Exit
 from raftalloc.client.model import quotas
 from raftalloc.core.model.quota_spec import QuotaSpec
 from raftalloc.errors import Rejected
+
+
+@pytest.fixture(autouse=True)
+def _empty_cluster(group):
+    def only_root(request):
+        if request.agent_type == "root":
+            return quotas_pb2.GetQuotaUsageResponse()
+        return Rejected("UNKNOWN_QUOTA", f"quota {request.agent_type} not found")
+
+    group.answer("GetQuotaUsage", only_root)
+    group.answer("Utilization", usage_pb2.UtilizationResponse())
 
 
 def known_quota(group) -> quotas_pb2.QuotaUsage:
@@ -92,7 +103,6 @@ def test_who_sets_a_time_is_told_where_nobody_ends_by_it(
 
 
 def test_a_quota_that_is_not_there_is_made_under_root(group, raftalloc):
-    group.answer("GetQuotaUsage", Rejected("UNKNOWN_QUOTA", "there is no quota auditor"))
     group.answer("ApplyQuotas", quotas_pb2.ApplyQuotasResponse(changed=1, index=9))
     assert raftalloc("quota", "set", "auditor", "cpu=16").exit_code == Exit.OK
     (node,) = group.only("ApplyQuotas").nodes
@@ -100,7 +110,6 @@ def test_a_quota_that_is_not_there_is_made_under_root(group, raftalloc):
 
 
 def test_a_name_alone_makes_a_group(group, raftalloc):
-    group.answer("GetQuotaUsage", Rejected("UNKNOWN_QUOTA", "there is no quota compliance"))
     group.answer("ApplyQuotas", quotas_pb2.ApplyQuotasResponse(changed=1, index=9))
     assert raftalloc("quota", "set", "compliance").exit_code == Exit.OK
     assert group.only("ApplyQuotas").nodes[0].name == "compliance"
@@ -215,7 +224,7 @@ def test_a_cluster_toml_is_a_quota_file_too(group, raftalloc, tmp_path):
     found = [line.split() for line in shown.splitlines()]
     assert ["root", "per", "agent", "cpu", "-", "2"] in found
     assert ["auditor", "limit", "cpu", "16", "3"] in found
-    (tmp_path / "cluster.toml").write_text(text.replace("max_cpu = 3", "max_cpu = 0.00001"))
+    (tmp_path / "cluster.toml").write_text(text.replace("max_cpu = 3", "max_cpu = -1"))
     refused = raftalloc("quota", "apply", "cluster.toml", "--yes")
     assert "cluster.toml:8: limits.agent_types.auditor.max_cpu: " in refused.stderr
     (tmp_path / "cluster.toml").write_text("[cluster]\nid = 'c'\n")
@@ -259,3 +268,10 @@ def test_what_is_handed_on_of_a_budget_is_shown_with_the_quota(group, raftalloc)
     rows = [line.split() for line in raftalloc("quota", "show", "auditor").stdout.splitlines()]
     assert ["7", "auditor", "boss_1", "gpu", "2h", "1h", "0", "-"] in rows
     assert ["9", "7", "boss_1", "gpu", "2h", "0h", "0", "ended"] in rows
+
+
+def test_set_reports_removed_limits_and_update_keeps_them(group, raftalloc):
+    known_quota(group)
+    assert "removed: limit cpu=16" in raftalloc("quota", "set", "auditor", "gpu=1").stdout
+    assert raftalloc("quota", "update", "auditor", "gpu=1").exit_code == Exit.OK
+    assert group.requests("ApplyQuotas")[-1].nodes[0].limits == {"cpu": 16_000, "gpu": 1000}

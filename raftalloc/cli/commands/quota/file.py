@@ -52,12 +52,9 @@ def build_request(
 
 
 def check_references(file: QuotaFile, current: QuotasByName) -> None:
-    """Raise ConfigError if the file names a parent or deletes a quota that does not exist."""
-    parents = {name: quota.parent for name, quota in current.items()}
-    for name in file.deleted:
-        if parents.pop(name, None) is None:
-            problem = f"quota {name!r:.64} not found"
-            raise file.source.error(("deleted",), problem, "remove it from the list")
+    """Raise ConfigError if a parent will not exist after the change, or forms a cycle."""
+    deleted = set(file.deleted)
+    parents = {name: quota.parent for name, quota in current.items() if name not in deleted}
     check_parents(file.sections, parents)
 
 
