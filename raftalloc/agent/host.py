@@ -141,6 +141,10 @@ def network_bytes(interfaces: Collection[str]) -> tuple[int, int] | None:
     return sum(each.bytes_recv for each in counters), sum(each.bytes_sent for each in counters)
 
 
+def process_ids() -> list[int]:
+    return psutil.pids()
+
+
 def process_start_ticks(pid: int) -> int:
     """Return a process's start time in clock ticks, or 0 if it is missing or a zombie."""
     try:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import psutil
+from raftalloc.agent import host
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -77,7 +77,7 @@ class Job:
             elif pid:
                 code = os.waitstatus_to_exitcode(status)
                 self.exit_code = code if code >= 0 else SIGNAL_EXIT_BASE - code
-        return self.exit_code is None or any(map(self._is_member, psutil.pids()))
+        return self.exit_code is None or any(map(self._is_member, host.process_ids()))
 
     def close(self) -> None:
         """Kill whatever is left, and take the terminal back."""
@@ -86,11 +86,8 @@ class Job:
 
     def _is_member(self, pid: int) -> bool:
         try:
-            return (
-                os.getpgid(pid) == self._pid
-                and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-            )
-        except (OSError, psutil.Error):
+            return os.getpgid(pid) == self._pid and host.process_start_ticks(pid) != 0
+        except OSError:
             return False
 
     def _on_stop(self, signum: int) -> None:

@@ -14,8 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final
 
-import psutil
-
+from raftalloc.agent.host import process_start_ticks
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.loop_thread import LoopThread
@@ -147,7 +146,7 @@ def _warn_about_local_cluster() -> None:
     directory = find_local_directory()
     try:
         record = json.loads((directory / "run.json").read_text(encoding="utf-8"))
-        is_running = any(psutil.pid_exists(row["pid"]) for row in record["replicas"].values())
+        is_running = any(process_start_ticks(row["pid"]) for row in record["replicas"].values())
         config_path = record["config"]
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return
