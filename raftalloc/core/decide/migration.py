@@ -234,7 +234,7 @@ def _place_draw(
     if rejection := check_replacement(state, row, demand):
         return rejection
     placement = draw_placement(state, queued, demand)
-    if allowed_nodes is not None and not allowed_nodes[placement.node]:
+    if allowed_nodes is not None and placement.node >= 0 and not allowed_nodes[placement.node]:
         allocation_id = str(state.allocations.get(row, "id"))
         return Rejection(rejections.NOT_MIGRATABLE, "reservation_id", allocation_id)
     return queued, placement

@@ -19,13 +19,15 @@ class Rejection:
     """The reason a command was rejected.
 
     `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
-    marks an amount of that kind in canonical units.
+    marks an amount of that kind in canonical units. `lost_nodes` names the lost nodes that tie up a quota. It is
+    added to replies and never stored.
     """
 
     code: str
     field: str = ""
     subject: str = ""
     numbers: tuple[tuple[str, int], ...] = ()
+    lost_nodes: str = ""
 
     def number(self, name: str) -> int:
         """Return the number called `name`, or 0."""
@@ -553,7 +555,7 @@ SPECS: Final = (
         variants=(
             Variant(
                 "resources",
-                "the capacity of reservation {id} on {subject} is still used by allocations that are being preempted or migrated",
+                "the capacity of reservation {id} on {subject} is still used by preempted or migrating allocations",
                 "try again after their grace period",
             ),
         ),
@@ -791,6 +793,9 @@ def describe(rejection: Rejection) -> str:
             values["kind"] = kind
     values["supplier"] = "provider" if kind_scope(rejection.subject) == PROVIDER else "node"
     template, _ = _select_wording(rejection)
+    if rejection.lost_nodes:
+        values["lost_nodes"] = rejection.lost_nodes
+        template += "; this includes allocations on lost {lost_nodes}"
     return _PLURAL_AFTER_ONE.sub(r"1 \1", template.format_map(values))
 
 
@@ -799,6 +804,11 @@ def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:
     _, remedy = _select_wording(rejection)
     if _exceeds_whole_limit(rejection):
         return "request less or raise the quota" if rejection.code == QUOTA_EXCEEDED else remedy
+    if rejection.lost_nodes:
+        return (
+            "release them, or have an operator run `raftalloc allocation terminate` or "
+            "`raftalloc queue set --lost-timeout`"
+        )
     if may_wait and _BY_CODE[rejection.code].waiting_helps and rejection.field != TERMS:
         return f"set `wait` to queue the request; otherwise {remedy}"
     return remedy

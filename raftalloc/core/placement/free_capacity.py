@@ -22,12 +22,14 @@ class Placement:
         suppliers: Fleet row for each resource column.
         devices: `(device number, units)` pairs.
         alternative: The 1-based alternative used, or 0 for the primary demand.
+        end_ms: The end that a reservation imposes on a request without a duration, or 0.
     """
 
     node: int
     suppliers: dict[int, int]
     devices: tuple[tuple[int, int], ...]
     alternative: int = 0
+    end_ms: int = 0
 
 
 class FreeCapacity:
@@ -37,6 +39,7 @@ class FreeCapacity:
         "device_free",
         "fragmentation_memo",
         "free",
+        "is_end_imposed",
         "label_counts",
         "members_by_node",
         "planned",
@@ -56,6 +59,8 @@ class FreeCapacity:
         self.score = state.fleet.matrix.score
         self.weights = state.fleet.matrix.weights
         self.device_free = state.fleet.device_free
+        # If set, planned starts after the end of a member count as well.
+        self.is_end_imposed = False
         # Amounts tentatively placed, by column.
         self.planned: dict[int, int] = {}
         # Allocations by row for some labels, in place of the live counts.
@@ -71,6 +76,7 @@ class FreeCapacity:
         clone.planned_starts = self.planned_starts
         clone.free = self.free.copy(order="F")
         clone.score = self.score.copy()
+        clone.is_end_imposed = self.is_end_imposed
         clone.weights = self.weights
         clone.device_free = self.device_free.copy()
         clone.label_counts = self.label_counts

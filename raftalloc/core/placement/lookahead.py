@@ -120,4 +120,6 @@ def _points_to_check(
     if planned_starts or (
         capacity.planned_starts is not None and state.reservations.any_upcoming()
     ):
-        yield from time_points(state, row, planned_starts, until_ms=end_ms)
+        yield from time_points(
+            state, row, planned_starts, until_ms=end_ms, all_plans=capacity.is_end_imposed
+        )

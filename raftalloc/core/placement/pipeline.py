@@ -12,7 +12,7 @@ from raftalloc.core.model.commands import FIRST_FIT, SPREAD, WORST_FIT
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
-from raftalloc.core.placement.lookahead import fit_for_duration, free_until
+from raftalloc.core.placement.lookahead import exclude_booked, fit_for_duration, free_until
 from raftalloc.core.placement.scorers import cheapest_row, score_nodes
 from raftalloc.core.placement.topology import count_soft_violations
 from raftalloc.core.state.fleet import Mask
@@ -43,6 +43,8 @@ def place(
     mask = feasible_nodes(state, capacity, demand)
     if allowed_nodes is not None:
         mask &= allowed_nodes
+    if state.reservations.any_upcoming():
+        exclude_booked(state, capacity, demand, end_ms, mask)
     while True:
         row = choose_node(state, capacity, demand, mask)
         if row < 0:

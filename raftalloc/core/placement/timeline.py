@@ -189,18 +189,23 @@ class TimePoint(NamedTuple):
 
 
 def time_points(
-    state: State, row: int, planned_starts: Sequence[PlannedStart], *, until_ms: int
+    state: State,
+    row: int,
+    planned_starts: Sequence[PlannedStart],
+    *,
+    until_ms: int,
+    all_plans: bool,
 ) -> Iterator[TimePoint]:
     """Yield the lowest points of a row's capacity before `until_ms` (0 for no end).
 
     There is one for each planned start, and one for the reservations that start between successive
     starts and ends of plans. A start held by a preemptor is checked even if it is later, and assumes
-    that its victims have ended.
+    that its victims have ended. With `all_plans`, `until_ms` applies only to reservations.
     """
     held = dict.fromkeys(planned.event.start_ms for planned in planned_starts if planned.event.held)
     starts = dict.fromkeys(planned.event.start_ms for planned in planned_starts)
     for time_ms in starts:
-        has_ended = 0 < until_ms <= time_ms
+        has_ended = 0 < until_ms <= time_ms and not all_plans
         if has_ended and time_ms not in held:
             continue
         active = [planned for planned in planned_starts if planned.is_active(time_ms)]

@@ -49,11 +49,11 @@ from raftalloc.core.placement.topology import lacks_affinity_target, unknown_att
 from raftalloc.core.query import explain
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler.feasibility import (
-    build_charge,
     compile_request,
     end_time_ms,
     request_options,
 )
+from raftalloc.core.scheduler.imposed_end import shortest_run
 from raftalloc.core.scheduler.rejections import find_throttled_node
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
@@ -128,7 +128,7 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
     members = (queued.terms.gang_min or queued.count) if queued.gang else 1
     sets: list[tuple[Blocker, ...]] = []
     changes: list[Change] = []
-    for blocker, change in _quota_blockers(state, queued, demand, members):
+    for blocker, change in _quota_blockers(state, queued, demand, members, allowed_nodes):
         sets.append((blocker,))
         changes.append(change)
     providers = provider_shortages(state, demand)
@@ -146,7 +146,9 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
     elif demand.node_parts or not providers:
         # Leave out providers if already reported above. Otherwise they also bound the gang size.
         rest = replace(demand, provider_parts=()) if providers else demand
-        found = _size_and_duration_blockers(state, queued, rest, members, allowed_nodes)
+        found = _size_and_duration_blockers(
+            state, shortest_run(state, queued), rest, members, allowed_nodes
+        )
         is_throttled = find_throttled_node(state, rest, members, allowed_nodes) >= 0
         throttled = (Blocker(rejections.NODE_THROTTLED, "", "", 1, 0),) if is_throttled else ()
         sets += [each + throttled for each, _ in found]
@@ -165,12 +167,11 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
 
 
 def _quota_blockers(
-    state: State, queued: Queued, demand: Demand, members: int
+    state: State, queued: Queued, demand: Demand, members: int, allowed_nodes: Mask | None
 ) -> list[tuple[Blocker, Change]]:
     """Return a blocker and a remedy for each violated quota rule, from the leaf up."""
-    charge = build_charge(queued, demand, members, end_time_ms(state, queued))
     found = []
-    for shortfall in checks.find_shortfalls(state, charge):
+    for shortfall in explain.quota_shortfalls(state, queued, demand, members, allowed_nodes):
         blocker = checks.to_blocker(state, shortfall)
         missing = min(shortfall.requested - shortfall.free, NUMBER_MAX)
         action = RAISE_BUDGET if shortfall.rule in checks.BUDGET_RULES else RAISE_QUOTA

@@ -15,7 +15,7 @@ from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.fairshare import drf
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, Origin
-from raftalloc.core.model.events import Promised, Queued
+from raftalloc.core.model.events import NODE_LOST, Promised, Queued
 from raftalloc.core.model.records import (
     FITS_NOW,
     MUST_WAIT,
@@ -25,11 +25,13 @@ from raftalloc.core.model.records import (
     Explanation,
 )
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import node_filters
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import fit_for_duration
 from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
+from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
 from raftalloc.core.quota import adjustment, checks
 from raftalloc.core.quota.burst import burst_remaining_ms
 from raftalloc.core.scheduler import backfill, ordering
@@ -48,6 +50,7 @@ from raftalloc.core.scheduler.feasibility import (
 )
 from raftalloc.core.scheduler.from_reservation import check_draw, draw_placement
 from raftalloc.core.scheduler.held import check_held
+from raftalloc.core.scheduler.imposed_end import shortest_run
 from raftalloc.core.scheduler.rejections import max_gpu_available
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.planned_starts import PlannedStart, build_planned_start
@@ -113,9 +116,11 @@ def explain_queued(
     if queued.reservation_id:
         return _explain_draw(state, queued, demand)
     members = (queued.terms.gang_min or queued.count) if queued.gang else 1
-    excluded, feasible = _count_exclusions(state, queued, demand, allowed_nodes)
+    excluded, feasible = _count_exclusions(
+        state, shortest_run(state, queued), demand, allowed_nodes
+    )
     blockers = [
-        *_quota_blockers(state, queued, demand, members),
+        *_quota_blockers(state, queued, demand, members, allowed_nodes),
         *_provider_blockers(state, demand),
     ]
     if demand.node_parts and not feasible:
@@ -142,7 +147,11 @@ def explain_queued(
         explanation = Explanation(
             FITS_NOW, (), nodes, excluded, feasible, chosen, position, result[0].alternative
         )
-        return replace(explanation, bursts=_bursts(state, queued, demand, result))
+        return replace(
+            explanation,
+            bursts=_bursts(state, queued, demand, result),
+            imposed_end_ms=result[0].end_ms,
+        )
     impossible = check_satisfiable(state, queued, demand) or _check_attributes(state, demand)
     if allowed_nodes is None and (held := check_held(state, queued, demand, extra_starts)):
         rule = result.shortfall.rule if result.held_for and result.shortfall else ""
@@ -210,11 +219,35 @@ def _explain_draw(state: State, queued: Queued, demand: Demand) -> Explanation:
     return replace(explanation, verdict=NEVER_FITS, never=blocked) if permanent else explanation
 
 
-def _quota_blockers(state: State, queued: Queued, demand: Demand, members: int) -> list[Blocker]:
-    charge = build_charge(queued, demand, members, end_time_ms(state, queued))
-    return [
-        checks.to_blocker(state, shortfall) for shortfall in checks.find_shortfalls(state, charge)
-    ]
+def quota_shortfalls(
+    state: State, queued: Queued, demand: Demand, members: int, allowed_nodes: Mask | None
+) -> list[checks.Shortfall]:
+    """Return the quota rules that block a request even with an imposed end."""
+    if allowed_nodes is not None and state.rules_version >= RULES_2:
+        return []  # A migration is already charged.
+    found, shortened = (
+        list(
+            checks.find_shortfalls(
+                state, build_charge(run, demand, members, end_time_ms(state, run))
+            )
+        )
+        for run in (queued, shortest_run(state, queued))
+    )
+    return shortened if found else []
+
+
+def _quota_blockers(
+    state: State, queued: Queued, demand: Demand, members: int, allowed_nodes: Mask | None
+) -> list[Blocker]:
+    """Return the violated rules, then the lost nodes whose allocations count against them."""
+    shortfalls = quota_shortfalls(state, queued, demand, members, allowed_nodes)
+    blockers = [checks.to_blocker(state, shortfall) for shortfall in shortfalls]
+    lost = {}
+    for each in (each for each in blockers if each.code == rejections.QUOTA_EXCEEDED):
+        agent_id = queued.agent_id if each.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS) else ""
+        for node_id, usage in usage_on_lost_nodes(state, each.subject, each.kind, agent_id):
+            lost[node_id, each.kind] = Blocker(NODE_LOST, node_id, each.kind, usage, 0)
+    return [*blockers, *lost.values()]
 
 
 def _provider_blockers(state: State, demand: Demand) -> list[Blocker]:

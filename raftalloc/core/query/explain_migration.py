@@ -9,10 +9,24 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
-from raftalloc.core.decide.migration import build_replacement_request, check_migratable, target_mask
+from raftalloc.core.decide.migration import (
+    build_replacement_request,
+    check_migratable,
+    place_replacement,
+    shared_providers,
+    target_mask,
+)
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.records import MUST_WAIT, READY, Blocker, BlockerSets, Change, Explanation
+from raftalloc.core.model.records import (
+    FITS_NOW,
+    MUST_WAIT,
+    READY,
+    Blocker,
+    BlockerSets,
+    Change,
+    Explanation,
+)
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain import explain_queued
@@ -50,9 +64,15 @@ def explain_move(
     if rejection is not None:
         return MigrationExplanation(request, *_explain_rejection(state, rejection))
     allowed_nodes = target_mask(state, source_row, to)
+    if reservation_id := state.allocations.get(row, "reservation_id"):
+        request = replace(request, reservation_id=reservation_id)
+        return MigrationExplanation(request, *_explain_draw(state, row, allowed_nodes))
+    shared = shared_providers(state, row)
+    needed = tuple(pair for pair in request.demand if state.kinds.column(pair[0]) not in shared)
+    moving = replace(request, demand=needed)
     explanation, analysis = (
-        explain_queued(state, request, allowed_nodes=allowed_nodes),
-        find_blocker_sets(state, request, allowed_nodes),
+        explain_queued(state, moving, allowed_nodes=allowed_nodes),
+        find_blocker_sets(state, moving, allowed_nodes),
     )
     sets = tuple(
         tuple(_with_node_id(blocker, node_id) for blocker in blockers) for blockers in analysis.sets
@@ -62,6 +82,15 @@ def explain_move(
         blockers=tuple(_with_node_id(blocker, node_id) for blocker in explanation.blockers),
     )
     return MigrationExplanation(request, explanation, replace(analysis, sets=sets), allowed_nodes)
+
+
+def _explain_draw(state: State, row: int, allowed_nodes: Mask) -> tuple[Explanation, BlockerSets]:
+    """Explain a draw that follows its reservation, and so has no choice of node."""
+    result = place_replacement(state, row, allowed_nodes)
+    if isinstance(result, Rejection):
+        return _explain_rejection(state, result)
+    (chosen,) = state.fleet.ids_for_rows([result[1].node])
+    return Explanation(FITS_NOW, (), state.fleet.node_count, (), 1, chosen, 0), BlockerSets((), ())
 
 
 def _with_node_id(blocker: Blocker, node_id: str) -> Blocker:

@@ -13,22 +13,37 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, CommandEnvelope
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.topology import unknown_attributes
+from raftalloc.core.query.lost_nodes import NODES_NAMED_MAX, usage_on_lost_nodes
 from raftalloc.core.state.root import State
 
 
 def add_rejection_details(
     state: State, envelope: CommandEnvelope, rejection: Rejection
 ) -> Rejection:
-    """Name the missing node attribute or the owning principal, if that is the cause."""
+    """Name the missing node attribute, owning principal or lost nodes that are the cause."""
     work.spend()
     command = envelope.command
     if rejection.code == rejections.WRONG_OWNER and rejection.field != rejections.HOLDER:
         return _with_owner(state, envelope.origin.principal, rejection)
+    if rejection.code == rejections.QUOTA_EXCEEDED and state.fleet.lost_ms:
+        return _with_lost_nodes(state, getattr(command, "agent_id", ""), rejection)
     if (rejection.code, rejection.field) == (rejections.NO_CAPACITY, "resources"):
         unknown = unknown_attributes(state, command.terms) if isinstance(command, Allocate) else ()
         if unknown:
             return replace(rejection, field=rejections.TERMS, subject=unknown[0])
     return rejection
+
+
+def _with_lost_nodes(state: State, agent_id: str, rejection: Rejection) -> Rejection:
+    kind = next((name.partition(".")[2] for name, _ in rejection.numbers if "." in name), "")
+    agent_id = agent_id if rejection.field.startswith("agent_id") else ""
+    nodes = [node for node, _ in usage_on_lost_nodes(state, rejection.subject, kind, agent_id)]
+    if not nodes:
+        return rejection
+    names = ("node " if len(nodes) == 1 else "nodes ") + ", ".join(nodes[:NODES_NAMED_MAX])
+    if len(nodes) > NODES_NAMED_MAX:
+        names += f" and {len(nodes) - NODES_NAMED_MAX} more"
+    return replace(rejection, lost_nodes=names)
 
 
 def _with_owner(state: State, caller: str, rejection: Rejection) -> Rejection:

@@ -61,6 +61,7 @@ class Charge:
         request_id: The pending request, whose own preemption claim is ignored, or 0.
         priority: Determines burst eligibility. A negative value disables bursting.
         extends_ms: The duration of the allocation that this charge extends, or 0.
+        is_end_imposed: Whether `until_ms` comes from a reservation and not from the request.
     """
 
     agent_type: str
@@ -72,6 +73,7 @@ class Charge:
     token: str = ""
     priority: int = -1
     extends_ms: int = 0
+    is_end_imposed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,6 +273,8 @@ def check_budgets(state: State, charge: Charge, chain: list[int]) -> Iterator[Sh
         for account in state.budgets.by_row.get(row, ()) if row not in state.quotas.soft else ():
             amount, budget = requested.get(account.column, 0) * charge.members, account.budget
             span_ms = max(1, charge.until_ms - state.now_ms)
+            if charge.is_end_imposed:
+                span_ms = budget.longest_ms if commitments.applies(state, budget.kind) else 1
             needed = -(-amount * min(span_ms, budget.longest_ms) // SECOND_MS)
             if charge.extends_ms > budget.longest_ms and commitments.applies(state, budget.kind):
                 needed = 0  # The allocation already commits every period.

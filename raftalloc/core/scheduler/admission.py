@@ -40,7 +40,7 @@ from raftalloc.core.placement.devices import fits_devices
 from raftalloc.core.placement.fragmentation import typical_shapes
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.quota import checks
-from raftalloc.core.scheduler import backfill, ordering, pruning
+from raftalloc.core.scheduler import backfill, imposed_end, ordering, pruning
 from raftalloc.core.scheduler.feasibility import Blocked, compile_request, end_time_ms, try_start
 from raftalloc.core.scheduler.requeue import build_requeue_spec
 from raftalloc.core.state import queue_buckets
@@ -88,7 +88,7 @@ def build_grant(
     state: State, queued: Queued, placement: Placement, member: int, waited_ms: int
 ) -> Granted:
     """Build the `Granted` event for one member."""
-    end_ms = end_time_ms(state, queued)
+    end_ms = placement.end_ms or end_time_ms(state, queued)
     if queued.reservation_id:
         window_end = state.reservations.by_id[queued.reservation_id].event.end_ms
         end_ms = min(end_ms, window_end) if end_ms else window_end
@@ -303,6 +303,7 @@ class _Cursor:
     request_id: int
     remaining: Iterator[int]
     shortest_ms: int
+    is_open_ended_blocked: bool = False
 
 
 class BucketCursors:
@@ -332,6 +333,7 @@ class BucketCursors:
         assert cursor is not None, "the bucket has no cursor"
         if blocker is not None:
             cursor.shortest_ms = min(cursor.shortest_ms, _duration_ms(queued))
+            cursor.is_open_ended_blocked |= not queued.duration_ms
         return self._next_shorter(cursor)
 
     def reset(self) -> None:
@@ -372,7 +374,10 @@ class BucketCursors:
     def _next_shorter(self, cursor: _Cursor) -> Blocked | None:
         requests = self._state.queue.requests
         for request_id in cursor.remaining:
-            if _duration_ms(requests[request_id].queued) < cursor.shortest_ms:
+            queued = requests[request_id].queued
+            if _duration_ms(queued) < cursor.shortest_ms or (
+                not cursor.is_open_ended_blocked and imposed_end.applies(self._state, queued)
+            ):
                 cursor.request_id = request_id
                 self._state.queue.buckets.set_candidate(cursor.bucket.slot, request_id)
                 return None

@@ -7,7 +7,7 @@ suffice.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from raftalloc.core.model.commands import CRITICAL
@@ -23,7 +23,7 @@ from raftalloc.core.placement.pipeline import place
 from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
 from raftalloc.core.quota.claims import claimed_quota
-from raftalloc.core.scheduler import ordering, planned_quota
+from raftalloc.core.scheduler import imposed_end, ordering, planned_quota
 from raftalloc.core.scheduler.planned_topology import exclude_planned_domains
 from raftalloc.core.scheduler.rejections import (
     capacity_rejection,
@@ -164,6 +164,42 @@ def try_around(
     plans: Sequence[PlannedStart],
 ) -> list[Placement] | Blocked:
     """Try each option on `capacity`, respecting the quota and topology needs of `plans`."""
+    return _try_with_imposed_end(
+        state, capacity, queued, lambda run: _try_options(state, capacity, run, demand, plans)
+    )
+
+
+def _try_with_imposed_end(
+    state: State,
+    capacity: FreeCapacity,
+    queued: Queued,
+    attempt: Callable[[Queued], list[Placement] | Blocked],
+) -> list[Placement] | Blocked:
+    """Attempt a request as it is, then until a distant reservation if it has no duration."""
+    unlimited = attempt(queued)
+    if not isinstance(unlimited, Blocked) or not imposed_end.applies(state, queued):
+        return unlimited
+    capacity.is_end_imposed = True
+    run = imposed_end.shortest_run(state, queued)
+    result = attempt(run)
+    if not isinstance(result, Blocked):
+        run = imposed_end.longest_run(state, run, lambda each: isinstance(attempt(each), Blocked))
+        result = attempt(run)
+    capacity.is_end_imposed = False
+    if not isinstance(result, Blocked):
+        return [replace(each, end_ms=end_time_ms(state, run)) for each in result]
+    if result.shortfall is not None and result.shortfall.rule == checks.BUDGET:
+        return replace(unlimited, has_other_causes=True)  # The budget may bar only the fallback.
+    return result
+
+
+def _try_options(
+    state: State,
+    capacity: FreeCapacity,
+    queued: Queued,
+    demand: Demand,
+    plans: Sequence[PlannedStart],
+) -> list[Placement] | Blocked:
     narrowed = exclude_planned_domains(state, capacity, queued, plans)
     capacity = narrowed or capacity
     result = _try_option(state, capacity, queued, demand, plans)
@@ -185,8 +221,13 @@ def try_relocate(
         return blocked
     capacity = FreeCapacity(state)
     capacity.planned_starts = state.planned_starts
-    placement = place(state, capacity, demand, end_time_ms(state, queued), allowed_nodes)
-    return placement or Blocked(queue_buckets.CAPACITY, 1)
+
+    def attempt(run: Queued) -> list[Placement] | Blocked:
+        placement = place(state, capacity, demand, end_time_ms(state, run), allowed_nodes)
+        return [placement] if placement else Blocked(queue_buckets.CAPACITY, 1)
+
+    result = _try_with_imposed_end(state, capacity, queued, attempt)
+    return result if isinstance(result, Blocked) else result[0]
 
 
 def _try_option(
@@ -309,6 +350,7 @@ def build_charge(queued: Queued, demand: Demand, members: int, until_ms: int) ->
         queued.request_id,
         queued.terms.budget,
         queued.priority,
+        is_end_imposed=isinstance(queued, imposed_end.Shortened),
     )
 
 

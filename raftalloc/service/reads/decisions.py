@@ -13,9 +13,11 @@ from raftalloc.core import machine
 from raftalloc.core.codec import entries
 from raftalloc.core.decide.allocations import build_ended_event, to_queued
 from raftalloc.core.decide.migration import build_replacement_request
+from raftalloc.core.decide.reservations import end_reservation
 from raftalloc.core.evolve.dispatch import evolve
-from raftalloc.core.model.commands import Allocate, Drain, Migrate
+from raftalloc.core.model.commands import Allocate, Drain, Migrate, Origin
 from raftalloc.core.model.events import (
+    CANCELLED,
     CORDONED,
     PREEMPTED,
     READY,
@@ -90,6 +92,7 @@ def explain_decision(state: State, block: entries.Block, sequence: int) -> Decis
     result = (
         _explain_migration(state, events[decision_sequence].event, envelope)
         or _explain_enforcement(state, item.event)
+        or _explain_reservation_victim(state, item.event)
         or _explain_admission(state, item.event, envelope)
     )
     if result is None or not isinstance(item.event, DECISION_EVENTS):
@@ -151,6 +154,29 @@ def _explain_enforcement(state: State, event: Event) -> Decision | None:
     evolve(state, build_ended_event(state, row, PREEMPTED))
     explanation = explain_queued(state, request)
     return Decision(event, request, explanation, find_blocker_sets(state, request), quota=quota)
+
+
+def _explain_reservation_victim(state: State, event: Event) -> Decision | None:
+    """Explain a preemption for a reservation, as if its resources were being requested."""
+    if not isinstance(event, Preempting) or event.preemptor not in state.reservations.by_id:
+        return None
+    reservation = state.reservations.by_id[event.preemptor]
+    booking = reservation.event
+    for ending in end_reservation(state, reservation, CANCELLED):
+        evolve(state, ending)
+    command = Allocate(
+        booking.agent_id,
+        booking.agent_type,
+        booking.workflow_id,
+        booking.priority,
+        booking.demand,
+        booking.gpu_models,
+        booking.constraints,
+        duration_ms=booking.end_ms - state.now_ms,
+    )
+    request = to_queued(state, command, Origin(booking.principal))
+    explanation, blockers = explain_queued(state, request), find_blocker_sets(state, request)
+    return Decision(event, replace(request, reservation_id=event.preemptor), explanation, blockers)
 
 
 def _migration_source(state: State, live: Allocation, command: Command | None) -> str:

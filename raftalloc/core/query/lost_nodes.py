@@ -1,0 +1,35 @@
+"""Find the quota that is tied up on lost nodes, for rejections and explanations."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from raftalloc.core import work
+from raftalloc.core.state.root import State
+
+NODES_NAMED_MAX = 3
+
+
+def usage_on_lost_nodes(
+    state: State, quota: str, kind: str, agent_id: str = ""
+) -> list[tuple[str, int]]:
+    """Return `(node or provider, usage)` for a quota or one of its agents, largest first.
+
+    An empty `kind` counts allocations.
+    """
+    allocations, quota_row, column = (
+        state.allocations,
+        state.quotas.row(quota),
+        state.kinds.column(kind),
+    )
+    usage: Counter[str] = Counter()
+    for node in sorted(state.fleet.lost_ms):
+        for row in work.counted(allocations.supplier_index.rows(node), 5):
+            if (
+                state.quotas.in_subtree(allocations.get(row, "quota"), quota_row)
+                and agent_id in ("", state.strings.text(allocations.get(row, "agent")))
+                and not state.is_uncharged(row)
+            ):
+                amounts = (amount for each, amount, _ in allocations.parts(row) if each == column)
+                usage[state.fleet.ids[node]] += sum(amounts) if kind else 1
+    return (+usage).most_common()
