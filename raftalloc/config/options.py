@@ -96,6 +96,7 @@ class Queue:
     past_weight: int = option(0, low=0, high=100_000)
     cpu_threshold: int = option(0, low=0, high=100)
     memory_threshold: int = option(0, low=0, high=100)
+    lost_timeout_ms: int = option(0, low=0, high=366 * _DAY_MS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +104,7 @@ class Roles:
     """The principals that hold each role, separated by commas. `*` matches all."""
 
     non_preemptible: str = option("local")
+    operator: str = option("local")
 
 
 @dataclass(frozen=True, slots=True)

@@ -119,6 +119,20 @@ class FleetMixin(ManagerBase):
         )
         return await self.client.allocator.migrate(request)
 
+    async def terminate(self, allocation_id: int, *, reason: str) -> None:
+        """End an allocation at once, whoever owns it.
+
+        Args:
+            allocation_id: The allocation to end.
+            reason: One line of up to 256 characters, recorded with the caller's principal.
+
+        Raises:
+            Forbidden: The caller is not listed in `roles.operator`.
+            Rejected: The allocation is unknown or has ended.
+        """
+        request = allocator_pb2.TerminateRequest(allocation_id=allocation_id, reason=reason)
+        await self.client.allocator.terminate(request)
+
     async def rebalance(self, *, max_moves: int = 10, apply: bool = False) -> Plan:
         """Plan migrations that even out node utilization, and optionally start them.
 

@@ -54,6 +54,7 @@ class SchedulingMixin(ManagerBase):
             cpu_threshold: Measured CPU use, in percent, above which a node accepts only critical
                 work; 0 turns it off. See docs/concepts/placement.md.
             memory_threshold: The same for memory.
+            lost_timeout: Duration after which the allocations on a lost node end; 0 means never.
 
         Returns:
             All settings after the update, with durations in seconds.

@@ -131,6 +131,7 @@ class SyncResourceManager:
     explain = _blocking(ResourceManager.explain)
     what_if = _blocking(ResourceManager.what_if)
     migrate = _blocking(ResourceManager.migrate)
+    terminate = _blocking(ResourceManager.terminate)
     rebalance = _blocking(ResourceManager.rebalance)
     get_allocation_history = _blocking(ResourceManager.get_allocation_history)
     register_node = _blocking(ResourceManager.register_node)

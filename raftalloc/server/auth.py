@@ -22,9 +22,18 @@ ALL_PRINCIPALS: Final = "*"
 class Roles:
     """The principals that hold each role."""
 
-    def __init__(self, non_preemptible: str = ALL_PRINCIPALS) -> None:
-        """Parse a comma-separated list of principals. `*` matches all."""
+    def __init__(self, non_preemptible: str = ALL_PRINCIPALS, operator: str = "") -> None:
+        """Parse comma-separated lists of principals. `*` matches all."""
         self._non_preemptible = frozenset(name.strip() for name in non_preemptible.split(","))
+        self._operators = frozenset(name.strip() for name in operator.split(","))
+
+    def check_operator(self, principal: str) -> None:
+        """Raise Forbidden unless the principal may end other principals' allocations."""
+        if self._operators.isdisjoint((principal, ALL_PRINCIPALS)):
+            raise Forbidden(
+                f"principal {principal} may not terminate allocations; release your own instead, "
+                f"or add {principal} to [roles] operator on every replica"
+            )
 
     def check(
         self,

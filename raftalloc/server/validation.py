@@ -77,6 +77,18 @@ def required_name(field: str, value: str) -> str:
     return optional_name(field, value)
 
 
+def required_line(field: str, value: str, length_max: int = 256) -> str:
+    """Check free text that is stored in the log and shown in terminals."""
+    remedy = f"give one line of up to {length_max} printable characters"
+    if not value.strip():
+        raise InvalidRequest(field, "is required", remedy)
+    if len(value) > length_max:
+        raise InvalidRequest(field, f"has {len(value)} characters", remedy)
+    if not value.isprintable():
+        raise InvalidRequest(field, "contains a line break or an unprintable character", remedy)
+    return value
+
+
 def max_items(field: str, values: Sized, limit: int) -> None:
     if len(values) > limit:
         raise InvalidRequest(field, f"has too many items ({len(values)})", f"send at most {limit}")

@@ -73,6 +73,7 @@ class GaugeSample:
     quotas_bursting: int = 0
     rate_limits: tuple[ProviderSample, ...] = ()
     nodes_throttled: int = 0
+    reservations_at_risk: int = 0
 
 
 # Unlabelled gauges: (name, help, `GaugeSample` field).
@@ -159,6 +160,11 @@ _UNLABELLED_GAUGES: Final = (
         "raftalloc_nodes_throttled",
         "Nodes that accept only critical work because of their measured CPU or memory use.",
         "nodes_throttled",
+    ),
+    (
+        "raftalloc_reservations_at_risk",
+        "Reservations that lack a node or provider and are being retried.",
+        "reservations_at_risk",
     ),
 )
 _RATE_LIMIT_GAUGES: Final = (

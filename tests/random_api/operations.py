@@ -221,6 +221,14 @@ async def migrate(world, rng):
         await world.manager.migrate(allocation.id, deadline=1)
 
 
+@operation(emits="Terminated")
+async def terminate(world, rng):
+    single = ResourceRequest(agent_id=agent(rng), resources={"cpu": 0.5}, duration=2)
+    granted = world.record([await world.manager.allocate_resources(single)])
+    for allocation in (*granted, *recent(rng, world.allocations)):
+        await world.manager.terminate(allocation.id, reason="stuck")
+
+
 @operation(fast_path=False)
 async def rebalance(world, rng):
     await world.manager.rebalance(max_moves=2, apply=rng.random() < 0.5)
@@ -358,6 +366,7 @@ async def set_queue(world, rng):
         reclaim=rng.choice(["none", "own", "fair"]),
         grace=rng.choice([0, 0.1]),
         cpu_threshold=rng.choice([0, 80]),
+        lost_timeout=rng.choice([0, 0.2]),
         min_run=0,
     )
 

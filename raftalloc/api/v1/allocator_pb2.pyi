@@ -276,6 +276,11 @@ class Granted(_message.Message):
 
     ALLOCATIONS_FIELD_NUMBER: _builtins.int
     QUEUED_FIELD_NUMBER: _builtins.int
+    IMPOSED_END_MS_FIELD_NUMBER: _builtins.int
+    imposed_end_ms: _builtins.int
+    """If the request has no duration but a reservation needs its resources, the earliest `ends_ms`
+    of the allocations. Otherwise 0.
+    """
     @_builtins.property
     def allocations(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Allocation]:
         """All granted members."""
@@ -289,10 +294,11 @@ class Granted(_message.Message):
         *,
         allocations: _abc.Iterable[_types_pb2.Allocation] | None = ...,
         queued: Global___Queued | None = ...,
+        imposed_end_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["queued", b"queued"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations", b"allocations", "queued", b"queued"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations", b"allocations", "imposed_end_ms", b"imposed_end_ms", "queued", b"queued"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -877,6 +883,55 @@ class MigrateResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MigrateResponse: _TypeAlias = MigrateResponse  # noqa: Y015
+
+@_typing.final
+class TerminateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ALLOCATION_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    allocation_id: _builtins.int
+    reason: _builtins.str
+    """Required. One line of up to 256 characters, recorded in the `Terminated` event."""
+    @_builtins.property
+    def idempotency(self) -> _types_pb2.Idempotency:
+        """Optional. Makes the call safe to retry."""
+
+    def __init__(
+        self,
+        *,
+        allocation_id: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        idempotency: _types_pb2.Idempotency | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "idempotency", b"idempotency", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TerminateRequest: _TypeAlias = TerminateRequest  # noqa: Y015
+
+@_typing.final
+class TerminateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """The log index of the decision."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TerminateResponse: _TypeAlias = TerminateResponse  # noqa: Y015
 
 @_typing.final
 class ReleaseRequest(_message.Message):
@@ -1483,6 +1538,7 @@ class ExplainResponse(_message.Message):
     RULES_FIELD_NUMBER: _builtins.int
     NEVER_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
+    IMPOSED_END_MS_FIELD_NUMBER: _builtins.int
     verdict: Global___ExplainResponse.Verdict.ValueType
     nodes_count: _builtins.int
     """The number of nodes in the fleet."""
@@ -1500,6 +1556,8 @@ class ExplainResponse(_message.Message):
     """
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
+    imposed_end_ms: _builtins.int
+    """The end that a reservation would impose on a request without a duration, or 0."""
     @_builtins.property
     def blockers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Blocker]:
         """All blockers, not only the first."""
@@ -1570,10 +1628,11 @@ class ExplainResponse(_message.Message):
         rules: _abc.Iterable[Global___QuotaRule] | None = ...,
         never: _types_pb2.Rejection | None = ...,
         stale: _builtins.bool = ...,
+        imposed_end_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "estimate", b"estimate", "never", b"never"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "rules", b"rules", "sets", b"sets", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "imposed_end_ms", b"imposed_end_ms", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "rules", b"rules", "sets", b"sets", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1785,6 +1844,7 @@ class Decision(_message.Message):
     RUNNER_UP_FIELD_NUMBER: _builtins.int
     POLICY_FIELD_NUMBER: _builtins.int
     QUOTA_FIELD_NUMBER: _builtins.int
+    RESERVATION_ID_FIELD_NUMBER: _builtins.int
     event: _builtins.str
     """The event type: Granted, Queued, Refused, Preempting or Migrating."""
     index: _builtins.int
@@ -1814,6 +1874,8 @@ class Decision(_message.Message):
     preemptor, the quota that exceeded its rules or exhausted a budget; the explanation then
     describes the victim's own request as if it were released and resubmitted.
     """
+    reservation_id: _builtins.int
+    """The reservation that was drawn from, or that caused the preemption; otherwise 0."""
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The amounts by kind, in canonical units."""
@@ -1852,10 +1914,11 @@ class Decision(_message.Message):
         runner_up: Global___Candidate | None = ...,
         policy: _builtins.str = ...,
         quota: _builtins.str = ...,
+        reservation_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["chosen", b"chosen", "estimate", b"estimate", "runner_up", b"runner_up"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at_ms", b"at_ms", "chosen", b"chosen", "estimate", b"estimate", "estimate_error_ms", b"estimate_error_ms", "event", b"event", "index", b"index", "node_id", b"node_id", "policy", b"policy", "preemptor_id", b"preemptor_id", "quota", b"quota", "request_id", b"request_id", "resources", b"resources", "runner_up", b"runner_up", "runner_up_node_id", b"runner_up_node_id", "subject", b"subject", "waited_ms", b"waited_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "at_ms", b"at_ms", "chosen", b"chosen", "estimate", b"estimate", "estimate_error_ms", b"estimate_error_ms", "event", b"event", "index", b"index", "node_id", b"node_id", "policy", b"policy", "preemptor_id", b"preemptor_id", "quota", b"quota", "request_id", b"request_id", "reservation_id", b"reservation_id", "resources", b"resources", "runner_up", b"runner_up", "runner_up_node_id", b"runner_up_node_id", "subject", b"subject", "waited_ms", b"waited_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -75,6 +75,11 @@ class AllocatorStub(object):
                 request_serializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.MigrateRequest.SerializeToString,
                 response_deserializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.MigrateResponse.FromString,
                 _registered_method=True)
+        self.Terminate = channel.unary_unary(
+                '/raftalloc.api.v1.Allocator/Terminate',
+                request_serializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.TerminateRequest.SerializeToString,
+                response_deserializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.TerminateResponse.FromString,
+                _registered_method=True)
         self.Release = channel.unary_unary(
                 '/raftalloc.api.v1.Allocator/Release',
                 request_serializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.ReleaseRequest.SerializeToString,
@@ -177,11 +182,21 @@ class AllocatorServicer(object):
         placement spec and a new fencing token. The original becomes MIGRATING and ends when its holder
         releases it or the grace period expires.
 
-        Capacity and quotas must accommodate both allocations at once; otherwise nothing changes.
+        Both allocations use node capacity. From rules version 2, quotas are charged only once.
         Repeating the call during the migration returns the same result.
 
         Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE),
         RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Terminate(self, request, context):
+        """Ends any principal's allocation and records the reason. The caller must be listed in
+        `roles.operator`. Requires rules version 2.
+
+        Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -273,6 +288,11 @@ def add_AllocatorServicer_to_server(servicer, server):
                     servicer.Migrate,
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.MigrateRequest.FromString,
                     response_serializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.MigrateResponse.SerializeToString,
+            ),
+            'Terminate': grpc.unary_unary_rpc_method_handler(
+                    servicer.Terminate,
+                    request_deserializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.TerminateRequest.FromString,
+                    response_serializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.TerminateResponse.SerializeToString,
             ),
             'Release': grpc.unary_unary_rpc_method_handler(
                     servicer.Release,
@@ -517,6 +537,33 @@ class Allocator(object):
             '/raftalloc.api.v1.Allocator/Migrate',
             raftalloc_dot_api_dot_v1_dot_allocator__pb2.MigrateRequest.SerializeToString,
             raftalloc_dot_api_dot_v1_dot_allocator__pb2.MigrateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Terminate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftalloc.api.v1.Allocator/Terminate',
+            raftalloc_dot_api_dot_v1_dot_allocator__pb2.TerminateRequest.SerializeToString,
+            raftalloc_dot_api_dot_v1_dot_allocator__pb2.TerminateResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -76,11 +76,17 @@ class AllocatorStub:
     placement spec and a new fencing token. The original becomes MIGRATING and ends when its holder
     releases it or the grace period expires.
 
-    Capacity and quotas must accommodate both allocations at once; otherwise nothing changes.
+    Both allocations use node capacity. From rules version 2, quotas are charged only once.
     Repeating the call during the migration returns the same result.
 
     Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE),
     RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
+    """
+    Terminate: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.TerminateRequest, _allocator_pb2.TerminateResponse]
+    """Ends any principal's allocation and records the reason. The caller must be listed in
+    `roles.operator`. Requires rules version 2.
+
+    Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
     """
     Release: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.ReleaseRequest, _allocator_pb2.ReleaseResponse]
     """Releases an allocation.
@@ -154,11 +160,17 @@ class AllocatorAsyncStub(AllocatorStub):
     placement spec and a new fencing token. The original becomes MIGRATING and ends when its holder
     releases it or the grace period expires.
 
-    Capacity and quotas must accommodate both allocations at once; otherwise nothing changes.
+    Both allocations use node capacity. From rules version 2, quotas are charged only once.
     Repeating the call during the migration returns the same result.
 
     Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE),
     RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
+    """
+    Terminate: _aio.UnaryUnaryMultiCallable[_allocator_pb2.TerminateRequest, _allocator_pb2.TerminateResponse]  # type: ignore[assignment]
+    """Ends any principal's allocation and records the reason. The caller must be listed in
+    `roles.operator`. Requires rules version 2.
+
+    Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
     """
     Release: _aio.UnaryUnaryMultiCallable[_allocator_pb2.ReleaseRequest, _allocator_pb2.ReleaseResponse]  # type: ignore[assignment]
     """Releases an allocation.
@@ -277,11 +289,23 @@ class AllocatorServicer(metaclass=_abc_1.ABCMeta):
         placement spec and a new fencing token. The original becomes MIGRATING and ends when its holder
         releases it or the grace period expires.
 
-        Capacity and quotas must accommodate both allocations at once; otherwise nothing changes.
+        Both allocations use node capacity. From rules version 2, quotas are charged only once.
         Repeating the call during the migration returns the same result.
 
         Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE),
         RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
+        """
+
+    @_abc_1.abstractmethod
+    def Terminate(
+        self,
+        request: _allocator_pb2.TerminateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_allocator_pb2.TerminateResponse, _abc.Awaitable[_allocator_pb2.TerminateResponse]]:
+        """Ends any principal's allocation and records the reason. The caller must be listed in
+        `roles.operator`. Requires rules version 2.
+
+        Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
         """
 
     @_abc_1.abstractmethod

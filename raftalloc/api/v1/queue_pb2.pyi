@@ -179,6 +179,7 @@ class QueueSettings(_message.Message):
     RECLAIM_FIELD_NUMBER: _builtins.int
     CPU_THRESHOLD_FIELD_NUMBER: _builtins.int
     MEMORY_THRESHOLD_FIELD_NUMBER: _builtins.int
+    LOST_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     order: Global___QueueSettings.Order.ValueType
     ageing_ms: _builtins.int
     """The waiting time per promotion by one priority class. A request promoted beyond CRITICAL
@@ -221,6 +222,8 @@ class QueueSettings(_message.Message):
     """
     memory_threshold: _builtins.int
     """Like `cpu_threshold`, for memory."""
+    lost_timeout_ms: _builtins.int
+    """The time after which the allocations on a lost node end. If 0, they never do."""
     def __init__(
         self,
         *,
@@ -238,10 +241,11 @@ class QueueSettings(_message.Message):
         reclaim: Global___QueueSettings.Reclaim.ValueType = ...,
         cpu_threshold: _builtins.int = ...,
         memory_threshold: _builtins.int = ...,
+        lost_timeout_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ageing_ms", b"ageing_ms", "backfill", b"backfill", "backfill_depth", b"backfill_depth", "cpu_threshold", b"cpu_threshold", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "memory_threshold", b"memory_threshold", "min_run_ms", b"min_run_ms", "order", b"order", "past_weight", b"past_weight", "preemption", b"preemption", "preemptions_per_hour", b"preemptions_per_hour", "reclaim", b"reclaim", "reset", b"reset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ageing_ms", b"ageing_ms", "backfill", b"backfill", "backfill_depth", b"backfill_depth", "cpu_threshold", b"cpu_threshold", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "lost_timeout_ms", b"lost_timeout_ms", "memory_threshold", b"memory_threshold", "min_run_ms", b"min_run_ms", "order", b"order", "past_weight", b"past_weight", "preemption", b"preemption", "preemptions_per_hour", b"preemptions_per_hour", "reclaim", b"reclaim", "reset", b"reset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -270,6 +274,7 @@ class SetQueueRequest(_message.Message):
     CPU_THRESHOLD_FIELD_NUMBER: _builtins.int
     MEMORY_THRESHOLD_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    LOST_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     order: Global___QueueSettings.Order.ValueType
     """Unchanged if unspecified."""
     ageing_ms: _builtins.int
@@ -299,6 +304,8 @@ class SetQueueRequest(_message.Message):
     """From 0 to 100. Requires rules version 2."""
     memory_threshold: _builtins.int
     """From 0 to 100. Requires rules version 2."""
+    lost_timeout_ms: _builtins.int
+    """Requires rules version 2."""
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""
@@ -321,10 +328,11 @@ class SetQueueRequest(_message.Message):
         cpu_threshold: _builtins.int | None = ...,
         memory_threshold: _builtins.int | None = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
+        lost_timeout_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_ageing_ms", b"_ageing_ms", "_backfill_depth", b"_backfill_depth", "_cpu_threshold", b"_cpu_threshold", "_grace_ms", b"_grace_ms", "_half_life_ms", b"_half_life_ms", "_memory_threshold", b"_memory_threshold", "_min_run_ms", b"_min_run_ms", "_past_weight", b"_past_weight", "_preemptions_per_hour", b"_preemptions_per_hour", "ageing_ms", b"ageing_ms", "backfill_depth", b"backfill_depth", "cpu_threshold", b"cpu_threshold", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "idempotency", b"idempotency", "memory_threshold", b"memory_threshold", "min_run_ms", b"min_run_ms", "past_weight", b"past_weight", "preemptions_per_hour", b"preemptions_per_hour"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ageing_ms", b"_ageing_ms", "_backfill_depth", b"_backfill_depth", "_cpu_threshold", b"_cpu_threshold", "_grace_ms", b"_grace_ms", "_half_life_ms", b"_half_life_ms", "_lost_timeout_ms", b"_lost_timeout_ms", "_memory_threshold", b"_memory_threshold", "_min_run_ms", b"_min_run_ms", "_past_weight", b"_past_weight", "_preemptions_per_hour", b"_preemptions_per_hour", "ageing_ms", b"ageing_ms", "backfill_depth", b"backfill_depth", "cpu_threshold", b"cpu_threshold", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "idempotency", b"idempotency", "lost_timeout_ms", b"lost_timeout_ms", "memory_threshold", b"memory_threshold", "min_run_ms", b"min_run_ms", "past_weight", b"past_weight", "preemptions_per_hour", b"preemptions_per_hour"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ageing_ms", b"_ageing_ms", "_backfill_depth", b"_backfill_depth", "_cpu_threshold", b"_cpu_threshold", "_grace_ms", b"_grace_ms", "_half_life_ms", b"_half_life_ms", "_memory_threshold", b"_memory_threshold", "_min_run_ms", b"_min_run_ms", "_past_weight", b"_past_weight", "_preemptions_per_hour", b"_preemptions_per_hour", "ageing_ms", b"ageing_ms", "backfill", b"backfill", "backfill_depth", b"backfill_depth", "cpu_threshold", b"cpu_threshold", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "idempotency", b"idempotency", "memory_threshold", b"memory_threshold", "min_run_ms", b"min_run_ms", "order", b"order", "past_weight", b"past_weight", "preemption", b"preemption", "preemptions_per_hour", b"preemptions_per_hour", "reclaim", b"reclaim", "reset", b"reset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ageing_ms", b"_ageing_ms", "_backfill_depth", b"_backfill_depth", "_cpu_threshold", b"_cpu_threshold", "_grace_ms", b"_grace_ms", "_half_life_ms", b"_half_life_ms", "_lost_timeout_ms", b"_lost_timeout_ms", "_memory_threshold", b"_memory_threshold", "_min_run_ms", b"_min_run_ms", "_past_weight", b"_past_weight", "_preemptions_per_hour", b"_preemptions_per_hour", "ageing_ms", b"ageing_ms", "backfill", b"backfill", "backfill_depth", b"backfill_depth", "cpu_threshold", b"cpu_threshold", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "idempotency", b"idempotency", "lost_timeout_ms", b"lost_timeout_ms", "memory_threshold", b"memory_threshold", "min_run_ms", b"min_run_ms", "order", b"order", "past_weight", b"past_weight", "preemption", b"preemption", "preemptions_per_hour", b"preemptions_per_hour", "reclaim", b"reclaim", "reset", b"reset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ageing_ms: _TypeAlias = _typing.Literal["ageing_ms"]  # noqa: Y015
     _WhichOneofArgType__ageing_ms: _TypeAlias = _typing.Literal["_ageing_ms", b"_ageing_ms"]  # noqa: Y015
@@ -336,6 +344,8 @@ class SetQueueRequest(_message.Message):
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
     _WhichOneofReturnType__half_life_ms: _TypeAlias = _typing.Literal["half_life_ms"]  # noqa: Y015
     _WhichOneofArgType__half_life_ms: _TypeAlias = _typing.Literal["_half_life_ms", b"_half_life_ms"]  # noqa: Y015
+    _WhichOneofReturnType__lost_timeout_ms: _TypeAlias = _typing.Literal["lost_timeout_ms"]  # noqa: Y015
+    _WhichOneofArgType__lost_timeout_ms: _TypeAlias = _typing.Literal["_lost_timeout_ms", b"_lost_timeout_ms"]  # noqa: Y015
     _WhichOneofReturnType__memory_threshold: _TypeAlias = _typing.Literal["memory_threshold"]  # noqa: Y015
     _WhichOneofArgType__memory_threshold: _TypeAlias = _typing.Literal["_memory_threshold", b"_memory_threshold"]  # noqa: Y015
     _WhichOneofReturnType__min_run_ms: _TypeAlias = _typing.Literal["min_run_ms"]  # noqa: Y015
@@ -354,6 +364,8 @@ class SetQueueRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__grace_ms) -> _WhichOneofReturnType__grace_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__half_life_ms) -> _WhichOneofReturnType__half_life_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__lost_timeout_ms) -> _WhichOneofReturnType__lost_timeout_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__memory_threshold) -> _WhichOneofReturnType__memory_threshold | None: ...
     @_typing.overload

@@ -133,6 +133,8 @@ class Reservation(_message.Message):
     END_MS_FIELD_NUMBER: _builtins.int
     END_REASON_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    RISK_REASON_FIELD_NUMBER: _builtins.int
+    RISK_NODE_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     state: Global___Reservation.State.ValueType
     agent_id: _builtins.str
@@ -148,6 +150,12 @@ class Reservation(_message.Message):
     end_reason: _builtins.str
     index: _builtins.int
     """The log index of the booking."""
+    risk_reason: _builtins.str
+    """Set while it is at risk, that is, it lacks a node or provider and is being retried: NODE_LOST,
+    DRAINED, NODE_REMOVED, NODE_CHANGED or OVERBOOKED.
+    """
+    risk_node_id: _builtins.str
+    """While it is at risk, the node or provider that could no longer serve it."""
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The amounts by kind, in canonical units."""
@@ -183,10 +191,12 @@ class Reservation(_message.Message):
         end_ms: _builtins.int = ...,
         end_reason: _builtins.str = ...,
         index: _builtins.int = ...,
+        risk_reason: _builtins.str = ...,
+        risk_node_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "id", b"id", "index", b"index", "node_id", b"node_id", "principal", b"principal", "priority", b"priority", "remaining", b"remaining", "resources", b"resources", "start_ms", b"start_ms", "state", b"state", "suppliers", b"suppliers", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "id", b"id", "index", b"index", "node_id", b"node_id", "principal", b"principal", "priority", b"priority", "remaining", b"remaining", "resources", b"resources", "risk_node_id", b"risk_node_id", "risk_reason", b"risk_reason", "start_ms", b"start_ms", "state", b"state", "suppliers", b"suppliers", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -49,6 +49,7 @@ class WhatIfStep(_message.Message):
     DELETE_QUOTA_FIELD_NUMBER: _builtins.int
     RESIZE_FIELD_NUMBER: _builtins.int
     MIGRATE_FIELD_NUMBER: _builtins.int
+    TERMINATE_FIELD_NUMBER: _builtins.int
     SET_QUEUE_FIELD_NUMBER: _builtins.int
     APPLY_QUOTAS_FIELD_NUMBER: _builtins.int
     MEASURE_NODE_FIELD_NUMBER: _builtins.int
@@ -100,6 +101,8 @@ class WhatIfStep(_message.Message):
     @_builtins.property
     def migrate(self) -> _allocator_pb2.MigrateRequest: ...
     @_builtins.property
+    def terminate(self) -> _allocator_pb2.TerminateRequest: ...
+    @_builtins.property
     def set_queue(self) -> _queue_pb2.SetQueueRequest: ...
     @_builtins.property
     def apply_quotas(self) -> _quotas_pb2.ApplyQuotasRequest: ...
@@ -129,6 +132,7 @@ class WhatIfStep(_message.Message):
         delete_quota: _quotas_pb2.DeleteQuotaRequest | None = ...,
         resize: _allocator_pb2.ResizeRequest | None = ...,
         migrate: _allocator_pb2.MigrateRequest | None = ...,
+        terminate: _allocator_pb2.TerminateRequest | None = ...,
         set_queue: _queue_pb2.SetQueueRequest | None = ...,
         apply_quotas: _quotas_pb2.ApplyQuotasRequest | None = ...,
         measure_node: _fleet_pb2.MeasureNodeRequest | None = ...,
@@ -136,11 +140,11 @@ class WhatIfStep(_message.Message):
         change_quota: Global___ChangeQuotaStep | None = ...,
         advance_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_queue", b"set_queue", "set_quota", b"set_quota", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_queue", b"set_queue", "set_quota", b"set_quota", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["allocate", "renew", "release", "cancel", "reserve", "cancel_reservation", "register_node", "cordon", "uncordon", "drain", "remove_node", "lose_node", "return_node", "set_quota", "delete_quota", "resize", "migrate", "set_queue", "apply_quotas", "measure_node", "adjust_quota", "change_quota", "advance_ms"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["allocate", "renew", "release", "cancel", "reserve", "cancel_reservation", "register_node", "cordon", "uncordon", "drain", "remove_node", "lose_node", "return_node", "set_quota", "delete_quota", "resize", "migrate", "terminate", "set_queue", "apply_quotas", "measure_node", "adjust_quota", "change_quota", "advance_ms"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 

@@ -792,7 +792,9 @@ class Allocation(_message.Message):
     expires_ms: _builtins.int
     """The time at which the lease expires unless renewed, or 0 if there is no lease."""
     ends_ms: _builtins.int
-    """The grant time plus the duration, or 0 if the allocation runs until released."""
+    """The grant time plus the duration, or 0 if the allocation runs until released.
+    A reservation can impose an end on a request without a duration.
+    """
     lease_ttl_ms: _builtins.int
     reservation_id: _builtins.int
     """The reservation that the allocation draws from, or 0 for none."""
@@ -800,8 +802,8 @@ class Allocation(_message.Message):
     """The log index of the grant or, while pending, of the request."""
     end_reason: _builtins.str
     """The reason the allocation ended: RELEASED, LEASE_EXPIRED, DURATION_ENDED, NODE_REMOVED,
-    DRAINED, RESERVATION_ENDED, CANCELLED, DEADLINE, PREEMPTED, GANG_REDUCED, MIGRATED or
-    MIGRATION_UNDONE.
+    DRAINED, RESERVATION_ENDED, CANCELLED, DEADLINE, PREEMPTED, GANG_REDUCED, MIGRATED,
+    MIGRATION_UNDONE, NODE_LOST or TERMINATED.
     """
     ended_ms: _builtins.int
     """The time at which the allocation ended."""

@@ -372,6 +372,22 @@ def resize(
 app.command("release")(release)
 
 
+@app.command("terminate")
+@cluster_command
+def terminate(
+    connection: Connection,
+    allocation_id: AllocationId,
+    reason: Annotated[str, typer.Option(help="Explanation to record in the event log.")],
+) -> None:
+    """End any owner's allocation at once. Requires the operator role."""
+    request = allocator_pb2.TerminateRequest(allocation_id=allocation_id, reason=reason)
+    response = connection.call(lambda client: client.allocator.terminate(request))
+    note = f"index {response.index}"
+    connection.show(
+        response, lambda: output.print_line(f"{allocation_id} is terminated", note=note)
+    )
+
+
 @app.command("cancel")
 @cluster_command
 def cancel(

@@ -310,6 +310,10 @@ def format_details(event: events_pb2.Event) -> str:
         parts += [
             f"({kind} threshold {percent}%)" for kind, percent in detail["thresholds"].items()
         ]
+    if event.type == "Terminated":
+        parts.append(f"(by {detail['principal']})")
+    if event.type == "NodeContactChanged":
+        parts.append("lost" if detail["lost"] else "returned")
     if event.type == "RulesSwitched":
         parts.append(f"version {detail['version']}")
     if event.type == "NodeStateChanged":

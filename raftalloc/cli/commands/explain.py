@@ -92,6 +92,8 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
             output.print_line(
                 f"it would be placed on {response.chosen_node_id}{_alternative_suffix(response.alternative)}"
             )
+    if response.imposed_end_ms:
+        output.print_line(f"it {describe_imposed_end(response.imposed_end_ms)}")
     for burst in response.bursts:
         until = output.format_time(burst.until_ms)
         output.print_line(
@@ -124,6 +126,11 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         output.print_line(f"smallest change that would let it start{suffix}: {changes}")
 
 
+def describe_imposed_end(end_ms: int) -> str:
+    """Describe the end of an allocation that was requested without a duration."""
+    return f"ends at {output.format_time(end_ms)}, when a reservation needs its resources"
+
+
 def _describe_rule(rule: allocator_pb2.QuotaRule) -> str:
     """Describe whether an adjustment rule is active and when it next fires."""
     until = f" until {output.format_time(rule.until_ms)}" if rule.until_ms else ""
@@ -139,7 +146,8 @@ def _print_decision(response: allocator_pb2.ExplainResponse) -> None:
     waited = f" after {output.format_duration(decision.waited_ms)}" if decision.waited_ms else ""
     name = f"{decision.event} {decision.subject or ''}".strip()
     if decision.preemptor_id:
-        name = f"{name}{where}, to make room for request {decision.preemptor_id}"
+        preemptor = "reservation" if decision.reservation_id else "request"
+        name = f"{name}{where}, to make room for {preemptor} {decision.preemptor_id}"
         if decision.quota:
             name += f", because quota {decision.quota} exceeded its nominal quota"
         where = ""

@@ -159,6 +159,13 @@ class QueueOptions:
             metavar="X", help="Fair-share weight of historical usage relative to current usage."
         ),
     ] = ""
+    lost_timeout: Annotated[
+        str,
+        typer.Option(
+            metavar="DURATION",
+            help="End the allocations on a lost node after this time; 0 means never.",
+        ),
+    ] = ""
     cpu_threshold: Annotated[
         int | None,
         typer.Option(
@@ -202,6 +209,7 @@ class QueueOptions:
             ("ageing", self.ageing),
             ("grace", self.grace),
             ("min_run", self.min_run),
+            ("lost_timeout", self.lost_timeout),
             ("half_life", self.half_life),
         ):
             if text:
@@ -254,6 +262,9 @@ def _print_settings(settings: queue_pb2.QueueSettings, waiting: int | None = Non
     for kind, percent in (("CPU", settings.cpu_threshold), ("memory", settings.memory_threshold)):
         if percent:
             output.print_line(f"nodes above {percent}% {kind} use accept only critical work")
+    if settings.lost_timeout_ms:
+        timeout = output.format_duration(settings.lost_timeout_ms)
+        output.print_line(f"allocations on a lost node end after {timeout}")
     modes = [text for is_on, text in _preemption_modes(settings) if is_on]
     if not modes:
         output.print_line("preemption is off")

@@ -131,7 +131,8 @@ def cancel(connection: Connection, reservation_id: ReservationId) -> None:
 
 
 def _format_state(reservation: reservations_pb2.Reservation) -> str:
-    return output.enum_name(reservations_pb2.Reservation.State.Name(reservation.state))
+    name = output.enum_name(reservations_pb2.Reservation.State.Name(reservation.state))
+    return f"{name}, at risk" if reservation.risk_reason else name
 
 
 def _reservation_table(reservations: Iterable[reservations_pb2.Reservation]) -> Table:
@@ -156,6 +157,7 @@ def _print_reservation(reservation: reservations_pb2.Reservation) -> None:
     rows = [
         ("reservation", str(reservation.id)),
         ("state", f"{_format_state(reservation)} {reservation.end_reason}".strip()),
+        ("cause", f"{reservation.risk_reason} {reservation.risk_node_id}".strip()),
         ("workflow", reservation.workflow_id),
         ("agent", reservation.agent_id),
         ("charged to", reservation.agent_type),

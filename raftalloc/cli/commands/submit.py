@@ -12,7 +12,7 @@ import typer
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.allocation import allocation_table
-from raftalloc.cli.commands.explain import show_explanation
+from raftalloc.cli.commands.explain import describe_imposed_end, show_explanation
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
@@ -174,7 +174,9 @@ def _print_result(result: allocator_pb2.AllocateResponse) -> None:
     if result.granted.allocations:
         output.console().print(allocation_table(result.granted.allocations))
         first = result.granted.allocations[0]
-        if not (first.expires_ms or first.ends_ms):
+        if result.granted.imposed_end_ms:
+            output.print_line("", note=describe_imposed_end(result.granted.imposed_end_ms))
+        elif not (first.expires_ms or first.ends_ms):
             output.print_line("", note="no lease and no duration: held until it is released")
     queued = queued_part(result)
     if queued is not None:

@@ -25,7 +25,7 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands import limit_events
 from raftalloc.cli.commands.events import EVENT_LABELS, format_details
-from raftalloc.cli.commands.explain import print_blockers
+from raftalloc.cli.commands.explain import describe_imposed_end, print_blockers
 from raftalloc.cli.commands.node import parse_capacity
 from raftalloc.cli.commands.queue import QueueOptions
 from raftalloc.cli.commands.quota import options
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 TIMEOUT_SECONDS = 60.0
 EVENTS_SHOWN = 12
 _HIDDEN_EVENTS: Final = (
-    *("Answered", "Refused", "Queued", "Sought", "Unpromised"),
+    *("Answered", "Refused", "Queued", "Sought", "Unpromised", "ReservationChecked"),
     *("WeightsSet", "WorkloadSet", "SessionOpened", "SessionsExpired"),
     *limit_events.BOOKKEEPING,
 )
@@ -75,9 +75,9 @@ def what_if(
     """Simulate changes on a copy of the current or a past state.
 
     These steps are written like the commands of the same name: submit, renew,
-    resize, migrate, release, cancel, register, cordon, uncordon, drain and
-    remove. The steps reserve, quota, rule and queue follow `reservation create`,
-    `quota set`, `quota rule try` and `queue set`.
+    resize, migrate, release, terminate, cancel, register, cordon, uncordon, drain
+    and remove. The steps reserve, quota, rule and queue follow `reservation
+    create`, `quota set`, `quota rule try` and `queue set`.
 
     Use `lose NODE` and `return NODE` to simulate a failure and recovery, `measure
     NODE KIND=PERCENT` to set measured load, and `advance DURATION` to move the
@@ -163,7 +163,8 @@ def _describe_allocation(response: allocator_pb2.AllocateResponse) -> str:
     ids = [allocation.id for allocation in granted.allocations]
     name = str(ids[0]) if len(ids) == 1 else f"{ids[0]} to {ids[-1]}"
     waiting = f", {granted.queued.waiting_count} waiting" if granted.HasField("queued") else ""
-    return f"granted {name}" + (f" on {', '.join(node_ids)}" if node_ids else "") + waiting
+    end = f"; {describe_imposed_end(granted.imposed_end_ms)}" if granted.imposed_end_ms else ""
+    return f"granted {name}" + (f" on {', '.join(node_ids)}" if node_ids else "") + waiting + end
 
 
 def _print_events(outcome: simulation_pb2.WhatIfOutcome) -> None:
@@ -330,6 +331,14 @@ def release(allocation_id: TargetId) -> Step:
     return Step(release=allocator_pb2.ReleaseRequest(allocation_id=allocation_id))
 
 
+@_register_step("terminate")
+def terminate(allocation_id: TargetId, reason: Annotated[str, typer.Option()] = "what-if") -> Step:
+    """End any owner's allocation."""
+    return Step(
+        terminate=allocator_pb2.TerminateRequest(allocation_id=allocation_id, reason=reason)
+    )
+
+
 @_register_step("cancel")
 def cancel(request_id: TargetId) -> Step:
     """Cancel a pending request."""
@@ -343,10 +352,20 @@ def reserve(
     start: Annotated[str, typer.Option(metavar="TIME")],
     duration: Annotated[str, typer.Option(metavar="DURATION")],
     agent_type: Annotated[str, typer.Option("--type")] = "",
+    agent: Annotated[str, typer.Option()] = "",
+    priority: Annotated[
+        arguments.Priority, typer.Option(case_sensitive=False)
+    ] = arguments.Priority.MEDIUM,
+    gpu_model: Annotated[list[str] | None, typer.Option()] = None,
+    constraint: Annotated[list[str] | None, typer.Option("--constraint", "-c")] = None,
 ) -> Step:
     """Reserve resources for a time window."""
     request = reservations_pb2.ReserveRequest(
         workflow_id=workflow,
+        agent_id=agent,
+        priority=priority.message,
+        gpu_models=gpu_model or [],
+        constraints=arguments.parse_constraints(constraint or []),
         agent_type=agent_type,
         resources=arguments.parse_resources(resources),
         start_ms=arguments.parse_time(start, field="start", now_ms=_clock["now_ms"]),

@@ -45,9 +45,14 @@ class Reservation:
 
     @property
     def state(self) -> str:
-        """BOOKED, OPEN, ENDED or BROKEN when the handle was created; empty if rejected."""
+        """BOOKED, OPEN, ENDED or BROKEN as of booking or `refresh`; empty if rejected."""
         name = reservations_pb2.Reservation.State.Name(self._message.state)
         return name.removeprefix("STATE_") if self.success else ""
+
+    @property
+    def risk_reason(self) -> str:
+        """Why it was at risk at the last `refresh`, such as NODE_LOST; otherwise empty."""
+        return self._message.risk_reason
 
     @property
     def workflow_id(self) -> str:
@@ -91,6 +96,12 @@ class Reservation:
         if not self.success:
             return f"Reservation(success=False, reason={self.reason!r})"
         return f"Reservation(id={self.id}, {self.start_time} .. {self.end_time}, {self.resources})"
+
+    async def refresh(self) -> None:
+        """Fetch the current state, placement and risk. Does nothing if it was rejected."""
+        if self.success:
+            request = reservations_pb2.GetReservationRequest(id=self.id)
+            self._message = (await self._client.reservations.get(request)).reservation
 
     async def cancel(self) -> None:
         """Cancel the reservation and end its allocations. Does nothing if it was rejected.

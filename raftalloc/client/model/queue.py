@@ -70,6 +70,7 @@ class QueueSettings:
         cpu_threshold: Measured CPU use, in percent, above which a node accepts only critical work;
             0 means off.
         memory_threshold: The same for memory.
+        lost_timeout: Seconds after which the allocations on a lost node end; 0 means never.
     """
 
     order: str
@@ -86,6 +87,7 @@ class QueueSettings:
     reclaim: str = "none"
     cpu_threshold: int = 0
     memory_threshold: int = 0
+    lost_timeout: float = 0.0
 
     @classmethod
     def of(cls, message: queue_pb2.QueueSettings) -> Self:
@@ -105,6 +107,7 @@ class QueueSettings:
             reclaim=_enum_name(_RECLAIMS, message.reclaim),
             cpu_threshold=message.cpu_threshold,
             memory_threshold=message.memory_threshold,
+            lost_timeout=message.lost_timeout_ms / 1000,
         )
 
 
@@ -124,6 +127,7 @@ def build_set_queue_request(
     reclaim: str = "",
     cpu_threshold: int | None = None,
     memory_threshold: int | None = None,
+    lost_timeout: Duration | None = None,
 ) -> queue_pb2.SetQueueRequest:
     """Build a request that changes only the given settings, or raise `InvalidRequest`."""
     request = queue_pb2.SetQueueRequest(
@@ -142,6 +146,8 @@ def build_set_queue_request(
         request.ageing_ms = to_duration_ms(ageing, field="ageing")
     if grace is not None:
         request.grace_ms = to_duration_ms(grace, field="grace")
+    if lost_timeout is not None:
+        request.lost_timeout_ms = to_duration_ms(lost_timeout, field="lost_timeout")
     if min_run is not None:
         request.min_run_ms = to_duration_ms(min_run, field="min_run")
     if half_life is not None:

@@ -163,6 +163,19 @@ class AllocatorService(Service):
             self._method("Migrate"), request, allocator_pb2.MigrateResponse, timeout=timeout
         )
 
+    async def terminate(
+        self, request: allocator_pb2.TerminateRequest, *, timeout: float | None = None
+    ) -> allocator_pb2.TerminateResponse:
+        """End any principal's allocation, as an operator.
+
+        Raises:
+            Forbidden: The caller is not an operator.
+            Rejected: The allocation is unknown or has ended.
+        """
+        return await self._caller.write(
+            self._method("Terminate"), request, allocator_pb2.TerminateResponse, timeout=timeout
+        )
+
     async def release(
         self, request: allocator_pb2.ReleaseRequest, *, timeout: float | None = None
     ) -> allocator_pb2.ReleaseResponse:

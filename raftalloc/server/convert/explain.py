@@ -163,6 +163,7 @@ def _decision_to_proto(record: Decision) -> allocator_pb2.Decision:
         resources=dict(request.demand),
         waited_ms=getattr(event, "waited_ms", 0),
         preemptor_id=max(0, getattr(event, "preemptor", 0)),
+        reservation_id=request.reservation_id,
         request_id=getattr(event, "request_id", 0),
         chosen=chosen,
         runner_up=runner_up,

@@ -221,6 +221,14 @@ def parse_migrate(request: allocator_pb2.MigrateRequest) -> commands.Migrate:
     )
 
 
+def parse_terminate(request: allocator_pb2.TerminateRequest) -> commands.Terminate:
+    reject_unknown_fields(request)
+    return commands.Terminate(
+        allocation_id=validation.required_id("allocation_id", request.allocation_id),
+        reason=validation.required_line("reason", request.reason),
+    )
+
+
 def parse_release(request: allocator_pb2.ReleaseRequest) -> commands.Release:
     reject_unknown_fields(request)
     return commands.Release(
@@ -348,6 +356,7 @@ def parse_set_queue(request: queue_pb2.SetQueueRequest) -> commands.SetQueue:
         reclaim=request.reclaim or commands.UNCHANGED,
         cpu_threshold=_parse_optional_int(request, "cpu_threshold", 0, 100),
         memory_threshold=_parse_optional_int(request, "memory_threshold", 0, 100),
+        lost_timeout_ms=_parse_optional_int(request, "lost_timeout_ms"),
     )
 
 

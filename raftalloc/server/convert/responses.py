@@ -16,7 +16,7 @@ from raftalloc.api.v1 import (
 from raftalloc.core import work
 from raftalloc.core.model import records, rejections
 from raftalloc.core.model.commands import Allocate
-from raftalloc.core.model.events import CORDONED, DRAINING, LOST, READY, QueueSet
+from raftalloc.core.model.events import CORDONED, DRAINING, LOST, NODE_LOST, READY, QueueSet
 from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.quantities import display_unit, format_quantity, unit_scale
 from raftalloc.core.query import views
@@ -244,6 +244,8 @@ def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reserv
         priority=_PRIORITIES[record.priority],
         resources=dict(record.demand),
         remaining=dict(record.remaining),
+        risk_reason=record.risk_reason,
+        risk_node_id=record.risk_node_id,
         node_id=record.node_id,
         suppliers=suppliers_by_kind(record.demand, record.suppliers),
         devices=device_numbers(record.devices),
@@ -288,6 +290,7 @@ def explanation_to_proto(record: records.Explanation, index: int) -> allocator_p
         filtered=dict(record.filtered),
         feasible_count=record.feasible,
         chosen_node_id=record.chosen,
+        imposed_end_ms=record.imposed_end_ms,
         position=record.position,
         index=index,
         alternative=record.alternative,
@@ -319,6 +322,10 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
         message = (
             f"{subject}: {record.requested} requested, {record.available} more allowed at a time"
         )
+    elif record.code == NODE_LOST:
+        message = f"allocations on lost node {subject} count against the quota until they end"
+    elif record.code == rejections.RESERVATION_AT_RISK:
+        message = f"{subject} cannot serve the reservation at present"
     elif record.code == rejections.NODE_THROTTLED:
         message = "nodes throttled for high CPU or memory use accept only critical requests"
     elif record.code == PROMISED:
@@ -387,6 +394,7 @@ def queue_settings_to_proto(record: QueueSet) -> queue_pb2.QueueSettings:
         past_weight=record.past_weight,
         cpu_threshold=record.cpu_threshold,
         memory_threshold=record.memory_threshold,
+        lost_timeout_ms=record.lost_timeout_ms,
         reclaim=queue_pb2.QueueSettings.Reclaim.ValueType(record.reclaim),
     )
 
@@ -444,6 +452,9 @@ def allocate_response(
     response.granted.allocations.extend(
         _grant_members(state, envelope, outcome, result.granted[row])
     )
+    if not (envelope.command.duration_ms or envelope.command.reservation_id):
+        ends = (each.ends_ms for each in result.granted[row] if each.ends_ms)
+        response.granted.imposed_end_ms = min(ends, default=0)
     if pending is not None:
         response.granted.queued.CopyFrom(queued_to_proto(pending, outcome))
     return response

@@ -162,6 +162,14 @@ class AllocatorServicer:
             index=outcome.index,
         )
 
+    async def Terminate(
+        self, request: allocator_pb2.TerminateRequest, call: Call
+    ) -> allocator_pb2.TerminateResponse:
+        self._roles.check_operator(call.principal)
+        command = requests.parse_terminate(request)
+        outcome = await self._writer.execute(command, request.idempotency, call)
+        return allocator_pb2.TerminateResponse(index=outcome.index)
+
     async def Get(self, request: allocator_pb2.GetRequest, call: Call) -> allocator_pb2.GetResponse:
         """Look up one id in any state, or many ids that are live or pending."""
         requests.reject_unknown_fields(request)

@@ -59,6 +59,7 @@ def initial_queue(config: Config) -> commands.SetQueue:
         # An explicit 0 would make the command require rules version 2.
         cpu_threshold=queue.cpu_threshold or commands.UNCHANGED,
         memory_threshold=queue.memory_threshold or commands.UNCHANGED,
+        lost_timeout_ms=queue.lost_timeout_ms or commands.UNCHANGED,
     )
 
 

@@ -146,8 +146,9 @@ COMMANDS: tuple[Command, ...] = (
         initial=True, order=commands.FAIR_SHARE, ageing_ms=90_000, backfill=commands.EASY, depth=7,
         preemption=commands.LOWER_PRIORITY, grace_ms=5_000, min_run_ms=9_000, per_hour=3,
         half_life_ms=3_600_000, reset=1, past_weight=500, reclaim=commands.RECLAIM_FAIR,
-        cpu_threshold=80, memory_threshold=85,
+        cpu_threshold=80, memory_threshold=85, lost_timeout_ms=600_000,
     ),
+    commands.Terminate(7, "stuck"),
     throttle.SetRateLimit("llm", "quota:team", RATE_LIMIT),
     throttle.DeleteRateLimit("llm", "agent:a_1"),
     throttle.ResumeProvider("llm"),
@@ -214,7 +215,7 @@ EVENTS: tuple[Event, ...] = (
         order=commands.FIFO, ageing_ms=90_000, backfill=commands.EASY, depth=7,
         preemption=commands.LOWER_PRIORITY, grace_ms=5_000, min_run_ms=9_000, per_hour=3,
         half_life_ms=3_600_000, reset=1, past_weight=500, reclaim=commands.RECLAIM_FAIR,
-        cpu_threshold=80, memory_threshold=85,
+        cpu_threshold=80, memory_threshold=85, lost_timeout_ms=600_000,
     ),
     events.Aged(7, 2),
     events.NodeThrottled("n1", (("cpu", 80),), (("cpu", 900),)),
@@ -256,6 +257,10 @@ EVENTS: tuple[Event, ...] = (
     throttle_events.ProviderPaused("llm", 2000, "alice"),
     throttle_events.ProviderBlocked("llm", "insufficient_quota", "alice"),
     throttle_events.ProviderResumed("llm"),
+    events.ReservationAtRisk(9, events.NODE_LOST, "a_1", "w", "n1"),
+    events.ReservationChecked(9, 31_000),
+    events.NodeContactChanged("n1", True),
+    events.Terminated(7, "alice", "stuck", "a_1", "w", "n1"),
 )  # fmt: skip
 
 
