@@ -19,7 +19,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import members_per_node, place_gang
-from raftalloc.core.placement.timeline import project_row
+from raftalloc.core.placement.timeline import build_profile
 from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.state.allocations import Part
 from raftalloc.core.state.fleet import Mask
@@ -194,11 +194,14 @@ class CapacityTrial:
         ]
         times += [plan.event.start_ms for plan in plans]
         times = [max(at_ms, target.start_ms) for at_ms in times if not 0 < target.end_ms <= at_ms]
+        if not times:
+            return
         timeline = [(0, self.free.free[row].copy(), self.free.device_free[row].copy())]
         own_victims = state.allocations.victims.get(target.option.request_id, {})
         on_row = state.allocations.supplier_index.rows(row) if own_victims else []
-        for at_ms in work.counted(dict.fromkeys(times), 100):
-            free, device_free = project_row(state, row, at_ms, victims=True)
+        work.spend(200 + len(times) * (1 + len(plans)))
+        profile = build_profile(state, row, np.unique(times), victims=True)
+        for at_ms, free, device_free in zip(*profile, strict=True):
             for plan in plans:
                 if plan.is_active(at_ms):
                     _subtract(state, plan, row, free, device_free)

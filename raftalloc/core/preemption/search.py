@@ -22,6 +22,7 @@ from raftalloc.core.preemption.notices import (
 )
 from raftalloc.core.preemption.planner import Plan, find_plan, revise_plan
 from raftalloc.core.preemption.rules1 import search as rules1
+from raftalloc.core.quota.checks import NEVER_MS
 from raftalloc.core.scheduler.backfill import build_planned_start_event
 from raftalloc.core.scheduler.feasibility import Blocked, compile_request, try_start
 from raftalloc.core.state.queue import PendingRequest
@@ -29,6 +30,8 @@ from raftalloc.core.state.root import State
 
 CLAIMS_MAX = 1_024
 """Maximum requests waiting for their victims at once. A gang or job array counts as one."""
+DURATIONS_MAX = 8
+"""Maximum failed searches, each for a shorter duration, in one pass over a bucket."""
 RIVALS_MAX = 16
 """Maximum buckets of higher priority that get first pick when a request finds victims."""
 
@@ -57,17 +60,29 @@ def outlasts_grace(state: State, queued: Queued) -> bool:
 
 
 def _search_bucket(state: State, first: PendingRequest) -> Iterator[Event]:
-    """Claim capacity for a bucket's requests in arrival order, until one does not get enough."""
+    """Claim capacity for a bucket's requests in arrival order, until one does not get enough.
+
+    A shorter request behind that one may still avoid its reservation, planned start or budget.
+    """
+    failed_ms: list[int] = []
     for request_id in islice(state.queue.buckets.at(first.slot).requests, CLAIMS_MAX):
         pending = state.queue.requests[request_id]
         queued = pending.queued
         if request_id not in state.planned_starts.held:
-            if not outlasts_grace(state, queued):
+            is_shorter = not failed_ms or 0 < queued.duration_ms < (failed_ms[-1] or NEVER_MS)
+            if not is_shorter or not outlasts_grace(state, queued):
                 continue
             yield from _search_request(state, pending)
         claim = claim_of(state, queued)
         if claim is None or (not queued.gang and claim.members < pending.remaining):
-            return
+            failed_ms.append(queued.duration_ms)
+            if len(failed_ms) == DURATIONS_MAX or not _duration_matters(state):
+                return
+
+
+def _duration_matters(state: State) -> bool:
+    has_plans = len(state.planned_starts.by_id) > len(state.planned_starts.held)
+    return has_plans or state.reservations.any_upcoming() or state.has_budgets
 
 
 def _search_request(state: State, pending: PendingRequest) -> Iterator[Event]:

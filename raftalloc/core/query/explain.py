@@ -31,6 +31,7 @@ from raftalloc.core.placement.filters import node_filters
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import fit_for_duration
 from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
+from raftalloc.core.query.explain_preemption import preemption_blockers
 from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
 from raftalloc.core.quota import adjustment, checks
 from raftalloc.core.quota.burst import burst_remaining_ms
@@ -83,6 +84,11 @@ def explain_pending(state: State, request_id: int) -> Explanation | None:
 
 def _explain_with_quota_context(state: State, queued: Queued, *, position: int = 0) -> Explanation:
     explanation = explain_queued(state, queued, position=position)
+    if explanation.verdict == MUST_WAIT:
+        blockers = explanation.blockers
+        explanation = replace(
+            explanation, blockers=blockers + preemption_blockers(state, queued, blockers)
+        )
     if state.quotas.adjustments.rules:
         explanation = replace(
             explanation, rules=tuple(_relevant_adjustments(state, queued.agent_type))

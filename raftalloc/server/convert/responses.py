@@ -19,7 +19,7 @@ from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.events import CORDONED, DRAINING, LOST, NODE_LOST, READY, QueueSet
 from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.quantities import display_unit, format_quantity, unit_scale
-from raftalloc.core.query import views
+from raftalloc.core.query import explain_preemption, views
 from raftalloc.core.query.explain import PROMISED
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota import checks
@@ -326,6 +326,8 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
         message = f"allocations on lost node {subject} count against the quota until they end"
     elif record.code == rejections.RESERVATION_AT_RISK:
         message = f"{subject} cannot serve the reservation at present"
+    elif record.code == explain_preemption.PREEMPTION:
+        message = explain_preemption.MESSAGES[record.rule].format(subject=record.subject)
     elif record.code == rejections.NODE_THROTTLED:
         message = "nodes throttled for high CPU or memory use accept only critical requests"
     elif record.code == PROMISED:

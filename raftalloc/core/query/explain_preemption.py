@@ -1,0 +1,91 @@
+"""Explain what preemption does for a blocked request, or why it cannot help.
+
+The victim search is repeated with one more protection lifted each time. The first that yields a
+plan is the cause.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftalloc.core.model.commands import LOWER_PRIORITY, NO_RECLAIM
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.records import Blocker
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.preemption import eligibility, search
+from raftalloc.core.preemption.planner import find_plan
+from raftalloc.core.preemption.policy import modes
+from raftalloc.core.quota import checks
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.root import State
+
+PREEMPTION: Final = "PREEMPTION"
+"""The blocker code. `rule` is a key of `MESSAGES`, and `requested` is the number of victims."""
+MESSAGES: Final = {
+    "grace": "capacity is claimed; waiting for preempted allocations to release or end",
+    "possible": "preemption can make room, after the grace period and any requests ahead",
+    "wait": "preemption could make room, but the request must wait longer than the grace period",
+    "min_run": "cannot preempt yet: allocation {subject} has not run for the minimum run time",
+    "hourly_cap": "cannot preempt yet: agent type {subject} has reached the hourly preemption limit",
+    "migrating": "cannot preempt yet: allocation {subject} is migrating",
+    "protected": "cannot preempt: allocation {subject} is non-preemptible",
+    "budget": "preemption does not restore a budget",
+    "priority": "preempting all work of lower priority would not make room",
+    "reclaim": "reclaim cannot make room: the request exceeds its nominal quota or fair share, or "
+    "other quotas borrow too little of what it lacks",
+    "priority_and_reclaim": "preempting lower priorities and borrowers would not make room, since "
+    "other quotas keep their nominal amounts and other work is not eligible",
+}
+
+
+def preemption_blockers(
+    state: State, queued: Queued, blockers: tuple[Blocker, ...]
+) -> tuple[Blocker, ...]:
+    """Return one more blocker for a request that must wait, if preemption or reclaim is on."""
+    settings = state.queue.settings
+    is_enabled = settings.preemption == LOWER_PRIORITY or settings.reclaim != NO_RECLAIM
+    if not is_enabled or state.rules_version < RULES_2 or queued.reservation_id:
+        return ()
+    if search.claim_of(state, queued) is not None:
+        return (_blocker("grace", victims=len(state.allocations.victim_ids(queued.request_id))),)
+    if found := _find_protection(state, queued):
+        return (found,)
+    if any(blocker.rule in checks.BUDGET_RULES for blocker in blockers):
+        return (_blocker("budget"),)
+    if settings.reclaim == NO_RECLAIM:
+        return (_blocker("priority"),)
+    return (
+        _blocker("priority_and_reclaim" if modes(state, queued)[-1].by_priority else "reclaim"),
+    )
+
+
+def _find_protection(state: State, queued: Queued) -> Blocker | None:
+    if not modes(state, queued):
+        return None
+    eligible = eligibility.is_preemptible(state) & eligibility.is_under_hourly_cap(state)
+    if plan := find_plan(state, queued, 1, eligible):
+        rule = "possible" if search.outlasts_grace(state, queued) else "wait"
+        return _blocker(rule, victims=len(plan.victims))
+    for rule, wider in _relaxations(state):
+        plan = find_plan(state, queued, 1, wider) if (wider != eligible).any() else None
+        if plan and plan.victims:
+            row, get = min(plan.victims, key=eligible.item), state.allocations.get
+            agent_type = state.strings.text(get(row, "agent_type"))
+            subject = agent_type if rule == "hourly_cap" else str(get(row, "id"))
+            return _blocker(rule, subject, len(plan.victims))
+        eligible = wider
+    return None
+
+
+def _relaxations(state: State) -> Iterator[tuple[str, Mask]]:
+    any_age = eligibility.is_preemptible(state, any_age=True)
+    yield "min_run", any_age & eligibility.is_under_hourly_cap(state)
+    yield "hourly_cap", any_age
+    unreserved = eligibility.is_running(state) & (eligibility.column(state, "reservation_id") == 0)
+    yield "migrating", unreserved & (eligibility.column(state, "protected") == 0)
+    yield "protected", unreserved
+
+
+def _blocker(rule: str, subject: str = "", victims: int = 0) -> Blocker:
+    return Blocker(PREEMPTION, subject, "", victims, 0, rule=rule)
