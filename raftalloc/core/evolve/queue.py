@@ -113,10 +113,8 @@ def _record_expired_hold(state: State, request_id: int) -> None:
     """Stop waiting for the allocations that outlasted a hold."""
     plan, queue = state.planned_starts.by_id.get(request_id), state.queue
     if plan is not None and plan.is_hold and plan.missed_ms <= state.now_ms:
-        pending = queue.requests[request_id]
-        pending.expired_holds += 1
-        pending.long_running_ms = plan.event.start_ms + 1
-        queue.long_running_ms = max(queue.long_running_ms, pending.long_running_ms)
+        queue.requests[request_id].expired_holds += 1
+        queue.mark_long_running(plan.event.start_ms + 1, request_id)
 
 
 def _record_abandoned_hold(state: State, request_id: int) -> None:
@@ -124,7 +122,7 @@ def _record_abandoned_hold(state: State, request_id: int) -> None:
     plan, queue = state.planned_starts.by_id.get(request_id), state.queue
     if plan is not None and plan.is_hold:
         since_ms = state.now_ms - queue.hold_ms(queue.requests[request_id])
-        queue.long_running_ms = max(queue.long_running_ms, since_ms)
+        queue.mark_long_running(since_ms, request_id)
 
 
 def drop_planned_start(state: State, request_id: int) -> None:

@@ -161,7 +161,10 @@ SPECS: Final = (
             ),
             Variant(
                 _PLANNED,
-                "the rest of quota {subject} is held for pending request {request}, which is planned to start in {starts_in_ms}",
+                (
+                    "the rest of quota {subject} is held for pending request {request}, which is "
+                    "planned to start in {starts_in_ms}"
+                ),
                 "request a duration that ends before then",
             ),
             Variant(

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftalloc.core import work
 from raftalloc.core.model.commands import (
     CRITICAL,
     EASY,
@@ -31,7 +32,7 @@ FAIR_TREE_ORDERS: Final = (FAIR_TREE, PRIORITY_WITH_FAIR_TREE)
 """Queue orders that use Fair Tree shares."""
 OVERDUE = CRITICAL + 1
 """The highest priority class, reached by ageing and served in arrival order."""
-HOLD_INTERVALS = 2
+HOLD_INTERVALS = 4
 """Length of a request's first hold, in ageing intervals."""
 NOT_OVERDUE_YET = -1
 
@@ -130,6 +131,16 @@ class Queue:
         pending.next_plan_ms = until_ms
         if self.is_head(pending.queued):
             self._index_head(pending)
+
+    def mark_long_running(self, before_ms: int, first_id: int) -> None:
+        """Stop requests from `first_id` on from waiting for allocations granted before a time.
+
+        Earlier overdue requests are unaffected, or a stream of later ones could starve them.
+        """
+        self.long_running_ms = max(self.long_running_ms, before_ms)
+        for request_id, pending in work.counted(self.requests.items(), 1):
+            if request_id >= first_id and pending.long_running_ms != NOT_OVERDUE_YET:
+                pending.long_running_ms = max(pending.long_running_ms, before_ms)
 
     def _index_head(self, head: PendingRequest) -> None:
         buckets, slot = self.buckets, head.slot
