@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Coroutine, Mapping
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final
@@ -11,7 +10,7 @@ from raftalloc.api.v1 import (
     allocator_pb2,
 )
 from raftalloc.client.handles.allocation import Allocation, discard
-from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S
+from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S, discard_all, gather_allocations
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import (
     ResourceRequest,
@@ -86,7 +85,9 @@ class AllocationMixin(ManagerBase):
         connection = self._connect()
         return await connection.thread.call(connection.background.allocate(message), discard)
 
-    async def allocate_many(self, requests: Sequence[ResourceRequest]) -> list[Allocation]:
+    async def allocate_many(
+        self, requests: Sequence[ResourceRequest], *, largest_first: bool = False
+    ) -> list[Allocation]:
         """Run `allocate_resources` for several requests concurrently, batching their RPCs.
 
         Each request is granted, queued or rejected independently. If one raises, the others are
@@ -94,24 +95,19 @@ class AllocationMixin(ManagerBase):
 
         Args:
             requests: The requests to submit.
+            largest_first: Place the requests by descending priority and then size, which packs
+                nodes more tightly. They form one batch of at most 10,000 members.
 
         Returns:
             One allocation per request, in the same order. Check `success` on each.
         """
-        for request in requests:
-            _to_message(request)  # Validate every request before sending any.
-        tasks = [asyncio.ensure_future(self.allocate_resources(request)) for request in requests]
-        try:
-            return await asyncio.gather(*tasks)
-        except BaseException:
-            for task in tasks:
-                task.cancel()  # Withdraws the request if it is still pending.
-            results = await asyncio.gather(*tasks, return_exceptions=True)
-            granted = [
-                result for result in results if isinstance(result, Allocation) and result.success
-            ]
-            await asyncio.gather(*(result.release() for result in granted), return_exceptions=True)
-            raise
+        messages = list(map(_to_message, requests))  # Validate every request before sending any.
+        if not (largest_first and messages):
+            return await gather_allocations(map(self.allocate_resources, requests))
+        connection = self._connect()
+        return await connection.thread.call(
+            connection.background.allocate_largest_first(messages), discard_all
+        )
 
     async def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[Allocation]:
         """List an agent's live allocations, for example to resume them after a restart.

@@ -161,9 +161,13 @@ class SyncResourceManager:
         """Allocate resources. See `ResourceManager.allocate_resources`."""
         return self._allocate(self.asynchronous.allocate_resources(request))
 
-    def allocate_many(self, requests: Sequence[ResourceRequest]) -> list[SyncAllocation]:
+    def allocate_many(
+        self, requests: Sequence[ResourceRequest], *, largest_first: bool = False
+    ) -> list[SyncAllocation]:
         """Submit several requests concurrently. See `ResourceManager.allocate_many`."""
-        allocations = self.run(self.asynchronous.allocate_many(requests))
+        allocations = self.run(
+            self.asynchronous.allocate_many(requests, largest_first=largest_first)
+        )
         return [SyncAllocation(self, allocation) for allocation in allocations]
 
     def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[SyncAllocation]:

@@ -158,7 +158,11 @@ async def allocate_batch(world, rng):
     simple = ResourceRequest(
         agent_id=rng.choice([agent(rng), "batch_1"]), resources={"cpu": 0.1}, duration=0.3
     )
-    granted = world.record(await world.manager.allocate_many([simple] * rng.randint(16, 48)))
+    granted = world.record(
+        await world.manager.allocate_many(
+            [simple] * rng.randint(16, 48), largest_first=rng.random() < 0.3
+        )
+    )
     await asyncio.gather(*(allocation.release() for allocation in granted[::2]))
 
 

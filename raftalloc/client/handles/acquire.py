@@ -22,6 +22,8 @@ from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import Compacted, OutcomeUnknown, RaftallocError, Rejected, Unavailable
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
     from raftalloc.client.client import Client
 
 CLEANUP_TIMEOUT_S: Final = 5.0
@@ -50,12 +52,17 @@ class Acquirer:
         self._client = client
         self._cleanup_tasks: set[asyncio.Task[None]] = set()
 
-    async def acquire(self, request: allocator_pb2.AllocateRequest) -> Decision:
+    async def acquire(
+        self,
+        request: allocator_pb2.AllocateRequest,
+        sent: Awaitable[allocator_pb2.AllocateResponse] | None = None,
+    ) -> Decision:
         """Return the outcome, queueing for at most `request.wait_ms`.
 
-        Rejections are returned in the decision. Client errors propagate.
+        Rejections are returned in the decision. Client errors propagate. Pass the response as
+        `sent` if the request was already submitted in a batch.
         """
-        call = asyncio.ensure_future(self._client.allocator.allocate(request))
+        call = asyncio.ensure_future(sent or self._client.allocator.allocate(request))
         try:
             response = await asyncio.shield(call)
             if response.WhichOneof("outcome") == "rejected":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import weakref
 from dataclasses import asdict, replace
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
@@ -19,7 +20,7 @@ from raftalloc.client.throttle.registry import LimiterRegistry
 from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Awaitable, Coroutine, Iterable, Sequence
 
     from raftalloc.client.client import Client
     from raftalloc.client.rpc.loop_thread import LoopThread
@@ -54,15 +55,35 @@ class Session:
         return await (coroutine if self.thread is None else self.thread.call(coroutine))
 
     async def allocate(
-        self, request: allocator_pb2.AllocateRequest, *, always_name_holders: bool = False
+        self,
+        request: allocator_pb2.AllocateRequest,
+        sent: Awaitable[allocator_pb2.AllocateResponse] | None = None,
+        *,
+        always_name_holders: bool = False,
     ) -> Allocation:
         """Submit a request and return its handle, whether granted or not."""
-        decision = await self._decide(request, always_name_holders)
+        decision = await self._decide(request, sent, always_name_holders)
         allocation = Allocation(
             self, decision.allocations, refusal=decision.refusal, waited=decision.waited
         )
         allocation.keep()
         return allocation
+
+    async def allocate_largest_first(
+        self, requests: Sequence[allocator_pb2.AllocateRequest]
+    ) -> list[Allocation]:
+        """Submit requests as one batch for the server to order, and return their handles."""
+        message = allocator_pb2.AllocateBatchRequest(requests=requests, largest_first=True)
+        # Sent on first use, when every request is ready to roll itself back if cancelled.
+        send = cache(lambda: asyncio.ensure_future(self.client.allocator.allocate_batch(message)))
+
+        async def get_response(row: int) -> allocator_pb2.AllocateResponse:
+            return (await asyncio.shield(send())).responses[row]
+
+        async def allocate(row: int) -> Allocation:
+            return await self.allocate(requests[row], get_response(row))
+
+        return await gather_allocations(map(allocate, range(len(requests))))
 
     async def acquire(self, request: allocator_pb2.AllocateRequest) -> Allocation:
         """Return a full grant that `aclose` releases, or raise `Rejected` and hold nothing."""
@@ -105,14 +126,17 @@ class Session:
             await self.client.close()
 
     async def _decide(
-        self, request: allocator_pb2.AllocateRequest, always_name_holders: bool
+        self,
+        request: allocator_pb2.AllocateRequest,
+        sent: Awaitable[allocator_pb2.AllocateResponse] | None,
+        always_name_holders: bool,
     ) -> Decision:
         task = asyncio.current_task()
         assert task is not None
         if self.thread is not None:  # On any other loop, the task is the application's.
             self._pending.add(task)
         try:
-            decision = await self._acquirer.acquire(request)
+            decision = await self._acquirer.acquire(request, sent)
         finally:
             self._pending.discard(task)
         refusal = decision.refusal
@@ -122,3 +146,22 @@ class Session:
             return decision
         self._next_holder_lookup = loop_time() + HOLDER_LOOKUP_INTERVAL_S
         return replace(decision, refusal=await name_holders(self.client, refusal))
+
+
+async def gather_allocations(calls: Iterable[Awaitable[Allocation]]) -> list[Allocation]:
+    """Await allocations concurrently. If one raises, withdraw or release the others."""
+    tasks = [asyncio.ensure_future(call) for call in calls]
+    try:
+        return await asyncio.gather(*tasks)
+    except BaseException:
+        for task in tasks:
+            task.cancel()  # Withdraws the request if it is still pending.
+        await discard_all(await asyncio.gather(*tasks, return_exceptions=True))
+        raise
+
+
+async def discard_all(results: Iterable[Allocation | BaseException]) -> None:
+    """Release the granted allocations among `results` during cleanup."""
+    await asyncio.gather(
+        *(discard(each) for each in results if isinstance(each, Allocation) and each.success)
+    )
