@@ -468,3 +468,13 @@ def test_the_end_of_a_drain_tells_what_still_moves_which_stays_if_its_replacemen
             assert (kept.state, kept.node_id) == (types_pb2.Allocation.STATE_LIVE, "n1")
 
     run(scene())
+
+
+def test_an_error_is_not_its_own_cause(tmp_path: Path, run: Run):
+    async def scenario() -> None:
+        async with opened(tmp_path) as transport:
+            error = await rejected(transport, "Allocator/Get", allocator_pb2.GetRequest(id=99))
+            assert error.__cause__ is None
+            assert error.__context__ is not error
+
+    run(scenario())
