@@ -218,7 +218,7 @@ class Selection:
         if row in trial.victims or gang in self._refused_gangs:
             return []
         rows = trial.ending_with(row)
-        quota = self._policy.justify(rows, short, scarce + self._scarce)
+        quota = self._policy.justify(rows, short + self._scarce, scarce + self._scarce)
         if quota is None or not self._is_candidate[rows].all() or self._exceeds_cap(rows):
             if gang is not None and len(rows) > COMPARED_MAX:
                 self._refused_gangs[gang] = None  # Rechecking it on every node would be quadratic.

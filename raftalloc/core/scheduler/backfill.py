@@ -294,8 +294,18 @@ def drop_missed_starts(state: State) -> Iterator[Event]:
     for request_id, planned in state.planned_starts.by_id.items():
         pending = state.queue.requests[request_id]
         is_disabled = planned.is_hold and not overdue.may_hold(state, pending)
-        if is_disabled or planned.missed_ms <= state.now_ms:
+        is_missed = planned.missed_ms <= state.now_ms and not _is_claim_in_progress(
+            state, request_id
+        )
+        if is_disabled or is_missed:
             yield PromiseDropped(request_id)
+
+
+def _is_claim_in_progress(state: State, request_id: int) -> bool:
+    """Return whether a claim's victims or members may be left over for the next `settle`."""
+    return state.has_firm_claim(request_id) and (
+        state.freed.any() or state.deadlines.due(state.now_ms) is not None
+    )
 
 
 def _is_feasible(state: State, planned: PlannedStart) -> bool:

@@ -8,6 +8,8 @@ import pytest
 
 from tests.core.support.reclaim_cycles import look
 
+pytestmark = pytest.mark.parametrize("rules", [1, 2])
+
 ONCE: Final = {
     "two that took from each other": 15_159,
     "three in a circle": 22_441,
@@ -16,11 +18,11 @@ ONCE: Final = {
 
 
 @pytest.mark.parametrize("name", ONCE)
-def test_groups_that_went_round_once_come_to_rest(name):
-    look(range(ONCE[name], ONCE[name] + 1))
+def test_groups_that_went_round_once_come_to_rest(name, rules):
+    look(range(ONCE[name], ONCE[name] + 1), rules)
 
 
-def test_no_victim_takes_back_from_its_preemptor():
-    states, victims = look(range(150))
+def test_no_victim_takes_back_from_its_preemptor(rules):
+    states, victims = look(range(150), rules)
     assert states > 20
     assert victims > 30

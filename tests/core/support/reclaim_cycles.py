@@ -43,6 +43,7 @@ class Course:
     """One group, and who took from whom: pairs of requests as they were first asked, and how many had asked by then."""
 
     seed: int
+    rules: int
     state: State = field(default_factory=State.genesis)
     now_ms: int = 1000
     first_asked: dict[int, int] = field(default_factory=dict)
@@ -71,7 +72,7 @@ class Course:
     def run(self) -> None:
         """Ask, and let it come to rest."""
         dice = SeededDice(self.seed)
-        self.ask(*_group(dice))
+        self.ask(commands.SwitchRules(self.rules), *_group(dice))
         names = [name for name in self.state.quotas.names if len(name) == 1]
         for _ in range(dice.choice(range(3, 8))):
             self.requests += 1
@@ -135,11 +136,11 @@ def _request(dice: Dice, name: str) -> Allocate:
     return Allocate(name, name, "w", priority, vector(demand), wait_ms=10**12, requeue=True)
 
 
-def look(seeds: range) -> tuple[int, int]:
+def look(seeds: range, rules: int = 2) -> tuple[int, int]:
     """(states in which somebody was preempted, victims) of these seeds; raises AssertionError at the first circle."""
     states = victims = 0
     for seed in seeds:
-        course = Course(seed)
+        course = Course(seed, rules)
         course.run()
         course.check()
         states += bool(course.taken)
