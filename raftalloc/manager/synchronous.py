@@ -338,6 +338,7 @@ class SyncReservation:
     refusal: Refusal | None
     id: int
     state: str
+    risk_reason: str
     workflow_id: str
     priority: Priority
     resources: dict[str, int | float]
@@ -358,6 +359,10 @@ class SyncReservation:
 
     def __repr__(self) -> str:
         return repr(self.asynchronous)
+
+    def refresh(self) -> None:
+        """Fetch the current state. See `Reservation.refresh`."""
+        self._manager.run(self.asynchronous.refresh())
 
     def cancel(self) -> None:
         """Cancel the reservation. See `Reservation.cancel`."""

@@ -127,7 +127,11 @@ def _classify_outcomes(
         )
     is_grant, is_release, is_renewal = np.array(
         [
-            (_is_single_grant(*each), _is_simple_release(state, *each), _is_renewal(*each))
+            (
+                _is_single_grant(*each) and not _has_imposed_end(state, *each),
+                _is_simple_release(state, *each),
+                _is_renewal(*each),
+            )
             for each in zip(
                 rows.envelopes[offset : offset + len(part)], work.counted(part, 4), strict=True
             )
@@ -216,6 +220,14 @@ def _is_single_grant(envelope: CommandEnvelope, outcome: Outcome) -> bool:
     if outcome.replayed or outcome.status != GRANTED or not isinstance(command, Allocate):
         return False
     return command.count == 1 and not command.terms.alternatives
+
+
+def _has_imposed_end(state: State, envelope: CommandEnvelope, outcome: Outcome) -> bool:
+    command = envelope.command
+    if not isinstance(command, Allocate) or command.duration_ms or command.reservation_id:
+        return False
+    row = state.allocations.row(outcome.subject)
+    return row >= 0 and state.allocations.get(row, "ends_ms") > 0
 
 
 def _is_simple_release(state: State, envelope: CommandEnvelope, outcome: Outcome) -> bool:
