@@ -464,7 +464,7 @@ def _check_deadlines(state: State) -> Iterator[str]:
     ]
     times += [
         state.queue.search_due_ms(pending[subject_id])
-        for subject_id in heads
+        for subject_id in (*heads, *filter(state.has_firm_claim, state.planned_starts.held))
         if subject_id in pending
     ]
     times += [item.event.end_ms for item in state.reservations.by_id.values()]

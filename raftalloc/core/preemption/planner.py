@@ -97,6 +97,7 @@ def _plan_option(
         return is_ahead(plan) and not policy.outranks(other)
 
     start_ms = state.now_ms + state.queue.settings.grace_ms
+    plans = []
     for end_ms in _end_times(state, option, start_ms):
         target = Target(option, demand, start_ms, end_ms, has_precedence)
         plan = _plan_target(state, target, remaining, candidates)
@@ -104,8 +105,8 @@ def _plan_option(
             # Idle capacity stays with the requests it was planned for, or they could starve.
             plan = _plan_target(state, replace(target, respects=is_ahead), remaining, candidates)
         if plan and (plan.victims or shares_victims):
-            return plan
-    return None
+            plans.append(plan)
+    return min(plans, key=lambda each: (-len(each.placements), len(each.victims)), default=None)
 
 
 def _end_times(state: State, option: Queued, start_ms: int) -> Iterator[int]:
