@@ -111,7 +111,7 @@ class QueueOptions:
     backfill: Annotated[
         Backfill | None,
         typer.Option(
-            help="Let later requests start ahead of blocked ones: always (greedy), "
+            help="Let later requests start ahead of blocked ones: unless those are overdue (greedy), "
             "unless that delays the first (easy), "
             "unless it delays any within --backfill-depth (conservative), or never (none)."
         ),

@@ -75,8 +75,8 @@ def test_durations_protect_a_request_before_it_is_overdue(cluster):
 
 
 def test_holds_grow_until_they_outlast_long_runs(cluster):
-    """The first hold expires at hour 14. The second outlasts the run that started then."""
-    assert start_behind_stream(cluster, 10 * HOUR) == 24 * HOUR
+    """Holds expire at hours 14 and 23. The third outlasts the run that started at hour 23."""
+    assert start_behind_stream(cluster, 10 * HOUR) == 33 * HOUR
 
 
 def test_rules_1_hold_nothing():

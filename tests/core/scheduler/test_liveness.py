@@ -1,7 +1,6 @@
 """Under an endless stream of small requests, a large one starts, whatever features are in use."""
 
 from dataclasses import replace
-from random import Random
 
 import pytest
 
@@ -23,6 +22,7 @@ from raftalloc.core.model.records import QUEUED
 from raftalloc.core.scheduler import pruning
 from raftalloc.core.state.root import State
 from tests.core.fastpath.test_bounds import Twice
+from tests.core.support.choices import SeededDice
 from tests.core.support.commands import allocate, node, provider, reserve, vector
 
 STEP_MS = 60_000
@@ -31,6 +31,7 @@ AGEING_STEPS = 3
 WAIT_MS = 10_000 * STEP_MS
 FOUR_CORES = vector({"cpu": 4000})
 SMALL = ("size", "small")
+PREEMPTION = SetQueue(preemption=commands.LOWER_PRIORITY, reclaim=commands.RECLAIM_NOMINAL)
 BOTTLENECKS = {
     "node": {},
     "device": {},
@@ -107,7 +108,7 @@ def build_cluster(rng, bottlenecks):
             (QuotaNode("org", "root", **quota), QuotaNode("a", "org"), QuotaNode("b", "org"))
         ),
     ]
-    if rng.random() < 0.3:
+    if rng.choice(range(100)) < 30:
         setup.append(reserve("other", cpu=1000, start_ms=WAIT_MS, duration_ms=STEP_MS))
     return setup
 
@@ -130,9 +131,9 @@ def large_request(rng, bottlenecks):
     terms = PlacementSpec(gang_min=gang_min, gang_layout=rng.choice((0, GANG_PACK)) if gang else 0)
     if "anti_affinity" in bottlenecks:
         terms = replace(terms, affinity=(Affinity("", SMALL, anti=True),))
-    elif rng.random() < 0.2:
+    elif rng.choice(range(100)) < 20:
         terms = replace(terms, spread=(Spread("", ("size", "large")),))
-    if rng.random() < 0.3:
+    if rng.choice(range(100)) < 30:
         terms, amounts = (
             replace(terms, alternatives=(Alternative(vector(amounts)),)),
             {"cpu": 10**6},
@@ -140,7 +141,7 @@ def large_request(rng, bottlenecks):
     return allocate(
         "agent",
         agent_type=rng.choice("ab"),
-        priority=rng.randint(commands.LOW, commands.CRITICAL),
+        priority=rng.choice(range(commands.LOW, commands.CRITICAL + 1)),
         duration_ms=rng.choice((0, 2 * STEP_MS)),
         wait_ms=WAIT_MS,
         count=count,
@@ -151,8 +152,8 @@ def large_request(rng, bottlenecks):
 
 
 def run_stream(bottleneck, seed):
-    rng, cluster = Random(f"{bottleneck} {seed}"), Replicas()
-    bottlenecks = [rng.choice(list(BOTTLENECKS)), bottleneck][rng.randint(0, 1) :]
+    rng, cluster = SeededDice(100 * seed + list(BOTTLENECKS).index(bottleneck)), Replicas()
+    bottlenecks = [rng.choice(list(BOTTLENECKS)), bottleneck][rng.choice(range(2)) :]
     cluster.submit(STEP_MS, *build_cluster(rng, bottlenecks))
     durations = rng.choice(([0], [RUN_STEPS * STEP_MS], [0, RUN_STEPS * STEP_MS]))
     waits = rng.choice(([0], [WAIT_MS], [0, WAIT_MS]))
@@ -165,13 +166,15 @@ def run_stream(bottleneck, seed):
             duration_ms=rng.choice(durations),
             wait_ms=rng.choice(waits),
             terms=PlacementSpec(labels=(SMALL,) if "anti_affinity" in bottlenecks else ()),
-            memory=rng.randint(1, 9),
+            memory=rng.choice(range(1, 10)),
             **demand(bottlenecks, 1),
         )
 
     for step in range(1, RUN_STEPS + 1):
         cluster.submit(step * STEP_MS, small())
     request = large_request(rng, bottlenecks)
+    if request.priority == commands.CRITICAL:  # Otherwise small requests may pass its hold.
+        cluster.submit(RUN_STEPS * STEP_MS, rng.choice((Tick(), PREEMPTION)))
     large = cluster.submit(RUN_STEPS * STEP_MS, request)
     assert large.status == QUEUED
     overdue_step = RUN_STEPS + (5 - request.priority) * AGEING_STEPS
@@ -194,30 +197,35 @@ def test_overdue_request_starts_once_current_holders_end(bottleneck, seed):
 
 def run_contention(seed):
     """Several large requests compete while nodes and settings change, and some holders stay."""
-    rng, cluster = Random(seed), Replicas()
-    bottlenecks = rng.sample(list(BOTTLENECKS), 2)
+    rng, cluster = SeededDice(seed), Replicas()
+    bottlenecks = [rng.choice(list(BOTTLENECKS)) for _ in range(2)]
     cluster.submit(STEP_MS, *build_cluster(rng, bottlenecks), node("n2", cpu=4000, memory=10_000))
-    changes = [commands.Cordon("n2"), commands.Uncordon("n2"), SetQueue(ageing_ms=STEP_MS)]
+    changes = [
+        commands.Cordon("n2"),
+        commands.Uncordon("n2"),
+        SetQueue(ageing_ms=STEP_MS),
+        PREEMPTION,
+    ]
     changes += [SetQueue(backfill=mode) for mode in commands.BACKFILL_NAMES]
     wait_ms = rng.choice((0, 6 * STEP_MS))
     for now_ms in range(STEP_MS, 30 * STEP_MS, STEP_MS):
-        batch = [each for each in cluster.releases_due(now_ms) if rng.random() < 0.5]
+        batch = [each for each in cluster.releases_due(now_ms) if rng.choice(range(100)) < 50]
         batch += [
             allocate(
                 rng.choice(("agent", "peer")),
                 agent_type=rng.choice(("a", "b", "other")),
                 duration_ms=rng.choice((0, 0, 1, 5)) * STEP_MS,
                 wait_ms=wait_ms,
-                cpu=rng.randint(200, 1500),
+                cpu=rng.choice(range(200, 1501)),
             )
             for _ in range(4)
         ]
         batch += [
             each
             for each in (large_request(rng, bottlenecks), rng.choice(changes))
-            if rng.random() < 0.25
+            if rng.choice(range(100)) < 25
         ]
-        rng.shuffle(batch)
+        batch.sort(key=lambda _: rng.choice(range(100)))
         cluster.submit(now_ms, *batch)
     return cluster.grants
 
