@@ -27,7 +27,7 @@ from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 
 COMPARED_MAX = 16
-"""Maximum workable nodes compared in one search, divided among its members."""
+"""Maximum workable nodes compared, divided among the members and the claims already made."""
 
 
 class Selection:
@@ -42,7 +42,9 @@ class Selection:
         self._is_candidate = np.zeros(trial.state.allocations.table.high_water, np.bool_)
         self._is_candidate[candidates] = True
         self._refused_gangs: dict[Gang, None] = {}
-        self._compared = max(1, COMPARED_MAX // trial.members)
+        self._compared = max(
+            1, COMPARED_MAX // (trial.members + len(trial.state.planned_starts.held))
+        )
         self._scarce = self._capacity.short_provider_kinds(trial.members)
         self._scarce += tuple(deficit.kind for deficit in trial.quota.deficits())
         # Under topology rules, the node of each member so far.
@@ -150,7 +152,7 @@ class Selection:
         state, capacity = self._state, self._capacity
         on_node = np.array(state.allocations.supplier_index.rows(node), np.int64)
         rows = self._ordered(on_node[self._is_candidate[on_node]], priority)
-        if members == 1 and self._compared > 1 and 2 <= len(rows) <= EXACT_MAX:
+        if members == 1 and self._trial.members <= COMPARED_MAX and 2 <= len(rows) <= EXACT_MAX:
             work.spend(300)
             alone = [row for row in rows if self._trial.gangs.of(row) is None]
             best = VictimSearch(state, capacity.free, capacity.demand).best({node: alone})

@@ -57,7 +57,8 @@ def _victim_changes(
         rows = rows[columns["agent"][rows] == state.strings.find(agent_id)]
     amounts = np.ones(len(rows), np.int64)
     if column >= 0:
-        amounts = np.where(columns["kinds"][rows] == column, columns["amounts"][rows], 0).sum(1)
+        rows, kinds, amounts, _, _ = state.allocations.all_parts(rows)
+        rows, amounts = rows[kinds == column], amounts[kinds == column]
     changes: dict[int, int] = {}
     for at_ms, amount in zip(columns["preempt_ms"][rows].tolist(), amounts.tolist(), strict=True):
         changes[at_ms] = changes.get(at_ms, 0) - amount

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import takewhile
 
 import numpy as np
 
@@ -19,6 +20,14 @@ def repelling_rules(spec: PlacementSpec) -> list[Spread | Affinity]:
     return [rule for rule in rules if not rule.soft]
 
 
+def _claims_ahead(state: State, queued: Queued) -> list[PlannedStart]:
+    """Return the claims that precede the request's own, so that no two block each other."""
+    plans = state.planned_starts
+    claims = [plans.by_id[each] for each in plans.held if state.has_firm_claim(each)]
+    claims.sort(key=lambda claim: (claim.event.start_ms, claim.event.request_id))
+    return list(takewhile(lambda claim: claim.event.request_id != queued.request_id, claims))
+
+
 def exclude_planned_domains(
     state: State, capacity: FreeCapacity, queued: Queued, plans: Sequence[PlannedStart]
 ) -> FreeCapacity | None:
@@ -26,12 +35,12 @@ def exclude_planned_domains(
 
     Return None if no such rule applies.
     """
-    if not plans or not state.queue.buckets.topology_request_count:
+    if not (plans or state.planned_starts.held) or not state.queue.buckets.topology_request_count:
         return None
     values = (queued.agent_id, queued.agent_type, queued.workflow_id)
     labels = (*queued.terms.labels, *zip(IMPLIED_LABELS, values, strict=True))
     narrowed: FreeCapacity | None = None
-    for plan in plans:
+    for plan in (*plans, *_claims_ahead(state, queued)):
         if 0 < queued.duration_ms <= plan.event.start_ms - state.now_ms:
             continue
         terms = state.queue.requests[plan.event.request_id].queued.terms
