@@ -24,7 +24,12 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand, compile_demand
 from raftalloc.core.placement.filters import max_members_when_empty
-from raftalloc.core.placement.reservations import charged_at, place_reservation, placement_ids
+from raftalloc.core.placement.reservations import (
+    agent_usage_of,
+    charged_at,
+    place_reservation,
+    placement_ids,
+)
 from raftalloc.core.preemption.for_reservation import evictable_rows
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge, booked_peak
@@ -58,7 +63,7 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
     rejection = (
         check_agent_type(state, command.agent_type)
         or _check_limits(state, command.agent_type, demand, command.start_ms, end_ms, evictable)
-        or _check_spec_rules(state, command, demand, end_ms)
+        or _check_spec_rules(state, command, demand, end_ms, evictable)
     )
     if rejection is not None:
         return rejection
@@ -109,7 +114,7 @@ def _check_limits(
 
 
 def _check_spec_rules(
-    state: State, command: Reserve, demand: Demand, end_ms: int
+    state: State, command: Reserve, demand: Demand, end_ms: int, evictable: Column
 ) -> Rejection | None:
     """Check borrowing and per-agent limits for the reservation's window."""
     if not state.quotas.specs:
@@ -117,7 +122,7 @@ def _check_spec_rules(
 
     def usage_in_window(row: int, column: int) -> int:
         booked = booked_peak(state, row, column, command.start_ms, end_ms)
-        return booked + charged_at(state, row, column, command.start_ms)
+        return booked + charged_at(state, row, column, command.start_ms, evictable)
 
     def agent_booked(column: int) -> int:
         kind, booked = state.kinds.names[column], state.reservations.upcoming()
@@ -126,7 +131,8 @@ def _check_spec_rules(
             for reservation in booked
             if reservation.event.agent_id == command.agent_id
         ]
-        return sum(dict(booking.demand).get(kind, 0) for booking in agent_bookings)
+        relief = agent_usage_of(state, command.agent_id, command.agent_type, column, evictable)
+        return sum(dict(booking.demand).get(kind, 0) for booking in agent_bookings) - relief
 
     charge = Charge(command.agent_type, command.agent_id, demand.parts, 1, end_ms)
     shortfall = checks.check_reservation(state, charge, usage_in_window, agent_booked)

@@ -99,3 +99,16 @@ def charged_at(
     np.add.at(freed, booked.quota[closed], booked.amount[closed])
     inside = [row for row in np.flatnonzero(freed).tolist() if state.quotas.in_subtree(row, quota)]
     return state.quotas.charged(quota, column) - int(freed[inside].sum())
+
+
+def agent_usage_of(state: State, agent_id: str, agent_type: str, column: int, rows: Column) -> int:
+    """Return one agent's usage of a kind among some allocation rows."""
+    allocations = state.allocations
+    rows = rows[allocations.table.columns["quota"][rows] == state.quotas.row(agent_type)]
+    return sum(
+        amount
+        for row in work.counted(state.charged_rows(rows).tolist(), 5)
+        if state.strings.text(allocations.get(row, "agent")) == agent_id
+        for kind, amount, _ in allocations.parts(row)
+        if kind == column
+    )

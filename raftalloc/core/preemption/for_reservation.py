@@ -8,6 +8,7 @@ because the capacity has already been promised.
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -15,10 +16,14 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.commands import NO_PREEMPTION
 from raftalloc.core.model.rules import RULES_2
-from raftalloc.core.placement.reservations import charged_at
-from raftalloc.core.placement.timeline import Profile, build_profile, release_times
+from raftalloc.core.placement.reservations import agent_usage_of, charged_at
+from raftalloc.core.placement.timeline import (
+    Profile,
+    build_profile,
+    release_times,
+)
 from raftalloc.core.preemption.eligibility import Gangs, column, in_victim_order, is_preemptible
-from raftalloc.core.quota.checks import booked_peak
+from raftalloc.core.quota.checks import booked_peak, held_by_agent
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.quotas import NO_LIMIT
 from raftalloc.core.state.reservations import Reservation
@@ -26,8 +31,9 @@ from raftalloc.core.state.root import State
 
 _CAPACITY: Final = 0
 _QUOTA: Final = 1
-Amounts = Counter[tuple[int, int, int]]
-"""Units by `(_CAPACITY, fleet row, slot)` and `(_QUOTA, quota row, kind column)`."""
+_AGENT: Final = 2
+Amounts = Counter[tuple[int, int | str, int]]
+"""Units by `(_CAPACITY, fleet row, slot)`, `(_QUOTA, quota row, kind)` and `(_AGENT, ID, kind)`."""
 
 
 def evictable_rows(state: State, priority: int) -> Column:
@@ -95,16 +101,55 @@ def select_victims(state: State, reservation: Reservation) -> list[int]:
 
 
 def _missing_quota(state: State, reservation: Reservation, at_ms: int, ended: Column) -> Amounts:
+    """Return the amounts by which opening would exceed limits, borrowing and per-agent limits."""
     quotas, booking = state.quotas, reservation.event
+    chain, kinds = (
+        list(quotas.chain(quotas.row(booking.agent_type))),
+        state.kinds.columns(booking.demand),
+    )
     missing: Amounts = Counter()
-    for row in quotas.chain(quotas.row(booking.agent_type)):
-        for kind in state.kinds.columns(booking.demand):
-            limit = quotas.limit.item(row, kind)
-            if limit != NO_LIMIT and row not in quotas.soft:
-                usage = charged_at(state, row, kind, at_ms, ended)
-                usage += booked_peak(state, row, kind, at_ms, booking.end_ms)
-                missing[_QUOTA, row, kind] = usage - limit
+
+    def usage(kind: int, row: int) -> int:
+        return charged_at(state, row, kind, at_ms, ended) + booked_peak(
+            state, row, kind, at_ms, at_ms + 1
+        )
+
+    for kind in kinds:
+        for row in chain:
+            if quotas.limit[row, kind] != NO_LIMIT and row not in quotas.soft:
+                missing[_QUOTA, row, kind] = usage(kind, row) - quotas.limit.item(row, kind)
+        if quotas.lending.active:
+            headroom = quotas.lending.available_with(chain, kind, partial(usage, kind))
+            missing |= Counter({(_QUOTA, headroom.row, kind): -headroom.amount})
+    for row, kind, limit in quotas.agent_usage.effective_limits(chain):
+        if kind in kinds and row not in quotas.soft:
+            missing[_AGENT, booking.agent_id, kind] = (
+                held_by_agent(state, booking.agent_id, row, kind)
+                + _agent_change(state, reservation, kind, at_ms, ended)
+                - limit
+            )
     return +missing
+
+
+def _agent_change(
+    state: State, reservation: Reservation, kind: int, at_ms: int, ended: Column
+) -> int:
+    """Return how the usage of a reservation's agent will have changed by `at_ms`."""
+    booking = reservation.event
+    is_gone = (
+        release_times(state, slice(state.allocations.table.high_water), victims=False) <= at_ms
+    )
+    is_gone[ended] = True
+    change = -agent_usage_of(
+        state, booking.agent_id, booking.agent_type, kind, np.flatnonzero(is_gone)
+    )
+    for other in work.counted(state.reservations.by_id.values(), 1):
+        if other.event.agent_id == booking.agent_id:
+            is_active = other.event.start_ms <= at_ms < other.event.end_ms
+            change += (is_active - other.open) * dict(other.event.demand).get(
+                state.kinds.names[kind], 0
+            )
+    return change
 
 
 def _cover(
@@ -115,7 +160,7 @@ def _cover(
         return []
     rows = np.setdiff1d(evictable_rows(state, priority), taken)
     rows = rows[release_times(state, rows, victims=False) > at_ms]
-    if suppliers := [row for scope, row, _ in missing if scope == _CAPACITY]:
+    if suppliers := [int(row) for scope, row, _ in missing if scope == _CAPACITY]:
         rows = np.intersect1d(rows, state.allocations.supplier_index.rows(suppliers[0])).astype(
             np.int64
         )
@@ -149,6 +194,7 @@ def _freed(state: State, rows: list[int], at_ms: int) -> Amounts:
             continue
         for kind, amount, supplier in allocations.parts(row):
             freed[_CAPACITY, supplier, kind] += amount
+            freed[_AGENT, state.strings.text(allocations.get(row, "agent")), kind] += amount
             for quota in state.quotas.chain(allocations.get(row, "quota")):
                 freed[_QUOTA, quota, kind] += amount
         for device in allocations.devices(row):
