@@ -16,6 +16,7 @@ from raftalloc.core.model.commands import (
     MeasureNode,
     Migrate,
     Release,
+    Terminate,
     Uncordon,
 )
 from tests.simulation.rng import Dice
@@ -53,6 +54,8 @@ class Mover(Caller):
             return MeasureNode(node_id, (("cpu", 50 * dice.randrange(21)),), 2_000)
         if sort < 0.8 and not few:
             held = self._held.pop(dice.randrange(len(self._held)))
+            if sort < 0.76:
+                return Terminate(held.allocation_id, "simulated")
             return Release(held.allocation_id, held.token, NAME)
         return Allocate(
             agent_id=NAME,

@@ -325,6 +325,8 @@ def _build_replacement(
         if requeue_spec_id
         else NO_REQUEUE
     )
+    if state.rules_version >= RULES_2:  # The saved request identifies the member's gang.
+        granted = replace(granted, wish=_load_saved_request(state, row))
     return replace(granted, expires_ms=expires_ms, replaces=replaces, again=requeue_spec)
 
 

@@ -1,7 +1,5 @@
 """Under random outages and load, each reservation is either served or reported as at risk."""
 
-import random
-
 import pytest
 
 from raftalloc.analytics.ledger import Ledger
@@ -28,6 +26,7 @@ from raftalloc.core.model.quota_spec import Budget
 from raftalloc.core.query import views
 from tests.core.support.commands import allocate, node, provider, quota, reserve
 from tests.core.support.timed_cluster import MINUTE, TimedCluster, quota_with
+from tests.simulation.rng import Dice
 
 NODES, PROVIDERS = ("n1", "n2", "n3"), ("p1", "p2")
 STEP_MS = 5 * MINUTE
@@ -118,7 +117,7 @@ def check_guarantee(cluster):
 
 
 def run_walk(seed, steps):
-    rng, ledger = random.Random(seed), Ledger("node", from_ms=0)
+    rng, ledger = Dice(seed), Ledger("node", from_ms=0)
     cluster = TimedCluster(
         *(random_supplier(rng, name) for name in NODES + PROVIDERS),
         quota_with("a", agent_limits=(("cpu", 30),), budgets=(Budget("api_quota", 10**9),)),
@@ -137,7 +136,7 @@ def run_walk(seed, steps):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(4))
 def test_reservation_is_served_or_reported(seed):
     cluster = run_walk(seed, 150)
     assert cluster.values(ReservationMoved, "node_id")

@@ -50,7 +50,9 @@ def book(start_ms=HOUR, duration_ms=MINUTE, **settings):
     return reserve(start_ms=start_ms, duration_ms=duration_ms, **settings)
 
 
-@pytest.mark.parametrize("at_ms", [MINUTE, HOUR], ids=["upcoming", "open"])
+@pytest.mark.parametrize(
+    "at_ms", [pytest.param(MINUTE, marks=pytest.mark.slow), HOUR], ids=["upcoming", "open"]
+)
 @pytest.mark.parametrize("has_spare", [True, False])
 @pytest.mark.parametrize("failure", FAILURES)
 def test_reservation_moves_at_once_or_is_at_risk_until_a_node_appears(failure, has_spare, at_ms):

@@ -79,7 +79,9 @@ def test_raising_the_rules_adopts_migrations_lost_nodes_and_reservations():
 
 
 def test_over_quota_victim_cannot_escape_by_migrating():
-    cluster = TimedCluster(*FLEET, SetQueue(min_run_ms=0), allocate(cpu=4))
+    cluster = TimedCluster(
+        *FLEET, SetQueue(min_run_ms=0, reclaim=commands.RECLAIM_NOMINAL), allocate(cpu=4)
+    )
     cluster.run(quota_with("a", grace_ms=1000), quota("a", cpu=1))
     cluster.advance_to(3000)
     assert cluster.values(Preempting, "allocation_id") == [1]

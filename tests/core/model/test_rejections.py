@@ -205,6 +205,11 @@ LATER: dict[str, tuple[list[Any], int, tuple[str, str]]] = {
         1001,
         ("node_id", "n1"),
     ),
+    "RESERVATION_AT_RISK": (
+        [RULES_2, commands.Cordon("n2"), commands.Drain("n1"), allocate("a", cpu=1, reservation_id=2)],
+        5000,
+        ("reservation_id", "n1"),
+    ),
     "NODE_STATE of a draw": (
         [commands.Drain("n1"), allocate("a", cpu=1, reservation_id=2)],
         5000,
