@@ -41,6 +41,7 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.preemption import over_budget, over_quota
 from raftalloc.core.preemption.notices import build_spared_event
+from raftalloc.core.preemption.review import release_victims
 from raftalloc.core.preemption.search import try_preempt
 from raftalloc.core.quota import adjustment, burst, delegation
 from raftalloc.core.scheduler.admission import admit
@@ -145,8 +146,7 @@ def _spare_unclaimed_victims(state: State) -> Generator[Event, None, None]:
             continue
         plan = state.planned_starts.by_id.get(preemptor)
         if preemptor > 0 and (plan is None or not plan.event.held):
-            for allocation_id in state.allocations.victim_ids(preemptor):
-                yield build_spared_event(state, allocation_id)
+            yield from release_victims(state, preemptor)
 
 
 def due_ms(state: State) -> int:

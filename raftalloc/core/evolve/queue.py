@@ -73,7 +73,7 @@ def apply_scheduling_event(
             state.schedule_head_timers(event.request_id)
         case Preempting():
             row = state.allocations.row(event.allocation_id)
-            if event.preemptor > 0:
+            if event.preemptor > 0 and not state.allocations.get(row, "preemptor"):
                 _count_preemption(state, row)
             _set_victim(state, row, event.preemptor, event.deadline_ms)
         case Spared():

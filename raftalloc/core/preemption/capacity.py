@@ -89,6 +89,9 @@ class CapacityTrial:
         self.providers = [row for row in state.fleet.providers() if state.fleet.is_ready[row]]
         # Free capacity now and at each future commitment, for the rows that have any.
         self._timelines: dict[int, Timeline] = {}
+        self._notified = dict.fromkeys(
+            candidates[column(state, "preempt_ms")[candidates] > 0].tolist()
+        )
         ceiling = self.slots_without(candidates)
         self.nodes: Mask = ceiling > 0
         self.members_max = self.members_on_nodes(ceiling)
@@ -197,8 +200,7 @@ class CapacityTrial:
         if not times:
             return
         timeline = [(0, self.free.free[row].copy(), self.free.device_free[row].copy())]
-        own_victims = state.allocations.victims.get(target.option.request_id, {})
-        on_row = state.allocations.supplier_index.rows(row) if own_victims else []
+        on_row = state.allocations.supplier_index.rows(row) if self._notified else []
         work.spend(200 + len(times) * (1 + len(plans)))
         profile = build_profile(state, row, np.unique(times), victims=True)
         for at_ms, free, device_free in zip(*profile, strict=True):
@@ -206,8 +208,8 @@ class CapacityTrial:
                 if plan.is_active(at_ms):
                     _subtract(state, plan, row, free, device_free)
             timeline.append((at_ms, free, device_free))
-        # The projections already omit the request's own victims, but a trial starts without any.
-        for victim in (each for each in on_row if each in own_victims):
+        # The projections already omit notified candidates, but a trial starts without victims.
+        for victim in (each for each in on_row if each in self._notified):
             _release_on_row(state, victim, state.allocations.parts(victim), row, timeline[1:], -1)
         self._timelines[row] = timeline
         self._take_minimum(row)

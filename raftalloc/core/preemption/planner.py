@@ -17,12 +17,12 @@ from raftalloc.core.preemption.eligibility import (
     Gangs,
     column,
     hourly_victim_counts,
-    in_victim_order,
     is_running,
 )
 from raftalloc.core.preemption.policy import VictimPolicy, modes
 from raftalloc.core.preemption.selection import Selection
 from raftalloc.core.preemption.trial import Trial
+from raftalloc.core.scheduler.backfill import build_planned_start_event
 from raftalloc.core.scheduler.feasibility import known_options
 from raftalloc.core.scheduler.ordering import ProtectedStarts
 from raftalloc.core.state.fleet import Mask
@@ -38,6 +38,12 @@ class Plan:
     target: Target
     placements: list[Placement]
     victims: dict[int, str]
+
+    def to_claim(self, state: State) -> Promised:
+        target = self.target
+        return build_planned_start_event(
+            state, target.option, self.placements, target.start_ms, target.end_ms, held=True
+        )
 
 
 def min_members(queued: Queued) -> int:
@@ -59,16 +65,16 @@ def find_plan(state: State, queued: Queued, remaining: int, eligible: Mask) -> P
     return None
 
 
-def revise_plan(state: State, queued: Queued, claim: Promised) -> Plan | None:
-    """Plan a claim again with only its own victims, or return None if they no longer suffice."""
-    own = victims_of(state, [state.planned_starts.by_id[claim.request_id]])
-    own, members_of_gangs = in_victim_order(state, own), is_running(state)
+def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | None:
+    """Plan a claim again with only these notified victims, or return None if they are too few."""
+    queued = state.queue.requests[claim.request_id].queued
+    own, members_of_gangs = np.array(victims, np.int64), is_running(state)
     members_of_gangs[own] = True
     gangs = Gangs(state, members_of_gangs)
 
     def attempt(target: Target, members: int) -> Plan | None:
         trial = Trial(state, target, members, CapacityTrial(state, target, own), gangs)
-        trial.add(dict.fromkeys(own.tolist(), ""))
+        trial.add(dict.fromkeys(victims, ""))
         placements = trial.finish()
         return None if placements is None else Plan(target, placements, trial.victims)
 

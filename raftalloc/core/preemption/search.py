@@ -11,19 +11,18 @@ from itertools import islice
 
 import numpy as np
 
-from raftalloc.core.model.events import Event, Promised, PromiseDropped, Queued, Sought
+from raftalloc.core.model.events import Event, Promised, Queued, Sought
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.eligibility import is_preemptible, is_under_hourly_cap
 from raftalloc.core.preemption.notices import (
     SEARCH_INTERVAL_MS,
     build_preempting_event,
-    build_spared_event,
 )
-from raftalloc.core.preemption.planner import Plan, find_plan, revise_plan
+from raftalloc.core.preemption.planner import Plan, find_plan
+from raftalloc.core.preemption.review import review_claim
 from raftalloc.core.preemption.rules1 import search as rules1
 from raftalloc.core.quota.checks import NEVER_MS
-from raftalloc.core.scheduler.backfill import build_planned_start_event
 from raftalloc.core.scheduler.feasibility import Blocked, compile_request, try_start
 from raftalloc.core.state.queue import PendingRequest
 from raftalloc.core.state.root import State
@@ -43,7 +42,7 @@ def try_preempt(state: State, pending: PendingRequest) -> Iterator[Event]:
         return
     claim = claim_of(state, pending.queued)
     if claim is not None and state.now_ms >= claim.start_ms - 1:
-        yield from _review(state, pending.queued, claim)
+        yield from review_claim(state, claim)
     else:
         yield from _search_bucket(state, pending)
     yield from _schedule_next(state, pending)
@@ -100,7 +99,7 @@ def _search_request(state: State, pending: PendingRequest) -> Iterator[Event]:
         yield build_preempting_event(
             state, row, pending.queued.request_id, plan.target.start_ms, plan.victims[row]
         )
-    yield _build_claim(state, plan)
+    yield plan.to_claim(state)
     yield from _schedule_next(state, pending)
 
 
@@ -120,27 +119,6 @@ def _rivals(state: State, queued: Queued) -> list[PendingRequest]:
     slots = np.flatnonzero(buckets.priority > queued.priority)
     slots = slots[np.lexsort((buckets.candidate[slots], -buckets.priority[slots]))]
     return [state.queue.requests[buckets.at(slot).head] for slot in slots[:RIVALS_MAX].tolist()]
-
-
-def _review(state: State, queued: Queued, claim: Promised) -> Iterator[Event]:
-    victims = state.allocations.victim_ids(queued.request_id)
-    if not victims:
-        return
-    plan = revise_plan(state, queued, claim)
-    if plan is None:
-        yield PromiseDropped(queued.request_id)
-    elif len(plan.victims) < len(victims):
-        yield _build_claim(state, plan)
-    for allocation_id in victims:
-        if plan is None or state.allocations.row(allocation_id) not in plan.victims:
-            yield build_spared_event(state, allocation_id)
-
-
-def _build_claim(state: State, plan: Plan) -> Promised:
-    target = plan.target
-    return build_planned_start_event(
-        state, target.option, plan.placements, target.start_ms, target.end_ms, held=True
-    )
 
 
 def _schedule_next(state: State, pending: PendingRequest) -> Iterator[Sought]:
