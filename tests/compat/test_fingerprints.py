@@ -6,7 +6,8 @@ from raftalloc.core.model.rules import RULES_2, required_rules
 from tests.core.support.specimens import COMMANDS
 
 PINNED = {
-    "SetQueue": "73a37486c15f62ec",
+    "SetQueue": "f542bbdfb4724d39",
+    "Terminate": "815f682f3e35a036",
     "SetRateLimit": "67632eecc7a3b77e",
     "DeleteRateLimit": "6d228b19369382db",
     "ResumeProvider": "ea25e68a80730e74",

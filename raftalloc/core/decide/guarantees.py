@@ -66,7 +66,14 @@ def check_reservation(state: State, reservation: Reservation) -> Events:
             if failure := _find_failure(state, reservation, node_id):
                 yield from _relocate(state, reservation, node_id, failure)
         for node_id in reservation.supplier_ids():
-            yield from _resolve_overbooking(state, node_id)
+            profile = for_reservation.profile_after_evictions(
+                state,
+                state.fleet.row(node_id),
+                reservation.event.start_ms,
+                reservation.event.end_ms,
+            )
+            if for_reservation.is_overbooked(profile):
+                yield from _resolve_overbooking(state, node_id)
         yield from _preempt(state, reservation)
     next_ms = _next_check_ms(state, reservation)
     if next_ms != reservation.check_ms:

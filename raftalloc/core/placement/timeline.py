@@ -142,8 +142,9 @@ def build_profile(
     if ended is not None:
         ends[np.isin(rows, ended)] = 0
     changes = releases_of(state, rows, ends)
-    if state.reservations.by_id:
-        changes = _join(changes, _booking_changes(state.reservations.bookings.on_row(row)))
+    if state.reservations.by_id and len(times):
+        found = state.reservations.bookings.on_row(row, times.item(0), times.item(-1) + 1)
+        changes = _join(changes, _booking_changes(found))
     changes = changes.select(changes.rows == row)
     work.spend(50 + len(changes.rows) // 8)
     free_now, devices_now = state.fleet.matrix.free[row], state.fleet.device_free[row]
@@ -308,7 +309,7 @@ def min_free_during(
     if ended is not None:
         ends[ended] = start_ms
     rows = np.flatnonzero(ends < end_ms)
-    found = _bookings_during(state, start_ms, end_ms)
+    found = state.reservations.bookings.during(start_ms, end_ms)
     is_moving = found.reservation_id == moving_id
     found.end_ms[is_moving] = found.start_ms[is_moving]
     changes = _join(releases_of(state, rows, ends[rows]), _booking_changes(found))
@@ -327,15 +328,6 @@ def _deepest_dips(changes: Changes, row_count: int) -> Changes:
     cells, firsts = np.unique(steps.keys, return_index=True)
     dips = np.minimum(np.minimum.reduceat(steps.levels, firsts), 0)
     return Changes(cells % row_count, cells // row_count, steps.times[firsts], dips)
-
-
-def _bookings_during(state: State, start_ms: int, end_ms: int) -> BookingColumns:
-    """Return the placed bookings that are open or overlap `[start_ms, end_ms)`."""
-    bookings = state.reservations.bookings
-    columns = bookings.columns
-    overlaps = (columns.start_ms < end_ms) & (columns.end_ms > start_ms)
-    is_open = (columns.start_ms == 0) & (columns.amount > 0)
-    return bookings.select(np.flatnonzero((overlaps | is_open) & (columns.row >= 0)))
 
 
 def allocations_released_by(state: State, at_ms: int, *, victims: bool = False) -> Column:
@@ -362,7 +354,9 @@ def _project_fleet(
     free, device_free = releases.free_at(at_ms)
     work.spend(50 + len(free) // 20)
     if releases.state.reservations.by_id:
-        changes = _booking_changes(_bookings_during(releases.state, at_ms, booked_before_ms))
+        changes = _booking_changes(
+            releases.state.reservations.bookings.during(at_ms, booked_before_ms)
+        )
         changes.select(changes.times <= at_ms).add_to(free, device_free)
     return free, device_free
 

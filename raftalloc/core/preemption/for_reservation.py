@@ -24,6 +24,7 @@ from raftalloc.core.placement.timeline import (
 )
 from raftalloc.core.preemption.eligibility import Gangs, column, in_victim_order, is_preemptible
 from raftalloc.core.quota.checks import booked_peak, held_by_agent
+from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.quotas import NO_LIMIT
 from raftalloc.core.state.reservations import Reservation
@@ -51,10 +52,15 @@ def _notified_rows(state: State) -> Column:
     )
 
 
-def profile_after_evictions(state: State, row: int) -> Profile:
+def profile_after_evictions(
+    state: State, row: int, from_ms: int = 0, until_ms: int = FOREVER_MS
+) -> Profile:
     """Project a row to each reservation's start, less the work that could be preempted then."""
-    found, notified = state.reservations.bookings.on_row(row), _notified_rows(state)
-    times = np.unique(np.maximum(found.start_ms, state.now_ms))
+    found, notified = (
+        state.reservations.bookings.on_row(row, from_ms, until_ms),
+        _notified_rows(state),
+    )
+    times = np.unique(np.maximum(found.start_ms, max(from_ms, state.now_ms)))
     profile = build_profile(state, row, times, ended=notified)
     for priority in np.unique(found.priority).tolist() if is_overbooked(profile) else ():
         ended = np.concatenate([notified, evictable_rows(state, priority)])
@@ -82,7 +88,7 @@ def select_victims(state: State, reservation: Reservation) -> list[int]:
         reservation.supplier_ids(), key=lambda each: each != reservation.event.node_id
     )
     for row in map(state.fleet.row, suppliers):
-        found = state.reservations.bookings.on_row(row)
+        found = state.reservations.bookings.on_row(row, at_ms, at_ms + 1)
         ended = np.append(notified, victims).astype(np.int64)
         _, free, device_free = build_profile(state, row, np.array([at_ms]), ended=ended)
         missing: Amounts = Counter()

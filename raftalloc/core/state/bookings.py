@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from raftalloc.core.columnar.columns import Column
 
@@ -108,9 +109,19 @@ class Bookings:
         """Return a copy of the given entries."""
         return BookingColumns(*self._table.take(entries, axis=1))
 
-    def on_row(self, row: int) -> BookingColumns:
-        """Return the bookings on a node or provider."""
-        return self.select(np.flatnonzero((self.columns.row == row) & (self.columns.amount > 0)))
+    def on_row(self, row: int, from_ms: int = 0, until_ms: int = FOREVER_MS) -> BookingColumns:
+        """Return a fleet row's bookings that are open or overlap `[from_ms, until_ms)`."""
+        return self.during(from_ms, until_ms, self.columns.row == row)
+
+    def during(
+        self, from_ms: int, until_ms: int, among: NDArray[np.bool_] | None = None
+    ) -> BookingColumns:
+        """Return the placed bookings that are open or overlap `[from_ms, until_ms)`."""
+        columns = self.columns
+        among = columns.row >= 0 if among is None else among
+        overlaps = (columns.start_ms < until_ms) & (columns.end_ms > from_ms)
+        is_open = (columns.start_ms == 0) & (columns.amount > 0)
+        return self.select(np.flatnonzero((overlaps | is_open) & among))
 
     def starts(self) -> Column:
         """Return the distinct start times of upcoming reservations, in ascending order."""

@@ -117,7 +117,7 @@ def check_guarantee(cluster):
 
 
 def run_walk(seed, steps):
-    rng, ledger = Dice(seed), Ledger("node", from_ms=0)
+    rng, ledger = Dice(seed, "guarantees"), Ledger("node", from_ms=0)
     cluster = TimedCluster(
         *(random_supplier(rng, name) for name in NODES + PROVIDERS),
         quota_with("a", agent_limits=(("cpu", 30),), budgets=(Budget("api_quota", 10**9),)),

@@ -323,6 +323,7 @@ def test_every_sort_of_step_can_be_tried_on_any_state(run: Run):
         Step(renew=allocator_pb2.RenewRequest(allocation_id=1)),
         Step(resize=allocator_pb2.ResizeRequest(allocation_id=1, resources={"cpu": 500})),
         Step(migrate=allocator_pb2.MigrateRequest(allocation_id=1)),
+        Step(terminate=allocator_pb2.TerminateRequest(allocation_id=1, reason="stuck")),
         Step(release=allocator_pb2.ReleaseRequest(allocation_id=1)),
         Step(cancel=allocator_pb2.CancelRequest(request_id=1)),
         Step(reserve=reservations_pb2.ReserveRequest(
