@@ -1,6 +1,6 @@
 """How long the search for victims takes for one request, by how many candidates each node has.
 
-1,000 nodes full of low priority, of which the 256 registered first are looked at; the request takes a third of a node,
+1,000 nodes full of low priority; the request takes a third of a node,
 or of as many nodes as it has members (`gang`: 8). Up to 10 candidates a node all sets are compared, beyond that one is
 built. Processor time; nothing is evicted.
 """
@@ -15,6 +15,7 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import (
     HIGH,
     LOW,
+    LOWER_PRIORITY,
     Allocate,
     Command,
     CommandEnvelope,
@@ -22,8 +23,10 @@ from raftalloc.core.model.commands import (
     Origin,
     RegisterNode,
     SetQueue,
+    SwitchRules,
 )
-from raftalloc.core.preemption.rules1.priority import find_plan
+from raftalloc.core.preemption.eligibility import is_preemptible
+from raftalloc.core.preemption.planner import find_plan
 from raftalloc.core.state.root import State
 from tests.bench.figures import Figures, quantiles_ms
 from tests.bench.registry import Bench, Context
@@ -51,7 +54,7 @@ def _search(context: Context, state: State, members: int, name: str) -> None:
     times: list[float] = []
     for _ in range(2 if context.quick else 5):
         began = time.thread_time()
-        plan = find_plan(state, queued)
+        plan = find_plan(state, queued, members, is_preemptible(state))
         times.append(time.thread_time() - began)
         assert plan is not None, "low priority makes room"
     context.figures.add(NAME, name, quantiles_ms(times)[0], "ms")
@@ -62,7 +65,7 @@ def _full(nodes: int, candidates: int) -> State:
     state = State.genesis()
     capacity = (("cpu", _CPU // candidates * candidates),)
     # Without a budget: all of them belong to one agent type.
-    commands: list[Command] = [SetQueue(per_hour=0)]
+    commands: list[Command] = [SwitchRules(2), SetQueue(preemption=LOWER_PRIORITY, per_hour=0)]
     commands += [
         RegisterNode(f"n{at}", provider=False, capacity=capacity, static=True)
         for at in range(nodes)

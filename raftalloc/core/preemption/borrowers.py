@@ -12,10 +12,13 @@ unless it has lending rules.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
 
+import numpy as np
+
+from raftalloc.core import work
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.quota.checks import booked_until
 from raftalloc.core.state.lending import NO_LIMIT, Headroom, parent_load_delta
@@ -160,16 +163,23 @@ class BorrowingOverlay:
         claimed by another preemptor would appear unused.
         """
         state = self._state
-        for preemptor in state.planned_starts.held:
+        totals: Counter[tuple[int, int]] = Counter()
+        victims: list[int] = []
+        for preemptor in work.counted(state.planned_starts.held, 2):
             if preemptor == request_id:
                 continue
             event = state.planned_starts.by_id[preemptor].event
-            agent_type = state.queue.requests[preemptor].queued.agent_type
-            parts = [(state.kinds.column(kind), n * event.members) for kind, n in event.demand]
-            self.charge(state.quotas.charged_row(agent_type), parts, sign)
-            for victim in state.allocations.victims.get(preemptor, ()):
-                held = [(kind, amount) for kind, amount, _ in state.allocations.parts(victim)]
-                self.charge(state.allocations.get(victim, "quota"), held, -sign)
+            quota = state.quotas.charged_row(state.queue.requests[preemptor].queued.agent_type)
+            for name, amount in event.demand:
+                totals[quota, state.kinds.column(name)] += amount * event.members
+            victims += state.allocations.victims.get(preemptor, ())
+        if victims:
+            rows, kinds, amounts, _, _ = state.allocations.all_parts(np.array(victims))
+            quotas = state.allocations.table.columns["quota"][rows].tolist()
+            for quota, kind, amount in zip(quotas, kinds.tolist(), amounts.tolist(), strict=True):
+                totals[quota, kind] -= amount
+        for (quota, kind), amount in totals.items():
+            self.charge(quota, [(kind, amount)], sign)
 
 
 def common_prefix_length(first: Sequence[TreePosition], second: Sequence[TreePosition]) -> int:

@@ -17,6 +17,23 @@ from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
 
 
+def affinity_targets(state: State) -> list[int]:
+    """Return the allocations that a preemptor needs beside it in order to start."""
+    found: list[int] = []
+    for request_id in (
+        state.planned_starts.held if state.queue.buckets.topology_request_count else ()
+    ):
+        for rule in state.queue.requests[request_id].queued.terms.affinity:
+            if not (rule.anti or rule.soft):
+                work.spend(100)
+                domains, rows = state.fleet.domains(rule.key), rows_with_label(state, rule.label)
+                claimed = list(map(state.fleet.row, state.planned_starts.by_id[request_id].amounts))
+                found += rows[
+                    np.isin(domains[column(state, "node")[rows]], domains[claimed])
+                ].tolist()
+    return found
+
+
 class LabelTrial:
     """Maintains `FreeCapacity.label_counts` for the labels in a target's hard topology rules."""
 

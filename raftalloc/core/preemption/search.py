@@ -1,7 +1,6 @@
 """Run victim searches for the queue, notify the victims and claim what they will free.
 
-A claim is reviewed just before its victims end. Any that are no longer needed, or no longer enough,
-are spared.
+A claim gets a `review` just before its victims end.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from raftalloc.core.model.events import Event, Promised, Queued, Sought
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.eligibility import is_preemptible, is_under_hourly_cap
+from raftalloc.core.preemption.labels import affinity_targets
 from raftalloc.core.preemption.notices import (
     SEARCH_INTERVAL_MS,
     build_preempting_event,
@@ -109,6 +109,7 @@ def _find_plan(state: State, pending: PendingRequest) -> Plan | None:
     queued, demand = pending.queued, compile_request(state, pending.queued)
     assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
     eligible = is_preemptible(state) & is_under_hourly_cap(state)
+    eligible[affinity_targets(state)] = False
     plan = find_plan(state, queued, pending.remaining, eligible)
     return plan if plan and isinstance(try_start(state, queued, demand), Blocked) else None
 

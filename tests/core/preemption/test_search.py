@@ -80,8 +80,23 @@ def test_separate_requests_are_served_together_and_share_victims(cores):
 
 
 @pytest.mark.parametrize("cores", [4, 99])
-def test_request_inherits_a_victim_when_another_takes_what_its_own_freed(cores):
-    cluster = Cluster(node("a", cpu=cores), quota("web", cpu=4), low("web", cpu=1, count=4))
+def test_shared_victim_is_not_spared_when_its_first_preemptor_leaves(cores):
+    cluster = Cluster(node("a", cpu=cores), quota("web", cpu=4), low("web", cpu=4))
+    first, *others = [cluster.send(urgent(cpu=1)) for _ in range(3)]
+    cluster.send(commands.Cancel(first, "web"))
+    cluster.advance()
+    assert all(map(cluster.started, others))
+
+
+def test_affinity_target_of_a_preemptor_is_not_preempted():
+    beside = PlacementSpec(affinity=(Affinity("", ("agent", "db")),))
+    cluster = Cluster(node("a", cpu=2), low(cpu=1), low("db", cpu=1))
+    cluster.send(urgent(cpu=1, terms=beside), urgent("other", cpu=1))
+    assert cluster.notified() == [1]
+
+
+def test_request_inherits_a_victim_when_another_takes_what_its_own_freed():
+    cluster = Cluster(node("a", cpu=4), low(cpu=1, count=4))
     requests = [cluster.send(urgent(cpu=1)) for _ in range(4)]
     cluster.release(1)
     assert sum(map(cluster.started, requests)) == 1
@@ -91,7 +106,7 @@ def test_request_inherits_a_victim_when_another_takes_what_its_own_freed(cores):
 
 def test_migrated_member_stays_in_its_gang():
     cluster = Cluster(node("a", cpu=2), low(cpu=1, count=2, gang=True), node("b", cpu=1))
-    cluster.send(commands.Migrate(1, 1, "batch"))
+    cluster.send(commands.Migrate(1))
     cluster.release(1)
     assert run(cluster, urgent(cpu=2)) == (1, [2, 3])
 
