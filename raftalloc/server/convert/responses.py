@@ -20,7 +20,7 @@ from raftalloc.core.model.events import CORDONED, DRAINING, LOST, NODE_LOST, REA
 from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.quantities import display_unit, format_quantity, unit_scale
 from raftalloc.core.query import explain_preemption, views
-from raftalloc.core.query.explain import PROMISED
+from raftalloc.core.query.explain import PROMISED, RESERVED
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota import checks
 from raftalloc.server.status import rejection_to_proto
@@ -322,6 +322,8 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
         message = (
             f"{subject}: {record.requested} requested, {record.available} more allowed at a time"
         )
+    elif record.code == RESERVED:
+        message = "a reservation needs the free capacity before this request would end"
     elif record.code == NODE_LOST:
         message = f"allocations on lost node {subject} count against the quota until they end"
     elif record.code == rejections.RESERVATION_AT_RISK:

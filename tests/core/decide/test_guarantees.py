@@ -53,7 +53,7 @@ def book(start_ms=HOUR, duration_ms=MINUTE, **settings):
 @pytest.mark.parametrize(
     "at_ms", [pytest.param(MINUTE, marks=pytest.mark.slow), HOUR], ids=["upcoming", "open"]
 )
-@pytest.mark.parametrize("has_spare", [True, False])
+@pytest.mark.parametrize("has_spare", [pytest.param(True, marks=pytest.mark.slow), False])
 @pytest.mark.parametrize("failure", FAILURES)
 def test_reservation_moves_at_once_or_is_at_risk_until_a_node_appears(failure, has_spare, at_ms):
     booking = book(cpu=8, gpu=1000, gpu_models=("A",), constraints=IN_EU)
