@@ -84,9 +84,19 @@ def test_every_verb_is_read_as_the_command_of_its_name_would_be():
     )
     verbs = (
         "submit renew resize release cancel reserve register cordon uncordon measure migrate drain remove lose return "
-        "quota rule queue advance"
+        "quota rule queue advance terminate"
     )
     assert set(whatif.STEP_NAMES) == set(verbs.split())
+
+
+def test_terminate_and_reserve_steps_take_their_options():
+    lines = [
+        "terminate 7 --reason stuck",
+        "reserve w cpu=1 --start +1h --duration 1h --priority critical",
+    ]
+    first, second = whatif.parse_steps(lines, now_ms=NOW_MS)
+    assert (first.terminate.allocation_id, first.terminate.reason) == (7, "stuck")
+    assert second.reserve.priority == types_pb2.PRIORITY_CRITICAL
 
 
 @pytest.mark.parametrize(
