@@ -139,6 +139,7 @@ def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
         map(concat, _encode_prefixes(applied, np.array(list(map(len, suffixes)))), suffixes)
     )
     for other in applied.others:
+        work.spend(3 + 2 * len(other.allocate.granted.allocations))
         responses[other.row] = other.allocate.SerializeToString()
     return unparsed.BatchResponse(responses=responses, index=applied.index)
 

@@ -110,7 +110,7 @@ def build_response(
                 others[row] = _row_outcome(row, state, rows.envelopes[each], result, each)
             offset += len(is_grant)
     message.MergeFromString(table.serialize())
-    message.others.extend(others[row] for row in sorted(others))
+    message.others.extend(others[row] for row in work.counted(sorted(others), 3))
     return message
 
 
@@ -251,7 +251,10 @@ def _row_outcome(
     outcome, command = result.outcomes[offset], envelope.command
     message = allocator_pb2.RowOutcome(row=row)
     if isinstance(command, Allocate):
-        message.allocate.CopyFrom(allocate_response(state, envelope, result, offset))
+        response = allocate_response(state, envelope, result, offset)
+        work.spend(2 * outcome.count)
+        message.allocate.CopyFrom(response)
+        work.spend(2 * outcome.count)
     elif outcome.status == REJECTED:
         assert outcome.rejection is not None, "a rejected outcome must have a rejection"
         return _failed_row(

@@ -454,7 +454,7 @@ def allocate_response(
             response.queued.CopyFrom(queued_to_proto(pending, outcome))
         return response
     response.granted.allocations.extend(
-        _grant_members(state, envelope, outcome, result.granted[row])
+        work.counted(_grant_members(state, envelope, outcome, result.granted[row]), 3)
     )
     if not (envelope.command.duration_ms or envelope.command.reservation_id):
         ends = (each.ends_ms for each in result.granted[row] if each.ends_ms)
