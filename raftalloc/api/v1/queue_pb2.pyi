@@ -94,7 +94,7 @@ class QueueSettings(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         BACKFILL_UNSPECIFIED: QueueSettings._Backfill.ValueType  # 0
         BACKFILL_GREEDY: QueueSettings._Backfill.ValueType  # 1
-        """Any request that fits can overtake pending requests."""
+        """Any request that fits can overtake pending requests that are not overdue."""
         BACKFILL_EASY: QueueSettings._Backfill.ValueType  # 2
         """A request can overtake unless it delays the planned start of the first request waiting for
         capacity.
@@ -111,7 +111,7 @@ class QueueSettings(_message.Message):
 
     BACKFILL_UNSPECIFIED: QueueSettings.Backfill.ValueType  # 0
     BACKFILL_GREEDY: QueueSettings.Backfill.ValueType  # 1
-    """Any request that fits can overtake pending requests."""
+    """Any request that fits can overtake pending requests that are not overdue."""
     BACKFILL_EASY: QueueSettings.Backfill.ValueType  # 2
     """A request can overtake unless it delays the planned start of the first request waiting for
     capacity.

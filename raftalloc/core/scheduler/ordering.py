@@ -37,6 +37,7 @@ from raftalloc.core.state.shares import compare_share_paths
 
 SortKey = tuple[int, int, int]
 """`(-class, share rank, request ID)`. The lowest key is served first."""
+_RANKS_PER_CLASS = 1 << 32
 _SELECTED_MAX = 4
 """Slots that `take_in_order` selects one by one before it sorts the rest."""
 
@@ -73,24 +74,35 @@ def take_in_order(state: State, slots: SlotMask) -> Iterator[int]:
 
 def _sorted_slots(state: State, slots: SlotMask) -> list[int]:
     found = np.flatnonzero(slots)
-    classes, ranks = slot_classes(state)[found], np.zeros(len(found), np.int64)
-    if state.queue.uses_shares():
-        numbers, indexes = np.unique(_requester_numbers(state, slots)[found], return_inverse=True)
-        requesters = [_decode_requester(state, number) for number in numbers.tolist()]
-        by_requester = drf.rank_requesters(state, requesters)
-        ranks = np.array([by_requester[each] for each in requesters], np.int64)[indexes]
-        ranks[classes == OVERDUE] = 0
+    classes = slot_classes(state)[found]
+    ranks = np.where(classes < OVERDUE, _share_ranks(state, slots, found), 0)
     work.spend(len(found))
     order = np.lexsort((state.queue.buckets.candidate[found], ranks, -classes))
     return list(found[order].tolist())
 
 
+def _share_ranks(state: State, mask: SlotMask, slots: Column) -> Column:
+    """Return the fair-share rank of each of `slots`, all of which `mask` selects."""
+    if not state.queue.uses_shares():
+        return np.zeros(len(slots), np.int64)
+    numbers = _requester_numbers(state, mask)[slots]
+    ranks = np.bincount(numbers)
+    distinct = np.flatnonzero(ranks)
+    requesters = [_decode_requester(state, each) for each in work.counted(distinct.tolist(), 10)]
+    by_requester = drf.rank_requesters(state, requesters)
+    ranks[distinct] = [by_requester[each] for each in requesters]
+    return ranks[numbers]
+
+
 def slot_classes(state: State) -> Column:
     """Return the class of each slot's head. The value for an empty slot is arbitrary."""
-    buckets, order = state.queue.buckets, state.queue.settings.order
-    ignores_priority = order in (FIFO, FAIR_SHARE, FAIR_TREE)
-    base = state.queue.base_class(CRITICAL) if ignores_priority else buckets.priority
-    return np.minimum(base + buckets.level, OVERDUE)
+    return _classes(state, state.queue.buckets.priority, state.queue.buckets.level)
+
+
+def _classes(state: State, priorities: Column, levels: Column) -> Column:
+    ignores_priority = state.queue.settings.order in (FIFO, FAIR_SHARE, FAIR_TREE)
+    base = state.queue.base_class(CRITICAL) if ignores_priority else priorities
+    return np.minimum(base + levels, OVERDUE)
 
 
 def _current_request(state: State, slot: int) -> PendingRequest:
@@ -188,27 +200,31 @@ def _cache_dominant_kinds(state: State, slots: SlotMask) -> None:
         _, buckets.dominant[slot] = drf.requester_key(state, queued.agent_type, queued.demand)
 
 
+def _tiers(state: State) -> Column:
+    """Combine class and share rank into one number for each row of `Queue.columns`."""
+    queue, fields, rows = state.queue, state.queue.columns.fields(), state.queue.columns.rows
+    work.spend(50 + len(rows) // 50)
+    levels = fields.level
+    if queue.settings.ageing_ms:
+        levels = np.maximum(levels, (state.now_ms - fields.queued_ms) // queue.settings.ageing_ms)
+    classes = _classes(state, queue.buckets.priority[fields.slot], levels)
+    tiers = _share_ranks(state, queue.buckets.all_slots(), fields.slot)
+    tiers[classes == OVERDUE] = 0
+    tiers -= classes * _RANKS_PER_CLASS
+    requeued = fields.request_id[fields.behind > 0].tolist()
+    for request_id in work.counted(sorted(requeued), 1):  # A preemptor has a lower ID.
+        row = rows[request_id]
+        tiers[row] = max(tiers[row], tiers[rows.get(fields.behind.item(row), row)])
+    return tiers
+
+
 def sort_keys(state: State) -> dict[int, SortKey]:
     """Return every pending request's sort key. O(pending + types log types)."""
-    ranks: dict[drf.Requester, int] = {}
-    requests = state.queue.requests
-    if state.queue.uses_shares():
-        ranks = drf.rank_requesters(
-            state,
-            (
-                requester_key(state, pending.queued)
-                for pending in work.counted(requests.values(), 3)
-            ),
-        )
-    key_by_id = {
-        request_id: _sort_key(state, pending, ranks)
-        for request_id, pending in work.counted(requests.items(), 5)
+    ids, tiers = state.queue.columns.fields().request_id.tolist(), _tiers(state).tolist()
+    return {
+        request_id: (*divmod(tier, _RANKS_PER_CLASS), request_id)
+        for request_id, tier in work.counted(zip(ids, tiers, strict=True), 1)
     }
-    for request_id, pending in requests.items():  # A preemptor has a lower ID, so its key is final.
-        if pending.queued.behind in key_by_id:
-            queue_class, rank, _ = key_by_id[pending.queued.behind]
-            key_by_id[request_id] = max(key_by_id[request_id], (queue_class, rank, request_id))
-    return key_by_id
 
 
 def requester_key(state: State, queued: Queued) -> drf.Requester:
@@ -218,25 +234,17 @@ def requester_key(state: State, queued: Queued) -> drf.Requester:
     return drf.requester_key(state, queued.agent_type, demand)
 
 
-def _sort_key(state: State, pending: PendingRequest, ranks: dict[drf.Requester, int]) -> SortKey:
-    queue, queued = state.queue, pending.queued
-    aged_class = queue.base_class(queued.priority) + queue.level_at(pending, state.now_ms)
-    queue_class = min(aged_class, OVERDUE)
-    rank = ranks[requester_key(state, queued)] if ranks and queue_class < OVERDUE else 0
-    return (-queue_class, rank, queued.request_id)
-
-
 def ordered_request_ids(state: State) -> list[int]:
     """Return all pending request IDs in service order. O(n log n)."""
-    key_by_id = sort_keys(state)
-    return sorted(key_by_id, key=key_by_id.__getitem__)
+    ids = state.queue.columns.fields().request_id
+    return list(ids[np.lexsort((ids, _tiers(state)))].tolist())
 
 
 def position(state: State, request_id: int) -> int:
-    """Return a pending request's 1-based queue position. O(pending requests)."""
-    key_by_id = sort_keys(state)
-    own_key = key_by_id[request_id]
-    return 1 + sum(1 for key in key_by_id.values() if key < own_key)
+    """Return a pending request's 1-based position. Vectorized: every queued response needs it."""
+    columns, tiers = state.queue.columns, _tiers(state)
+    is_earlier = columns.fields().request_id < request_id
+    return 1 + int(np.count_nonzero(tiers - is_earlier < tiers[columns.rows[request_id]]))
 
 
 def is_ahead(state: State, pending: PendingRequest, queued: Queued) -> bool:

@@ -24,6 +24,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.events import Queued, QueueSet
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.state.queue_buckets import QueueBuckets
+from raftalloc.core.state.queue_columns import QueueColumns
 
 PENDING_MAX = 1 << 20
 SplitDemand = Callable[[Vector], tuple[dict[int, int], dict[int, int]]]
@@ -74,6 +75,7 @@ class Queue:
     def __init__(self) -> None:
         self.requests: dict[int, PendingRequest] = {}
         self.buckets = QueueBuckets()
+        self.columns = QueueColumns()
         # Derived: incremented by every change to the order, except for shares and settings.
         self.version = 0
         self.settings = QueueSet()
@@ -94,6 +96,7 @@ class Queue:
         self.requests[queued.request_id] = pending
         bucket = self.buckets.add(queued, node_needs, provider_needs)
         pending.slot = bucket.slot
+        self._index_order(pending)
         self.version += 1
         if self._by_type is not None:
             self._index_by_type(pending)
@@ -107,6 +110,7 @@ class Queue:
         queued = self.requests[request_id].queued
         was_head = self.is_head(queued)
         del self.requests[request_id]
+        self.columns.remove(request_id)
         if self._by_type is not None:
             del self._by_type[queued.agent_type][request_id]
             if not self._by_type[queued.agent_type]:
@@ -122,6 +126,7 @@ class Queue:
         """Set the number of priority classes that a request has gained."""
         pending = self.requests[request_id]
         pending.level = level
+        self._index_order(pending)
         self.version += 1
         if self.is_head(pending.queued):
             self.buckets.level[pending.slot] = level
@@ -141,6 +146,12 @@ class Queue:
         for request_id, pending in work.counted(self.requests.items(), 1):
             if request_id >= first_id and pending.long_running_ms != NOT_OVERDUE_YET:
                 pending.long_running_ms = max(pending.long_running_ms, before_ms)
+
+    def _index_order(self, pending: PendingRequest) -> None:
+        queued = pending.queued
+        self.columns.put(
+            queued.request_id, pending.slot, pending.queued_ms, pending.level, queued.behind
+        )
 
     def _index_head(self, head: PendingRequest) -> None:
         buckets, slot = self.buckets, head.slot

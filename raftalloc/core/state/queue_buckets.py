@@ -245,7 +245,7 @@ class QueueBuckets:
 
     def needs(self, slots: Column, kinds: list[int]) -> Column:
         """Return the requested amounts, of shape (slots, kinds)."""
-        cells = np.ix_(slots, kinds)
+        cells = np.ix_(slots, np.array(kinds, np.int64))
         return self._node_needs[cells] + self._provider_needs[cells]
 
     def oldest_slot(self, slots: SlotMask) -> int:

@@ -223,7 +223,7 @@ EVENTS: tuple[Event, ...] = (
     events.EntrySkipped("00112233445566778899aabbccddeeff"),
     events.Promised(
         7, 1_800_000_000_000, 1_800_000_060_000, held=True, members=1, demand=DEMAND, nodes=("n1",),
-        suppliers=SUPPLIERS, devices=DEVICES,
+        suppliers=SUPPLIERS, devices=DEVICES, expires_ms=1_800_000_030_000,
     ),
     events.PromiseDropped(7),
     events.Resized(7, DEMAND, SUPPLIERS, DEVICES, "agent_7", "audit", "n1"),
