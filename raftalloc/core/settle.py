@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 
+from raftalloc.core import work
 from raftalloc.core.decide.allocations import build_ended_event
 from raftalloc.core.decide.guarantees import check_reservation
 from raftalloc.core.decide.migration import build_stayed_event, retry_drain, undo_migration
@@ -55,7 +56,7 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import RETENTION_MS
 
 FIRED_MAX = 1_000
-"""Maximum timers per `settle`, which keeps it well below the election timeout."""
+"""Maximum timers per `settle`, so that a backlog does not hold up commands."""
 ROUNDS_MAX = 4
 """Maximum passes per `settle`. A grant can invalidate later requests' planned starts, which needs
 another pass.
@@ -126,6 +127,7 @@ def _fire_due(state: State, expire: ExpireBatch, fired: int) -> Generator[Event,
         if timer[1] == deadlines.ALLOCATION and fired >= retry_batch_at:
             batched = expire(FIRED_MAX - fired)
             if batched:
+                work.spend(2 * batched)
                 fired, backoff = fired + batched, 1
                 continue
             # Back off exponentially while batch expiry makes no progress.
@@ -171,6 +173,7 @@ def due_ms(state: State) -> int:
 
 
 def _fire_timer(state: State, timer: Timer) -> Generator[Event, None, None]:
+    work.spend()
     _, timer_type, subject = timer
     if isinstance(subject, str):
         if timer_type == deadlines.OVERRUN:

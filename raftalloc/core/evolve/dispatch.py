@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
+from raftalloc.core import work
 from raftalloc.core.evolve import quotas, reservations
 from raftalloc.core.evolve.allocations import (
     apply_ended,
@@ -317,7 +318,7 @@ def _apply_queue_settings(state: State, event: QueueSet) -> None:
     state.queue.settings, state.queue.configured = event, True
     state.schedule_lost_timeouts(state.fleet.lost_ms)
     state.quotas.needs_overrun_check = True
-    for bucket in state.queue.buckets.by_key.values():
+    for bucket in work.counted(state.queue.buckets.by_key.values(), 15):
         state.schedule_head_timers(bucket.head)
     apply_history_settings(state, event)
     state.schedule_node_throttling(state.fleet.load_reports.by_row)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftalloc.core import work
 from raftalloc.core.evolve.queue import on_order_changed
 from raftalloc.core.model.adjustments import (
     BORROWING,
@@ -144,7 +145,7 @@ def on_agent_limits_toggled(state: State) -> None:
     if agent_usage.active:
         rebuild_agent_usage(state)
     state.queue.rebuild_buckets(state.split_demand, len(state.kinds), per_agent=agent_usage.active)
-    for bucket in state.queue.buckets.by_key.values():
+    for bucket in work.counted(state.queue.buckets.by_key.values(), 15):
         state.schedule_head_timers(bucket.head)
     state.unplannable.clear()
     state.planned_starts.mark_all_unchecked()
@@ -174,6 +175,7 @@ def charge_agent(state: State, row: int, sign: int) -> None:
 
 
 def _add_agent_usage(state: State, row: int, sign: int) -> dict[int, int]:
+    work.spend(10)
     allocations = state.allocations
     amounts = {kind: sign * amount for kind, amount, _ in allocations.parts(row)}
     agent, quota = state.strings.text(allocations.get(row, "agent")), allocations.get(row, "quota")
@@ -202,7 +204,7 @@ def sync_budgets(state: State, row: int) -> None:
     configured = spec.budgets if spec else ()
     if configured or row in budgets.by_row:
         budgets.set_budgets(row, configured, state.kinds.column, state.now_ms)
-    for other in budgets.by_row:
+    for other in work.counted(budgets.by_row, 3):
         budgets.update_rates(other, state.quotas.used.item, state.now_ms)
 
 

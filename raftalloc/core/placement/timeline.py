@@ -238,6 +238,7 @@ def project_row_cached(
     state: State, row: int, at_ms: int, *, victims: bool = False
 ) -> tuple[Column, Column]:
     """Return `project_row` from the `RowCache`. The arrays must not be modified."""
+    work.spend(15)
     points = _row_cache(state, row).points
     if (at_ms, victims) not in points:
         if not victims and state.reservations.any_upcoming_on(state.fleet.ids[row]):
