@@ -629,6 +629,8 @@ class ReservationEnded:
 class LeaderTook:
     """A new leader took over and extended all leases by the outage.
 
+    The same leader repeats this after a long operation has kept renewals waiting.
+
     Attributes:
         replica_id: The new leader.
         gap_ms: Time without a leader.

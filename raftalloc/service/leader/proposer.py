@@ -56,8 +56,8 @@ logger = get_logger(__name__)
 BATCH_COMMANDS_MAX: Final = 10_000
 BATCH_BYTES_MAX: Final = 1 << 20
 BATCH_MEMBERS_MAX: Final = 2_000
-"""Maximum allocations requested per entry: about 0.2 s on the slow path, which is below the
-election timeout. A single call is never split, so an array of 10,000 members is still one entry.
+"""Maximum allocations requested per entry: about 0.2 s on the slow path, for which other
+calls wait. A single call is never split, so an array of 10,000 members is still one entry.
 """
 FAST_PATH_MEMBERS_MAX: Final = 4_000
 """The limit after a fast-path entry, since the next will probably take the fast path too. That is
