@@ -165,7 +165,7 @@ class Queue:
         self.buckets = QueueBuckets()
         self.buckets.per_agent = per_agent
         self.buckets.ensure_kinds(kinds)
-        for request in pending:
+        for request in work.counted(pending):
             self.add(request, *split_demand(request.queued.demand))
 
     def by_type(self) -> Mapping[str, OrderedDict[int, int]]:
