@@ -149,6 +149,8 @@ class InstallingBench(SnapshotBench):
         )
         self._journal.flush()
 
+    _mark_applied = _LOG._mark_applied
+
     async def turn(self) -> None:
         """What waits for the disk goes on, as far as it can; then what may be applied is."""
         for _ in range(5):
