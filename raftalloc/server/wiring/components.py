@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -280,14 +279,14 @@ class ComponentBuilder:
             clock=self.ports.clock,
             net=self.ports.net,
             rng=self.ports.rng,
-            apply=partial(engine.gate.call, engine.apply),
+            apply=lambda index, data: engine.gate.call(engine.apply, index, data),
             on_fatal=lambda error: self._handle_fatal(directory, gossip, error),
             get_cluster_time=cluster_clock.published_ms,
             on_cluster_time=cluster_clock.synchronize,
             hooks=NodeHooks(
                 build_gossip=gossip.build_message,
                 on_gossip=gossip.receive,
-                skip=partial(engine.gate.call, engine.skip),
+                skip=lambda index, data: engine.gate.call(engine.skip, index, data),
                 may_apply=lambda index: engine.has_capacity and gossip.skips.may_apply(index),
             ),
             timing=self._timing(),
