@@ -127,6 +127,7 @@ class RecordColumns:
 
     def record(self, index: int) -> Any:
         """Materialize one record."""
+        work.spend(15)
         values = {}
         for name, (first, *items) in self.streams.items():
             field_type, streams = self.layout.field(name).type, [[first.item(index)]]

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import is_broadcast
 from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.encoding.fields import StringTableBuilder
@@ -36,6 +37,7 @@ class _HashCache(dict[str, int]):
     __slots__ = ()
 
     def __missing__(self, text: str) -> int:
+        work.spend(3)
         if len(self) >= _CACHE_MAX:
             self.clear()
         data = text.encode("utf-8", "surrogatepass")
