@@ -44,6 +44,7 @@ from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, KINDS_MAX, is_valid_kind
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaSpec
 from raftalloc.core.model.records import EndedRecord
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.state.allocation_indexes import decode_labels
 from raftalloc.core.state.allocations import unpack_devices
 from raftalloc.core.state.kinds import Kinds
@@ -81,6 +82,8 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
         raise ValueError(f"corrupt state snapshot: invalid kinds {body['kinds']!r:.80}")
     state.kinds = Kinds(body["kinds"])
     _unpack_fleet(state, body["fleet"], strings)
+    if state.rules_version >= RULES_2:
+        state.fleet.enable_lenient_matching()
     _unpack_quotas(state, body["quotas"])
     state.strings = StringPool(*body["names"])
     state.allocations.table.restore(*body["leases"])

@@ -265,6 +265,14 @@ def _apply_drain_attempt(state: State, event: DrainTried) -> None:
         state.fleet.drains.pop(row, None)
 
 
+def _enable_lenient_matching(state: State) -> None:
+    """Pending requests may now match more nodes, so treat every node as changed."""
+    state.fleet.enable_lenient_matching()
+    state.fragmentation_cache = None
+    for row in state.fleet.rows_in_order():
+        _invalidate_fleet_caches(state, row)
+
+
 def _invalidate_fleet_caches(state: State, row: int) -> None:
     """Drop the caches that depend on the fleet, and mark the row as freed if it is ready."""
     state.invalidate_timeline(row)
