@@ -246,6 +246,8 @@ def _switch_rules(state: State, version: int) -> None:
             _set_lost(state, row, lost=True)
     reservations.check_all(state)
     state.freed.everything = True
+    if version >= RULES_2:
+        _enable_lenient_matching(state)
 
 
 def _set_lost(state: State, row: int, *, lost: bool) -> None:
