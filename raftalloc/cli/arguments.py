@@ -123,9 +123,6 @@ def parse_time(text: str, *, field: str, now_ms: int) -> int:
     return at_ms
 
 
-parse_deadline = parse_time
-
-
 def parse_past_time(text: str, *, field: str, now_ms: int) -> int:
     """Parse a past timestamp, reading an unsigned duration such as `1h` as time ago."""
     at_ms = times.to_epoch_ms(text, field=field, now_ms=now_ms, past=True)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+import logging
+from datetime import date
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import (
@@ -18,6 +19,7 @@ from raftalloc.values.quantities import Amount
 from raftalloc.values.times import (
     Duration,
     Timestamp,
+    is_relative_time,
     parse_index_or_time,
     to_duration_ms,
     to_epoch_ms,
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 
 
 HISTORY_MAX: Final = 1000
+
+_log = logging.getLogger(__name__)
 
 
 class UsageMixin(ManagerBase):
@@ -83,13 +87,17 @@ class UsageMixin(ManagerBase):
         Raises:
             Compacted: The range starts before the retained history.
         """
-        start: Timestamp | int
-        if isinstance(since, datetime) or (isinstance(since, str) and "-" in since):
-            start = since
-        else:
-            start, _ = await self._resolve_range_ms(since)
-        request = build_report_request(by, start, until, level=level, rates=rates, billing=billing)
-        return UsageReport.of(by, await self.client.usage.report(request))
+        start = await self._resolve_past_ms(since, "since")
+        end = (
+            until
+            if until is None or isinstance(until, int)
+            else await self._resolve_past_ms(until, "until")
+        )
+        request = build_report_request(by, start, end, level=level, rates=rates, billing=billing)
+        report = UsageReport.of(by, await self.client.usage.report(request))
+        for warning in report.warnings:
+            _log.warning("usage report: %s", warning)
+        return report
 
     async def get_allocation_history(
         self,
@@ -144,9 +152,16 @@ class UsageMixin(ManagerBase):
                     'pass (start, end), or a duration such as "24h"',
                 )
             return (
-                to_epoch_ms(time_range[0], field="time_range[0]"),
-                to_epoch_ms(time_range[1], field="time_range[1]"),
+                await self._resolve_past_ms(time_range[0], "time_range[0]"),
+                await self._resolve_past_ms(time_range[1], "time_range[1]"),
             )
-        window_ms = to_duration_ms(time_range, field="time_range")
+        return await self._resolve_past_ms(time_range, "time_range"), 0
+
+    async def _resolve_past_ms(self, value: Duration | Timestamp, field: str) -> int:
+        """Resolve a timestamp, or a duration before now on the cluster clock."""
+        if isinstance(value, date) or (isinstance(value, str) and not is_relative_time(value)):
+            return to_epoch_ms(value, field=field)
         now_ms = (await self.client.usage.utilization(usage_pb2.UtilizationRequest())).at_ms
-        return max(0, now_ms - window_ms), 0
+        if isinstance(value, str):
+            return to_epoch_ms(value, field=field, now_ms=now_ms, past=True)
+        return max(0, now_ms - to_duration_ms(value, field=field))

@@ -14,6 +14,7 @@ from rich.text import Text
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, usage_pb2
 from raftalloc.cli import output
+from raftalloc.cli.arguments import seconds_parser
 from raftalloc.cli.commands.allocation import State, allocation_table
 from raftalloc.cli.commands.quota.main import quota_table
 from raftalloc.cli.commands.status import (
@@ -61,7 +62,13 @@ def top(
     connection: Connection,
     interval: Annotated[
         float,
-        typer.Option("--interval", "-i", min=0.2, metavar="SECONDS", help="Refresh interval."),
+        typer.Option(
+            "--interval",
+            "-i",
+            parser=seconds_parser(0.2),
+            metavar="DURATION",
+            help="Refresh interval.",
+        ),
     ] = 1.0,
     once: Annotated[bool, typer.Option("--once", help="Print once and exit.")] = False,
 ) -> None:
