@@ -164,7 +164,7 @@ def _parse_relative(text: str, field: str, now_ms: int, past: bool) -> int:
         text, past = match[1] or match[2], True
     elif match := re.fullmatch(r"(?:(?:now ?)?\+|in )(.+)", text, re.IGNORECASE):
         text, past = match[1], False
-    elif ":" in text or "-" in text:
+    elif ":" in text or "-" in text or (text.isdecimal() and not past):
         raise ValueError("a time of day or a partial date must not be read as a duration")
     try:
         exact_ms(text, field=field)

@@ -13,7 +13,7 @@ from raftalloc.errors import InvalidRequest
 
 
 def test_resources_become_canonical_units():
-    words = ["cpu=4", "memory=1.5", "disk.nvme=10", "gpu=0.25"]
+    words = ["CPU=4,memory=1536Mi", "disk.nvme=10", "gpu=0.25"]
     assert arguments.parse_resources(words) == {
         "cpu": 4000,
         "memory": 1536,
@@ -40,8 +40,8 @@ def test_what_is_shown_can_be_typed_again(kind, units):
         (["cpu=nan"], "resources.cpu"),
         (["cpu=inf"], "resources.cpu"),
         (["cpu=1e30"], "resources.cpu"),
-        (["cpu=0.0001"], "resources.cpu"),
-        (["memory=0.3"], "resources.memory"),
+        (["cpu=4GB"], "resources.cpu"),
+        (["memory=3X"], "resources.memory"),
         (["cpu=1", "cpu=2"], "resources.cpu"),
         (["gpu.a100=1"], "resources.gpu.a100"),
     ],
@@ -65,7 +65,7 @@ def test_no_duration_is_zero():
     assert arguments.parse_duration(None, field="lease") == 0
 
 
-@pytest.mark.parametrize("text", ["", "soon", "5x", "-1s", "1h 30m", "0.0001s", "20000d", "h"])
+@pytest.mark.parametrize("text", ["", "soon", "5x", "-1s", "1h 30", "20000d", "h"])
 def test_durations_that_mean_nothing_are_refused(text):
     with pytest.raises(InvalidRequest) as refused:
         arguments.parse_duration(text, field="lease")
@@ -103,8 +103,8 @@ def test_what_looks_back_does_not_look_ahead(text):
 
 
 def test_a_moment_that_means_nothing_is_refused():
-    with pytest.raises(InvalidRequest, match="start: 'tomorrow' is not a valid time"):
-        arguments.parse_time("tomorrow", field="start", now_ms=0)
+    with pytest.raises(InvalidRequest, match="start: 'soon' is not a valid time"):
+        arguments.parse_time("soon", field="start", now_ms=0)
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import math
 from decimal import Decimal
 from fractions import Fraction
 from typing import Any
@@ -57,12 +58,12 @@ def test_an_amount_is_converted_exactly(kind: str, amount: Any, units: int) -> N
         ([4], "not a number"),
         (1 + 2j, "not a number"),
         ("four", "not a decimal"),
-        ("1_000", "not a decimal"),
+        ("1,000", "ambiguous"),
+        ("4Gi", "not a unit of cpu"),
+        ("4M", "not a unit of cpu"),
         ("\u0664", "not a decimal"),
         ("inf", "not a decimal"),
-        ("1" * 100, "not a decimal"),
-        (0.0001, "not a multiple"),
-        (Fraction(1, 3), "not a multiple"),
+        ("1" * 101, "not a decimal"),
         (1e300, "out of range"),
         (Decimal("1e-999999"), "out of range"),
         (Decimal("1e999999"), "out of range"),
@@ -80,19 +81,36 @@ def test_what_is_no_exact_positive_amount_is_refused_by_name_and_with_a_remedy(
     assert len(str(caught.value)) < 300
 
 
-def test_an_inexact_amount_is_answered_with_its_neighbours() -> None:
-    with pytest.raises(InvalidRequest) as caught:
-        parse_amount("memory", 0.1, field="resources.memory")
-    assert caught.value.remedy == "amounts are not rounded: use 0.099609375 or 0.1005859375"
+@pytest.mark.parametrize(
+    ("kind", "units", "spellings"),
+    [
+        ("memory", 8192, ["8Gi", "8GB", "8 GiB", "8G", "8g", "8192M", "8589934592B"]),
+        ("memory", 103, [0.1, "0.1", "0,1"]),
+        ("CPU", 500, ["500m", "0.5 cores", " .5 "]),
+        ("cpu", 300, [0.1 + 0.2, 0.2991]),
+        ("cpu", 1, [0.0001, 1e-20]),
+        ("cache", 1_024_000, ["1Gi", "1024MB"]),
+        ("network", 1_000_000, ["1Gbps", "1 Gbit/s", "125MB/s", "1_000"]),
+        ("api-quota.OpenAI", 6_000_000, ["6k", "6,000/Min", "100 requests per second"]),
+    ],
+)
+def test_units_are_converted_and_amounts_round_up(kind, units, spellings):
+    assert {parse_amount(kind, each, field="x") for each in spellings} == {units}
 
 
-def test_the_nearest_amount_is_never_one_that_would_be_refused_too():
-    with pytest.raises(InvalidRequest) as caught:
-        parse_amount("cpu", 0.0001, field="resources.cpu")
-    assert caught.value.remedy == "amounts are not rounded: use 0.001"
-    with pytest.raises(InvalidRequest) as caught:
-        parse_amount("cpu", 0.0001, field="limits.cpu", allow_zero=True)
-    assert caught.value.remedy == "amounts are not rounded: use 0 or 0.001"
+def test_kinds_are_normalized_and_zero_amounts_dropped():
+    given = {"CPU": 1, "gpu": 0, "disk": {"NVMe": 1}}
+    assert parse_resources(given) == {"cpu": 1000, "disk.nvme": 1024}
+    with pytest.raises(InvalidRequest, match="twice"):
+        parse_resources({"CPU": 1, "cpu": 2})
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"), [("mem", "memory"), ("cpus", "cpu"), ("nvidia.com/gpu", "gpu")]
+)
+def test_unknown_kinds_get_a_suggestion(typed, meant):
+    with pytest.raises(InvalidRequest, match=f"did you mean {meant}"):
+        parse_resources({typed: 4})
 
 
 @pytest.mark.parametrize(
@@ -102,8 +120,8 @@ def test_the_nearest_amount_is_never_one_that_would_be_refused_too():
         "",
         "gpu.a100",
         "disk.",
-        "disk.NVME",
-        "cpu\n",
+        "disk.a b",
+        "cpu\x1b",
         pytest.param("x" * 10_000_000, id="10MB"),
         4,
     ],
@@ -137,13 +155,13 @@ def test_every_amount_that_is_given_out_is_taken_back_exactly(kind: str, units: 
 
 
 @given(kind=st.sampled_from(KINDS), amount=st.floats(allow_nan=True, allow_infinity=True))
-def test_a_float_is_refused_or_means_the_decimal_it_prints_as(kind: str, amount: float) -> None:
+def test_a_float_is_rejected_or_rounded_up_by_less_than_a_step(kind: str, amount: float) -> None:
     try:
         units = parse_amount(kind, amount, field="x")
     except InvalidRequest:
         return
-    exact = {Fraction(str(amount)) * unit_scale(kind), Fraction(amount) * unit_scale(kind)}
-    assert units in exact
+    exact = Fraction(str(amount)) * unit_scale(kind)
+    assert units == math.ceil(exact) or math.isclose(units, exact, rel_tol=3e-16, abs_tol=2e-6)
 
 
 def test_amounts_read_as_people_write_them_in_the_order_of_the_kinds() -> None:

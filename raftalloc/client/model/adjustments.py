@@ -39,7 +39,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.values.kinds import parse_kind
 from raftalloc.values.numbers import parse_percentage
 from raftalloc.values.quantities import parse_amount
-from raftalloc.values.times import to_datetime, to_duration_ms, to_epoch_ms
+from raftalloc.values.times import is_relative_time, to_datetime, to_duration_ms, to_epoch_ms
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -150,6 +150,9 @@ def _parse_condition(text: str, field: str) -> quotas_pb2.Adjustment.Condition:
             raise InvalidRequest(
                 field, f"{text!r:.40} cannot take a resource kind", f"use {keyword}{sign}{amount}"
             )
+        if keyword == "waits" and amount.isdecimal():
+            remedy = "use waits>5m for a time, or waiting>5 for a number of requests"
+            raise InvalidRequest(field, f"{amount!r:.40} is not a valid duration", remedy)
         condition.amount = (
             to_duration_ms(amount, field=field)
             if keyword == "waits"
@@ -194,6 +197,12 @@ def _set_option(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
     elif keyword == "cooldown":
         rule.cooldown_ms = to_duration_ms(value, field=field)
     elif keyword == "until":
+        if is_relative_time(value):  # It would move each time the quota file is applied.
+            raise InvalidRequest(
+                field,
+                f"{value!r:.40} is not a valid ISO 8601 time",
+                "for example, until=2027-01-01",
+            )
         rule.expires_ms = to_epoch_ms(value, field=field)
     elif keyword.startswith("bound."):
         kind = keyword.removeprefix("bound.")

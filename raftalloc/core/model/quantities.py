@@ -4,7 +4,7 @@ A kind is one of nine base names, optionally with a subtype (`disk.nvme`). Each 
 column in the capacity matrix, so a request for `disk` never matches `disk.nvme`.
 
 Quantities are int64 values in canonical units: 1024 per GB (MiB) for memory and disk, and 1000 per
-unit otherwise. The core never rounds them; input validation rejects inexact amounts.
+unit otherwise. The core never rounds them; `raftalloc.values` rounds typed amounts.
 
 A kind's scope says whether nodes or cluster-wide providers supply it. Subtypes inherit the scope of
 their base kind.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -20,7 +19,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.replay.traces.csv_reader import read_table
 from raftalloc.replay.traces.header import Schema
 from raftalloc.replay.traces.rows import Row
-from raftalloc.replay.traces.text_file import Warn, open_lines
+from raftalloc.replay.traces.text_file import Warn, log_warning, open_lines
 from raftalloc.values.keywords import find_keyword
 from raftalloc.values.kinds import parse_kind
 from raftalloc.values.quantities import parse_amount
@@ -45,7 +44,7 @@ class NodeSpec:
     devices: tuple[str, ...] = ()
 
 
-def read_fleet(source: str, *, warn: Warn = warnings.warn) -> list[NodeSpec]:
+def read_fleet(source: str, *, warn: Warn = log_warning) -> list[NodeSpec]:
     """Read nodes in order from a CSV path or `uniform:` spec. Raise InvalidRequest if invalid."""
     if source.lower().startswith(UNIFORM):
         try:

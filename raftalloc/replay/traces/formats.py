@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final
@@ -10,15 +9,13 @@ from typing import Final
 from raftalloc.replay.traces import sacct, swf, task_csv
 from raftalloc.replay.traces.csv_reader import read_table
 from raftalloc.replay.traces.tasks import Task
-from raftalloc.replay.traces.text_file import Warn, open_lines
+from raftalloc.replay.traces.text_file import Warn, log_warning, open_lines
 
 _SAMPLE_LINES: Final = 1000
 """Enough to get past the comments at the start of an SWF file."""
 
 
-def read_trace(
-    path: str, *, limit: int | None = None, warn: Warn = warnings.warn
-) -> Iterator[Task]:
+def read_trace(path: str, *, limit: int | None = None, warn: Warn = log_warning) -> Iterator[Task]:
     """Yield at most `limit` tasks in file order. Raise InvalidRequest if the file is invalid."""
     with open_lines(path, warn) as rest:
         sample = list(islice(rest, _SAMPLE_LINES))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import gzip
 import io
+import logging
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ from raftalloc.errors import InvalidRequest
 
 Warn = Callable[[str], None]
 """Receives a message about input that was skipped or may have been misread."""
+log_warning: Final[Warn] = logging.getLogger(__name__).warning
 
 LINE_LENGTH_MAX: Final = 1 << 20
 _UNSUPPORTED: Final = {

@@ -52,6 +52,23 @@ def test_the_packing_protocol_prints_our_policies_beside_the_published_rows(tmp_
     assert [row["policy"] for row in report["policies"]][-2:] == ["fgd", "least_waste"]
     assert all(0 < row["percent"] <= 100 for row in report["policies"])
     assert "least_waste" in replayed(*asked).stdout
+    one = json.loads(replayed(*asked, "--policy", "Worst-Fit", "--timeout", "5s", "--json").stdout)
+    assert [row["policy"] for row in one["policies"]] == ["worst_fit"]
+    assert "cluster-trace-gpu-v2023" in one["published_for"]
+
+
+def test_unknown_gpu_models_and_oversized_tasks_get_warnings(tmp_path):
+    trace = tmp_path / "gpu.csv"
+    trace.write_text(
+        "job_id,submit_time_s,duration_s,cpu_milli,memory_mib,num_gpu,gpu_spec\n"
+        "a,0,1,1,0,1,l4\nb,0,1,1,0,1,H100\nc,0,1,1,1,0,\n"
+    )
+    result = replayed(
+        str(trace), "--nodes", "uniform:1,CPU=1,gpu=1,gpu-model=L4", "--embedded", "--json"
+    )
+    assert json.loads(result.stdout)["placed"] == 1
+    assert "'H100' matches no node" in result.stderr
+    assert "line 4: needs more memory" in result.stderr
 
 
 def test_an_embedded_replay_reports_as_json(trace, tmp_path):

@@ -67,7 +67,7 @@ BAD = {
     "waits>5m: limit": "'limit' is not a valid change",
     "waits>5m: limits+1%": "'limits+1%' is not a valid change",
     "waits>5m: limit+4": "needs a resource kind",
-    "waits>5m: limit.cpu+x": "x is not a decimal number",
+    "waits>5m: limit.cpu+x": "'x' is not a decimal number",
     "waits>5m: weight.cpu+1": "cannot take a resource kind",
     "waits>5m: limit+1%, forever": "unknown option 'forever'",
     "waits>5m: limit+1%, for=x": "'x' is not a valid duration",

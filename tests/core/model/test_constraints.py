@@ -4,11 +4,33 @@ from __future__ import annotations
 
 from itertools import product
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftalloc.core.model.commands import EXISTS, GT, IN, LT, NOT_IN, Constraint
+from raftalloc.core.codec.snapshot_reader import decode_state
+from raftalloc.core.codec.snapshot_writer import encode_state
+from raftalloc.core.machine import apply
+from raftalloc.core.model.commands import (
+    EXISTS,
+    GE,
+    GT,
+    IN,
+    LE,
+    LT,
+    MEDIUM,
+    NOT_EXISTS,
+    NOT_IN,
+    Allocate,
+    CommandEnvelope,
+    Constraint,
+    Entry,
+    RegisterNode,
+    SwitchRules,
+)
 from raftalloc.core.model.constraints import find_contradiction, satisfies
+from raftalloc.core.model.rules import required_rules
+from raftalloc.core.state.root import State
 
 TEXTS = ("a", "b", "1", "2", "3", "4")
 texts = st.lists(st.sampled_from(TEXTS), min_size=1, max_size=3).map(tuple)
@@ -16,11 +38,11 @@ numbers = st.sampled_from([("0",), ("1",), ("3",), ("5",)])
 keys = st.sampled_from(["zone", "generation"])
 constraints = st.one_of(
     st.builds(Constraint, keys, st.sampled_from([IN, NOT_IN]), texts),
-    st.builds(Constraint, keys, st.just(EXISTS), st.just(())),
-    st.builds(Constraint, keys, st.sampled_from([GT, LT]), numbers),
+    st.builds(Constraint, keys, st.sampled_from([EXISTS, NOT_EXISTS]), st.just(())),
+    st.builds(Constraint, keys, st.sampled_from([GT, LT, GE, LE]), numbers),
 )
 # What is written otherwise is another text and the same number; and a node may be without the attribute.
-VALUES = (None, *TEXTS, "new", "0", "-9", "9", *(f"00{n}" for n in range(6)))
+VALUES = (None, *TEXTS, "new", "0.5", "3.5", "0", "-9", "9", *(f"00{n}" for n in range(6)))
 
 
 @given(st.lists(constraints, max_size=5).map(tuple))
@@ -33,3 +55,50 @@ def test_they_contradict_each_other_where_no_attributes_satisfy_them(constraints
     )
     possible = any(satisfies(node, constraints) for node in nodes)
     assert (find_contradiction(constraints) is None) == possible
+
+
+def allocate(**options):
+    return Allocate(
+        agent_id="a",
+        agent_type="a",
+        workflow_id="",
+        priority=MEDIUM,
+        demand=(("gpu", 100),),
+        **options,
+    )
+
+
+def accepts(state, command):
+    entry = Entry(1, "test", (CommandEnvelope(command),))
+    return apply(state, entry, state.index + 1).outcomes[0].rejection is None
+
+
+@pytest.mark.parametrize(
+    "options", [{"gpu_models": ("a100",)}, {"constraints": (Constraint("cc", GT, ("8",)),)}]
+)
+def test_only_rules_2_compares_decimals_and_ignores_model_case(options):
+    state, request = State.genesis(), allocate(**options)
+    node = RegisterNode(
+        "n",
+        provider=False,
+        capacity=(("gpu", 1000),),
+        devices=("A100",),
+        attributes=(("cc", "8.6"),),
+        static=True,
+    )
+    assert accepts(state, node)
+    assert not accepts(state, request)
+    assert not accepts(decode_state(encode_state(state)), request)
+    assert accepts(state, SwitchRules(2))
+    assert accepts(state, request)
+    assert accepts(decode_state(encode_state(state)), request)
+
+
+@pytest.mark.parametrize(
+    ("operator", "bound", "holds", "rules"),
+    [(GT, "-1", True, 1), (GT, "-0.5", False, 2), (GE, "-0.50", True, 2), (LE, "-1", False, 2)],
+)
+def test_comparisons_and_the_rules_they_need(operator, bound, holds, rules):
+    given = (Constraint("k", operator, (bound,)),)
+    assert satisfies({"k": "-0.5"}, given) == holds
+    assert required_rules(allocate(constraints=given)) == rules

@@ -39,6 +39,11 @@ def test_the_workload_is_every_pod_and_then_any_until_the_gpus_are_asked_for_one
     assert sum(asked) >= 41_600 > sum(asked[:-1])
 
 
+def test_a_trace_above_the_target_load_is_trimmed():
+    order = inflate_workload([pod(1000, 1000)] * 100, 10_000, _SplitMix64(7))
+    assert len(order) == len(set(order)) == 13
+
+
 def test_a_seed_is_a_run_and_another_seed_another():
     first = run_packing(NODES, PODS, BEST_FIT, 1)
     assert run_packing(NODES, PODS, BEST_FIT, 1) == first

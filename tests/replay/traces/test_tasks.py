@@ -194,7 +194,7 @@ def test_files_that_are_no_text_are_refused(tmp_path):
     with pytest.raises(InvalidRequest, match="No such file"):
         list(read_trace(str(tmp_path / "none.csv")))
     binary = tmp_path / "binary.csv"
-    binary.write_bytes(b"\xff\xfe\x00job")
+    binary.write_bytes(b"\x81\x8djob")
     with pytest.raises(InvalidRequest, match="not UTF-8"):
         list(read_trace(str(binary)))
     (tmp_path / "empty.csv").write_bytes(b"")

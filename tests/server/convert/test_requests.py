@@ -171,9 +171,11 @@ BAD_REQUESTS = [
         "has 1 items",
     ),
     (
-        request(constraints=[Constraint(key="k", operator=Constraint.OPERATOR_GT, values=["3.5"])]),
+        request(
+            constraints=[Constraint(key="k", operator=Constraint.OPERATOR_GT, values=["3.5.1"])]
+        ),
         "constraints[0].values",
-        "'3.5' is not a valid integer",
+        "'3.5.1' is not a valid number",
     ),
     (
         request(

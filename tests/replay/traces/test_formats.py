@@ -1,0 +1,92 @@
+"""Traces as spreadsheets, Slurm and the Parallel Workloads Archive write them."""
+
+import gzip
+from dataclasses import replace
+
+import pytest
+
+from raftalloc.core.model.commands import BEST_FIT
+from raftalloc.errors import InvalidRequest
+from raftalloc.replay.traces.formats import read_trace
+from raftalloc.replay.traces.workload import make_workload
+
+HEADER = "job_id,submit_time_s,duration_s,cpu_milli,memory_mib,count,num_gpu,gpu_spec\n"
+ROWS = "café,0,7.25,3000,1024,3,1,L4|H100\netl,1.125,90,500,256,1,0,\n"
+CLEAN = HEADER + ROWS
+EUROPEAN = CLEAN.replace(",", ";").replace(".", ",")
+VARIANTS = {
+    "decimal commas": (EUROPEAN.replace("3000", "3.000"), ""),
+    "tabs": (CLEAN.replace(",", "\t"), ""),
+    "header words": (HEADER.title().replace("_", " ") + ROWS, ""),
+    "title and blank rows": ("March jobs\n\n" + CLEAN + "  \n,,,,,,,\n" + HEADER, ""),
+    "model commas": (CLEAN.replace("L4|H100", '"L4, H100"'), ""),
+    "units": (CLEAN.replace("1024", "1Gi").replace(",90,", ",00:01:30,"), ""),
+    "gzip and BOM": (gzip.compress(CLEAN.encode("utf-8-sig")), ""),
+    "UTF-16": (CLEAN.encode("utf-16"), ""),
+    "Windows-1252": (CLEAN.encode("cp1252"), "Windows-1252"),
+    "total": (CLEAN + "Total,1,97,3500,1280,4,1,\n", "line 4: skipped a total"),
+    "misspelled column": (CLEAN.replace("\n", ",priorty\n"), "did you mean priority"),
+}
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(content):
+        path, warnings = tmp_path / "trace", []
+        path.write_bytes(content.encode() if isinstance(content, str) else content)
+        tasks = [replace(task, line=0) for task in read_trace(str(path), warn=warnings.append)]
+        return tasks, "\n".join(warnings)
+
+    return read
+
+
+@pytest.mark.parametrize(("content", "warning"), VARIANTS.values(), ids=VARIANTS)
+def test_variants_equal_the_clean_file(read, content, warning):
+    tasks, warnings = read(content)
+    assert tasks == read(CLEAN)[0]
+    assert warning in warnings if warning else not warnings
+
+
+def test_a_job_may_be_called_sum(read):
+    assert [task.job_id for task in read(CLEAN.replace("etl", "sum"))[0]] == ["café", "sum"]
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (EUROPEAN.replace("7,25", "7"), "1,125 is ambiguous"),
+        (CLEAN.replace("L4", '"L4'), "line 2.*never closed"),
+        (gzip.compress(CLEAN.encode(), mtime=0)[:-9], "damaged gzip"),
+        ("JobID|JobName|AllocCPUS|State\n", "export with sacct"),
+    ],
+)
+def test_errors_name_the_cause(read, content, cause):
+    with pytest.raises(InvalidRequest, match=cause):
+        read(content)
+
+
+def test_swf_jobs_are_gangs_of_processors(read):
+    tasks, warnings = read(
+        "; Version: 2.2\n"
+        " 1 30 5 600 16 -1 -1 16 900 2048 1 7 1 -1 1 -1 -1 -1\n"
+        " 2 40 -1 -1 -1 -1 -1 4 900 -1 5 7 1 -1 1 -1 -1 -1\n"
+    )
+    [job] = [each.command for each in make_workload(tasks, policy=BEST_FIT).submissions]
+    assert (job.agent_id, job.count, job.gang, job.duration_ms) == ("user7", 16, True, 600_000)
+    assert job.demand == (("cpu", 1000), ("memory", 2))
+    assert "line 3: skipped" in warnings
+
+
+def test_sacct_jobs_are_gangs_of_nodes(read):
+    (wide, old), warnings = read(
+        "JobID|User|Submit|Elapsed|ReqMem|AllocTRES\n"
+        "7|kim|2027-03-01T08:00:00|1-00:00:00||cpu=16,gres/gpu:l4=4,gres/gpu=4,mem=64G,node=2\n"
+        "7.batch||2027-03-01T08:00:00|1-00:00:00||cpu=8,node=1\n"
+        "8_1|lee|2027-03-01T08:01:00|05:30|500Mc|cpu=4,node=1\n"
+        "9|lee|2027-03-01T08:02:00|00:00:00|1G|\n"
+    )
+    assert (wide.count, wide.gang, wide.duration_ms) == (2, True, 86_400_000)
+    assert wide.demand == (("cpu", 8000), ("gpu", 2000), ("memory", 32768))
+    assert (old.submit_ms - wide.submit_ms, old.duration_ms) == (60_000, 330_000)
+    assert old.demand == (("cpu", 4000), ("memory", 2000))
+    assert "line 5: skipped a job that never started" in warnings
