@@ -26,8 +26,8 @@ def read_trace(path: str, *, limit: int | None = None, warn: Warn = log_warning)
         else:
             schema, table, rows = read_table(path, lines, (task_csv.SCHEMA, *sacct.SCHEMAS), warn)
             parse = task_csv.parse_task
-            if schema in sacct.SCHEMAS:
+            if schema != task_csv.SCHEMA:
                 sacct.check_columns(table, warn)
-                parse = sacct.parse_task
+                rows, parse = sacct.without_steps(rows), sacct.parse_task
         yield from islice(filter(None, map(parse, rows)), limit)
     table.report(warn)

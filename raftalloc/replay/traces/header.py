@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftalloc.errors import InvalidRequest
@@ -25,7 +25,7 @@ class Schema:
     Attributes:
         numeric: Columns that show which decimal mark the file uses. A total row sums the first.
         remedy: How to get the required columns. By default, errors list the columns.
-        quoted: Whether quotes delimit cells in a pipe-separated file.
+        quoted: Whether quotes delimit cells in a pipe-separated file whose header has none.
     """
 
     required: tuple[str, ...]
@@ -92,7 +92,8 @@ def _candidates(lines: Sequence[str], schemas: Sequence[Schema]) -> Iterator[Hea
     for number, line in sorted(enumerate(lines, 1), key=lambda each: each[1].startswith("#")):
         if not line.strip() or len(line) > csv.field_size_limit():
             continue
-        for schema in schemas:
+        for known in schemas:
+            schema = replace(known, quoted=True) if '"' in line else known
             for separator in _SEPARATORS:
                 cells = next(schema.split([line], separator))
                 folded = [_fold(cell) for cell in cells]

@@ -137,14 +137,27 @@ class Row:
             raise self.error(column, f"{show(cell)} s is out of range", remedy)
         return value
 
+    def timestamp_ms(self, column: str) -> int:
+        """Parse an ISO 8601 or Unix time."""
+        cell = self.text(column)
+        if is_relative_time(cell):
+            raise self.error(
+                column,
+                f"{quote(cell)} is not a valid time",
+                "use ISO 8601, such as 2026-12-01T09:00:00",
+            )
+        return to_epoch_ms(cell, field=self.location(column))
+
     def time_ms(self, column: str) -> int:
         """Parse a timestamp, or seconds from any origin."""
         cell = self.text(column)
-        if cell[4:5] in ("-", "/") and not is_relative_time(cell):
-            return to_epoch_ms(cell, field=self.location(column))
+        if any(cell.count(separator) > 1 for separator in "-/"):
+            return self.timestamp_ms(column)
         offset_ms = self.milliseconds(column)
         if offset_ms is None:
-            raise self.error(column, "is empty", "enter the seconds since the start of the trace")
+            raise self.error(
+                column, "has no value", "enter the seconds since the start of the trace"
+            )
         return offset_ms
 
     def _number(self, column: str, *, whole: bool) -> Fraction:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raftalloc.core.model.commands import MEDIUM
@@ -56,11 +57,20 @@ def check_columns(table: Table, warn: Warn) -> None:
         warn(f"{table.path} has no column AllocTRES, so its jobs request no GPUs")
 
 
+def without_steps(rows: Iterable[Row]) -> Iterator[Row]:
+    """Skip job steps such as 7.batch, which run within their job's allocation."""
+    jobs = set[str]()
+    for row in rows:
+        job_id, _, step = row.text(_first_filled(row, _IDS)).partition(".")
+        if not step:
+            jobs.add(job_id)
+            yield row
+        elif job_id not in jobs:
+            row.note("skipped a step (a JobID with a dot) whose job is not listed before it")
+
+
 def parse_task(row: Row) -> Task | None:
-    """Convert a row. Return None for a job step, or a job that never started."""
-    job_id = row.name(_first_filled(row, _IDS))
-    if "." in job_id:  # A step runs within its job's allocation.
-        return None
+    """Convert a row. Return None for a job that never started."""
     duration_ms = _parse_duration(row)
     if duration_ms is None:
         row.note("skipped a job that never started")
@@ -68,9 +78,9 @@ def parse_task(row: Row) -> Task | None:
     nodes, demand = _parse_demand(row)
     return Task(
         line=row.line,
-        job_id=job_id,
+        job_id=row.name(_first_filled(row, _IDS)),
         user=row.name(_first_filled(row, _USERS), DEFAULT_USER),
-        submit_ms=row.time_ms("Submit"),
+        submit_ms=row.timestamp_ms("Submit"),
         duration_ms=duration_ms,
         priority=MEDIUM,
         count=nodes,
@@ -92,7 +102,7 @@ def _parse_duration(row: Row) -> int | None:
     elif row.text("End").lower() in _NO_TIME:
         return 0
     else:
-        column, elapsed_ms = "End", row.time_ms("End") - row.time_ms("Start")
+        column, elapsed_ms = "End", row.timestamp_ms("End") - row.timestamp_ms("Start")
     unallocated = "AllocTRES" in row.table.columns and not row.text("AllocTRES")
     if not elapsed_ms and (unallocated or state.startswith("CANCELLED")):
         return None

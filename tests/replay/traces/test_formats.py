@@ -58,6 +58,10 @@ def test_a_job_may_be_called_sum(read):
         (CLEAN.replace("L4", '"L4'), "line 2.*never closed"),
         (gzip.compress(CLEAN.encode(), mtime=0)[:-9], "damaged gzip"),
         ("JobID|JobName|AllocCPUS|State\n", "export with sacct"),
+        (
+            '"JobID"|"Submit"|"Elapsed"|"NCPUS"\n"1"|"46447.3"|"5"|"1"\n',
+            "'46447.3' is not a valid time",
+        ),
     ],
 )
 def test_errors_name_the_cause(read, content, cause):
@@ -84,9 +88,11 @@ def test_sacct_jobs_are_gangs_of_nodes(read):
         "7.batch||2027-03-01T08:00:00|1-00:00:00||cpu=8,node=1\n"
         "8_1|lee|2027-03-01T08:01:00|05:30|500Mc|cpu=4,node=1\n"
         "9|lee|2027-03-01T08:02:00|00:00:00|1G|\n"
+        "10.0||2027-03-01T08:02:00|00:01:00||cpu=1\n"
     )
     assert (wide.count, wide.gang, wide.duration_ms) == (2, True, 86_400_000)
     assert wide.demand == (("cpu", 8000), ("gpu", 2000), ("memory", 32768))
     assert (old.submit_ms - wide.submit_ms, old.duration_ms) == (60_000, 330_000)
     assert old.demand == (("cpu", 4000), ("memory", 2000))
     assert "line 5: skipped a job that never started" in warnings
+    assert "line 6: skipped a step" in warnings
