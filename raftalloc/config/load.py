@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.config import policies
 from raftalloc.config.document import Document
-from raftalloc.config.options import SECTIONS, Address, Config, Replica, Tls
+from raftalloc.config.options import SECTIONS, Address, Config, Replica
 from raftalloc.config.quotas import parse_limits
 from raftalloc.config.source import Section, Source, env_var_name
 
@@ -50,11 +50,9 @@ def load_connection(path: str | Path) -> Config:
     try:
         needed = {name: values.get(name, {}) for name in ("cluster", "replicas", "tls", "storage")}
         config = _build_config(source, needed)
-        if config.replicas and Tls(**needed["tls"]).mode in ("mutual", "off"):
-            return config
     except (AttributeError, KeyError, TypeError, ValueError):
-        pass  # The file has been edited since. The schema explains the error.
-    return load_config(path)
+        return load_config(path)  # The file has been edited since. The schema explains the error.
+    return config if config.replicas and config.tls.mode in ("mutual", "off") else load_config(path)
 
 
 def embedded_config(data_dir: str | Path, environment: Mapping[str, str] | None = None) -> Config:

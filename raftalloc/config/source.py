@@ -37,7 +37,9 @@ class Source:
         """Read a file and its includes. Raises ConfigError."""
         documents: list[Document] = []
         _read_with_includes(Path(path), documents)
-        values = dict(reduce(_merge, (each.values for each in reversed(documents))))
+        values: dict[str, Any] = {}
+        for document in reversed(documents):
+            values = _merge(values, document.values)
         values.pop(_INCLUDE, None)
         return cls(replace(documents[0], values=values, included=tuple(documents)), environment)
 
@@ -116,7 +118,7 @@ def _read_with_includes(path: Path, documents: list[Document]) -> None:
         _read_with_includes(path.parent / name, documents)
 
 
-def _merge(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> Mapping[str, Any]:
+def _merge(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     merged = dict(base)
     for key, value in overrides.items():
         is_table = isinstance(merged.get(key), dict) and isinstance(value, dict | None)

@@ -18,12 +18,16 @@ VALUES_MAX: Final = 100_000
 """Counted after aliases are expanded."""
 _CONSTANTS: Final = {"true": True, "false": False, "null": None, "~": None, "": None}
 _NUMBER: Final = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?")
+_NO_BREAK_SEPARATOR: Final = re.compile(r"^ *(?:[\w.-]+: *)?\xa0", re.MULTILINE)
 _MERGE_KEY: Final = "<<"
 
 
 def parse_yaml(file: str, text: str) -> tuple[dict[str, Any], dict[KeyPath, int]]:
     """Return the top-level mapping and the line of each key. Raises ConfigError."""
     builder = _Builder(file, text)
+    if match := _NO_BREAK_SEPARATOR.search(text):  # PyYAML would blame a later line.
+        line = text.count("\n", 0, match.start()) + 1
+        raise error_at_line(file, text, line, "has a no-break space", "use a plain space")
     if text.lstrip().startswith("{"):
         text = text.replace("\t", " ")  # JSON may be indented with tabs; YAML may not.
     try:
@@ -39,7 +43,9 @@ def parse_yaml(file: str, text: str) -> tuple[dict[str, Any], dict[KeyPath, int]
         problem = ", ".join(filter(None, (error.context, error.problem)))
         remedy = "indent with spaces, not tabs" if "'\\t'" in problem else "fix the YAML syntax"
         raise error_at_line(file, text, mark.line + 1 if mark else 1, problem, remedy) from error
-    values = builder.build(root, (), 0) if root else None
+    if root is None:
+        return {}, {}
+    values = builder.build(root, (), 0)
     if not isinstance(values, dict | None):
         raise builder.error(root, "the file is not a mapping", "write `key: value` lines")
     return values or {}, builder.lines

@@ -25,6 +25,7 @@ INVALID = {
     "space.toml": ("a = 1\nb =\u00a02\n", r":2: .*U\+00A0 NO-BREAK SPACE"),
     "quotes.toml": ("a = “x”\n", "LEFT DOUBLE QUOTATION MARK"),
     "key.yaml": ("a:\n  risk\u200b: 1\n", ":2: .*ZERO WIDTH SPACE"),
+    "space.yaml": ("a:\n  b:\u00a01\n  c: 2\n", ":2: .*NO-BREAK SPACE"),
     "tab.yaml": ("a:\n\tb: 1\n", ":2: .*not tabs"),
     "twice.yaml": ("a: 1\na: 2\n", ":2: 'a' is set twice"),
     "tag.yaml": ("a: !env HOME\n", "not supported"),

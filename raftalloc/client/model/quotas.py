@@ -207,6 +207,8 @@ def _parse_name(field: str, value: Any) -> str:
 
 
 def _parse_count(value: Any, *, field: str) -> int | None:
+    if isinstance(value, str) and value.isdecimal() and len(value) <= 18:
+        return int(value)
     if value is None or (type(value) is int and value >= 0):
         return value
     raise InvalidRequest(
