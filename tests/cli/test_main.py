@@ -81,7 +81,7 @@ def test_an_error_names_field_and_remedy(group, raftalloc):
     shown = raftalloc("submit", "cpu=-1")
     assert shown.exit_code == Exit.USAGE
     assert "resources.cpu: -1 is too small" in shown.stderr
-    assert "remedy use more than 0" in shown.stderr
+    assert "remedy use 0 or more" in shown.stderr
     assert group.asked == []
 
 
@@ -98,7 +98,7 @@ def test_an_error_is_json_on_stdout_where_json_is_asked_for(group, raftalloc):
     [
         (("submit",), "resources", "Missing argument"),
         (("submit", "cpu=1", "--bogus"), "", "No such option: --bogus"),
-        (("submit", "cpu=1", "--priority", "urgent"), "priority", "'urgent' is not one of"),
+        (("submit", "cpu=1", "--priority", "urgent"), "priority", "unknown value 'urgent'"),
         (("allocation", "show", "x"), "allocation_id", "Invalid value for 'ID'"),
         (("--bogus",), "", "No such option: --bogus"),
         (("sumbit", "cpu=1"), "", "Did you mean 'submit'?"),

@@ -34,7 +34,7 @@ def test_figures_of_then_are_those_that_were_given_then(run: Run, tmp_path: Path
             assert (then.cpu.used, before.cpu.used) == (0, 0)
             assert (await manager.get_quota_usage("a", at=before.index)).cpu == quota.cpu
             assert (await manager.get_quota_usage("a")).cpu.used == 2
-            for wrong in (0, -1, "yesterday"):
+            for wrong in (0, -1, "recently"):
                 with pytest.raises(InvalidRequest):
                     await manager.get_utilization_metrics(at=wrong)
 

@@ -162,8 +162,8 @@ def test_a_malformed_request_is_refused_before_it_is_sent(run: Run, embedded: Ma
                 InvalidRequest, match=r"devices: must be a list, not str; use \['A100'\]"
             ):
                 await manager.register_node("n", {"cpu": 1}, devices="A100")
-            with pytest.raises(InvalidRequest, match="time zone"):
-                await manager.reserve_resources("w", "2030-01-01T00:00:00", 60, {"cpu": 1})
+            with pytest.raises(InvalidRequest, match="not a valid time"):
+                await manager.reserve_resources("w", "01/02/2030", 60, {"cpu": 1})
             with pytest.raises(InvalidRequest, match="time_range"):
                 await manager.get_allocation_history("a while", agent_id="a")
             with pytest.raises(InvalidRequest, match="agent_id"):

@@ -92,7 +92,7 @@ def test_an_earlier_stretch_is_what_it_was_then(run: Run, tmp_path: Path):
         ({"by": "colour"}, "by"),
         ({"by": "team", "level": -1}, "level"),
         ({"by": "team", "rates": {"cpu": "much"}}, "rates.cpu"),
-        ({"by": "team", "rates": {"cpu": "0.0000001"}}, "rates.cpu"),
+        ({"by": "team", "rates": {"cpu": "1e-13"}}, "rates.cpu"),
         ({"by": "team", "rates": {"wheat": 1}}, "rates.'wheat'"),
         ({"by": "kind", "billing": "max"}, "billing"),
         ({"by": "team", "billing": "min"}, "billing"),

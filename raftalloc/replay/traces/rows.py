@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
@@ -18,6 +19,7 @@ from raftalloc.values.times import exact_ms, is_relative_time, to_epoch_ms
 
 MILLISECONDS_MAX: Final = 1 << 50
 """Upper bound on trace times: beyond any real trace, yet safe from int64 overflow."""
+_PLAIN_SECONDS: Final = re.compile(r"([0-9]{1,12})(?:\.([0-9]{1,3}))?")
 _MISSING: Final = frozenset(("-", "na", "n/a", "#n/a", "nan", "null", "none", "\\n"))
 
 
@@ -124,6 +126,9 @@ class Row:
         cell = self.value(column)
         if not cell:
             return None
+        plain = _PLAIN_SECONDS.fullmatch(cell)
+        if plain and (self.table.mark == "." or not plain[2]):  # Avoids slow fraction arithmetic.
+            return int(plain[1] + (plain[2] or "").ljust(3, "0"))
         if cell.count(":") == 1:
             remedy = "use HH:MM:SS or a number of seconds"
             raise self.error(column, f"{quote(cell)} could be HH:MM or MM:SS", remedy)

@@ -72,7 +72,7 @@ def test_every_page_is_of_the_same_moment(group, raftalloc):
         (("at", "--index", "3", "nodes", "--index", "4"), "--index"),
         (("at", "--index", "3", "nodes", "--time", "-1h"), "--time"),
         (("at", "nodes", "--index", "3", "--time", "-1h"), "--time"),
-        (("at", "nodes", "--time", "yesterday"), "--time"),
+        (("at", "nodes", "--time", "recently"), "--time"),
         (("at", "nodes", "--time", "-1"), ""),
     ],
 )

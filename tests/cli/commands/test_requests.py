@@ -314,7 +314,7 @@ def test_what_is_wrong_is_called_as_it_was_typed(group, raftalloc):
     shown = json.loads(raftalloc("submit", "cpu=1", "-c", "a=b", "--json").stdout)
     assert shown["error"]["field"] == "constraints[0]", "as the API has it"
     refused = " ".join(raftalloc("submit", "cpu=1", "--priority", "urgent").stderr.split())
-    assert "Invalid value for '--priority' / '-p': 'urgent' is not one of 'low'" in refused
+    assert "Invalid value for '--priority' / '-p': unknown value 'urgent'" in refused
 
 
 def test_renew_asks_for_an_extension_of_what_has_an_end(group, raftalloc):
