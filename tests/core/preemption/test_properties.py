@@ -6,7 +6,7 @@ shares no code with the search.
 
 from dataclasses import replace
 from itertools import combinations
-from random import Random
+from random import Random  # noqa: TID251 - seeded
 
 import pytest
 
