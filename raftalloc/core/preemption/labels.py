@@ -58,6 +58,12 @@ class LabelTrial:
         carriers[victims_of(state, claims)] = False
         carriers &= nodes >= 0
         counts = np.bincount(nodes[carriers], minlength=len(state.fleet.is_node))
+        if target.option.request_id in state.planned_starts.held:
+            # Claims that are due together start in arrival order.
+            turn = target.start_ms, target.option.request_id
+            claims = [
+                each for each in claims if (each.event.start_ms, each.event.request_id) < turn
+            ]
         for claim in work.counted(claims, 10):
             if label in effective_spec(state.queue.requests[claim.event.request_id].queued).labels:
                 for node_id in filter(None, claim.event.nodes):
