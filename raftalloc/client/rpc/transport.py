@@ -7,6 +7,7 @@ exceptions. Rotated TLS files are picked up on reconnection.
 
 from __future__ import annotations
 
+import logging
 import re
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from urllib.parse import unquote
@@ -70,6 +71,18 @@ _HOSTNAME_MISMATCH_MARKERS: tuple[str, ...] = (
     "peer name",
 )
 _PEER_ADDRESS = re.compile(r"ipv[46]:(\S+:\d+): ")
+
+
+def _drop_poller_race(record: logging.LogRecord) -> bool:
+    """Filter out a harmless error that grpcio 1.76 logs when two event loops use it.
+
+    Both loops wake for a completion, and the slower one finds the shared socket empty.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    return not (isinstance(error, BlockingIOError) and "PollerCompletionQueue" in str(record.msg))
+
+
+logging.getLogger("asyncio").addFilter(_drop_poller_race)
 
 
 class Transport(Protocol):
