@@ -41,7 +41,7 @@ class ResourceManager(
     All methods use the same units:
 
     - Amounts are cores for `cpu`, GB for `memory` and `disk`, devices for `gpu` and Mbps for
-      `network`. They are never rounded, and must be multiples of the canonical unit: 1/1024 for
+      `network`. They are rounded up to a multiple of the canonical unit: 1/1024 for
       memory and disk, otherwise 1/1000. Protobuf messages count in canonical units.
     - One GB is 1024 MiB.
     - A duration is a number of seconds, a `timedelta`, or a string such as "30m" or "24h".

@@ -347,7 +347,8 @@ class ComponentBuilder:
             clock=self.ports.clock,
             watchers_max=self.config.limits.watchers,
             buffer_entries=self.config.limits.watch_buffer_entries,
-            leaderless_seconds=lambda: consensus.leaderless_seconds,
+            # The dispatcher ends a removed replica's streams, with a more specific error.
+            leaderless_seconds=lambda: 0 if consensus.is_removed else consensus.leaderless_seconds,
         )
         self.exit_stack.callback(watches.close)
         return watches
