@@ -76,6 +76,7 @@ TABLE: Final = {
     "raftalloc.memory": CALLER,
     "raftalloc.ports": CALLER,
     "raftalloc.system": CALLER,
+    "raftalloc.values": CALLER,
 }
 """The longest name that a module, or a class of it, begins with counts; of what is not here, that of the caller."""
 _JOURNAL_THREAD: Final = "raft-log"

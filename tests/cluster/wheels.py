@@ -39,7 +39,8 @@ def source_of(commit: str, into: Path, *, version: str) -> Path:
         with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
             archive.extractall(into, filter="data")
     else:
-        _copy("raftalloc", into)
+        for name in ("raftalloc", "resource_manager", "protos"):
+            _copy(name, into)
         for name in ("pyproject.toml", "README.md"):
             (into / name).write_bytes((ROOT / name).read_bytes())
     project = into / "pyproject.toml"
