@@ -38,8 +38,10 @@ _OPTIONS: Final = (
     ("grpc.enable_retries", 0),
     # A killed replica restarts in about a second, so keep the backoff short.
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
+    # Despite its name, this is the timeout for connecting, including the TLS handshake. It is below
+    # the attempt timeout, so that a call to an unreachable replica is known not to have been sent.
+    ("grpc.min_reconnect_backoff_ms", 2000),
     ("grpc.max_receive_message_length", RECEIVE_BYTES_MAX),
     ("grpc.max_send_message_length", -1),
 )
