@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
 import pytest
@@ -21,10 +21,12 @@ from tests.certificates import now_s
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Coroutine, Iterator
     from pathlib import Path
 
     from tests.conftest import Run
+
+T = TypeVar("T")
 
 pytestmark = pytest.mark.cluster
 ALLOCATE = "/raftalloc.api.v1.Allocator/Allocate"
@@ -48,6 +50,19 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield made
     finally:
         asyncio.run(made.stop())
+
+
+@pytest.fixture
+def run(run: Run, group: LocalCluster) -> Run:
+    """Close the shared cluster's connections even if a test fails: they are bound to its event loop."""
+
+    async def closing(coroutine: Coroutine[Any, Any, T]) -> T:
+        try:
+            return await coroutine
+        finally:
+            await group.close()
+
+    return lambda coroutine, timeout=PATIENCE_S: run(closing(coroutine), timeout)
 
 
 def authority_of(group: LocalCluster) -> CertificateAuthority:
@@ -127,7 +142,6 @@ def test_a_replicas_certificate_hands_on_whose_call_it_is(group: LocalCluster, r
         said = (("raftalloc-principal", "carol"),)
         assert await principal_at(group, leader, replica, said) == "carol"
         assert await principal_at(group, leader, replica) == leader
-        await group.close()
 
     run(story())
 
@@ -215,6 +229,11 @@ async def certificate_at(address: str, ca: bytes, tls: TlsFiles) -> bytes:
     return ca
 
 
+async def leaders_of(group: LocalCluster) -> set[str | None]:
+    """Return the leader according to each replica, or None for one that does not respond."""
+    return {getattr(status, "leader_id", None) for status in (await group.statuses()).values()}
+
+
 @pytest.mark.slow
 def test_a_new_ca_and_new_certificates_are_taken_up_without_a_restart_and_nothing_is_lost(
     group: LocalCluster, run: Run
@@ -262,12 +281,11 @@ def test_a_new_ca_and_new_certificates_are_taken_up_without_a_restart_and_nothin
         assert len(set(granted)) == len(granted)
         survivors = [pid for pid in pids if pid in {group.pid(name) for name in group.replica_ids}]
         assert len(survivors) == 2, "the others were not restarted"
-        leader = await group.wait_leader()
-        statuses = await group.statuses()
-        assert len({getattr(status, "leader_id", None) for status in statuses.values()}) == 1, (
-            leader
-        )
-        await group.close()
+        # The restarted replica serves gRPC before its peers have redialled it.
+        deadline = asyncio.get_running_loop().time() + PATIENCE_S
+        while (leaders := await leaders_of(group)) != {await group.wait_leader()}:
+            assert asyncio.get_running_loop().time() < deadline, leaders
+            await asyncio.sleep(0.02)
 
     run(story(), timeout=170)
 
@@ -277,6 +295,5 @@ def test_localhost_is_as_good_as_its_address(group: LocalCluster, run: Run):
         port = group.endpoint(await group.wait_leader()).rpartition(":")[2]
         async with Client([f"localhost:{port}"], tls=group.tls) as client:
             assert (await client.usage.utilization()).nodes_total == 1
-        await group.close()
 
     run(story())
