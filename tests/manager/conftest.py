@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import TYPE_CHECKING
 
 import pytest
 
 from raftalloc import ResourceManager
+from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.client.client import Client
+from raftalloc.errors import Rejected
+from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -18,7 +23,7 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(scope="session")
-def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def shared_group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Three real replicas on free ports of loopback, shared by the tests of this session."""
     group = LocalCluster.create(tmp_path_factory.mktemp("group"), any_ports=True)
 
@@ -32,6 +37,36 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield group
     finally:
         asyncio.run(group.stop())
+
+
+@pytest.fixture
+def group(shared_group: LocalCluster) -> LocalCluster:
+    """The shared cluster, without the requests and allocations that earlier tests left on it."""
+
+    async def clear() -> None:
+        waiting = allocator_pb2.ListRequest(state=types_pb2.Allocation.STATE_WAITING)
+        async with Client(shared_group.endpoints, tls=shared_group.tls) as client:
+            allocator = client.allocator
+            # Cancel first, because a release could start a pending request.
+            while found := (await allocator.list(waiting)).allocations:
+                with contextlib.suppress(Rejected):  # It may have ended meanwhile.
+                    await allocator.cancel(
+                        allocator_pb2.CancelRequest(
+                            request_id=found[0].request_id, agent_id=found[0].agent_id
+                        )
+                    )
+            while found := (await allocator.list(allocator_pb2.ListRequest())).allocations:
+                with contextlib.suppress(Rejected):
+                    await allocator.release(
+                        allocator_pb2.ReleaseRequest(
+                            allocation_id=found[0].id,
+                            agent_id=found[0].agent_id,
+                            fencing_token=found[0].fencing_token,
+                        )
+                    )
+
+    asyncio.run(asyncio.wait_for(clear(), PATIENCE_S))
+    return shared_group
 
 
 @pytest.fixture(params=["embedded", pytest.param("group", marks=pytest.mark.cluster)])
