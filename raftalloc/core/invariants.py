@@ -15,6 +15,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.events import DRAINING
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, kind_scope
+from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import project_row
 from raftalloc.core.quota import adjustment, commitments
 from raftalloc.core.quota.delegation import get_budget_token
@@ -44,6 +45,7 @@ def check(state: State) -> list[str]:
         *_check_allocations(state),
         *_check_queue(state),
         *_check_reservations(state),
+        *_check_pools(state),
         *_check_planned_starts(state),
         *_check_migrations(state),
         *_check_drains_and_load(state),
@@ -383,6 +385,26 @@ def _check_reservations(state: State) -> Iterator[str]:
                 yield f"reservation {reservation_id}: more {kind} is allocated than reserved"
 
 
+def _check_pools(state: State) -> Iterator[str]:
+    """Check the pool of each moved or managed node, and the counts of watched workflows."""
+    fleet, pools = state.fleet, state.pools
+    managed = {node_id: node.pool for node_id, node in pools.managed.items()}
+    for node_id, pool in work.counted((*pools.assigned.items(), *managed.items()), _ROW_COST):
+        row = fleet.row(node_id)
+        if row >= 0 and fleet.pool(row) != pool:
+            yield f"{node_id} is in pool {fleet.pool(row)!r}, should be in {pool!r}"
+        if (
+            row >= 0
+            and pools.is_retired(node_id)
+            and (fleet.is_ready[row] or fleet.allocations[row])
+        ):
+            yield f"{node_id} is being removed from its pool, but accepts or runs work"
+    for workflow_id, watched in state.templates.watched.items():
+        live = len(rows_with_label(state, ("workflow", workflow_id)))
+        if watched.live != live:
+            yield f"watched workflow {workflow_id}: {watched.live} allocations, should be {live}"
+
+
 def _check_planned_starts(state: State) -> Iterator[str]:
     """Check that plans belong to pending requests, and that victims match claims."""
     for request_id, plan in state.planned_starts.by_id.items():
@@ -397,8 +419,9 @@ def _check_planned_starts(state: State) -> Iterator[str]:
             yield f"allocation {state.allocations.get(row, 'id')} has a preemptor but no deadline"
         if preemptor:
             victims[preemptor] = victims.get(preemptor, 0) + 1
-            if preemptor < 0 or preemptor in state.reservations.by_id:
-                continue  # Budgets and reservations preempt without a claim.
+            is_reservation = preemptor in state.reservations.by_id
+            if preemptor < 0 or is_reservation or state.pools.is_eviction(preemptor):
+                continue  # Budgets, reservations and pool evictions preempt without a claim.
             claim = state.planned_starts.by_id.get(preemptor)
             if claim is None or not claim.event.held:
                 yield f"allocation {state.allocations.get(row, 'id')}: preemptor {preemptor} has no claim"
@@ -473,6 +496,9 @@ def _check_deadlines(state: State) -> Iterator[str]:
         for subject_id in state.reservations.by_id
     ]
     times += [item.check_ms for item in state.reservations.by_id.values()]
+    times += map(state.reservations.idle_deadline_ms, state.reservations.idle_since_ms)
+    times += [item.check_ms for item in state.templates.by_id.values()]
+    times += [item.retry_ms for item in state.pools.evictions.values()]
     times += [state.current_deadline(deadlines.LOST_NODE, each) for each in state.fleet.ids]
     times += list(state.fleet.deadlines_ms)
     times += [attempt.retry_ms for attempt in state.fleet.drains.values()]

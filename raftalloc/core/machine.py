@@ -23,7 +23,7 @@ from functools import partial
 from typing import TypeVar, assert_never
 
 from raftalloc.core import work
-from raftalloc.core.decide import admin, allocations
+from raftalloc.core.decide import admin, allocations, pools, reservation_templates, scaling
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.idempotency import build_answered_event, lookup_outcome
 from raftalloc.core.decide.migration import migrate
@@ -73,8 +73,17 @@ from raftalloc.core.model.commands import (
     Uncordon,
 )
 from raftalloc.core.model.events import Event, EventRecord, LeaderTook, Refused
+from raftalloc.core.model.pools import (
+    AbandonOrder,
+    ConfirmRemoval,
+    DeletePool,
+    MoveNodes,
+    ScalePool,
+    SetPool,
+)
 from raftalloc.core.model.records import DONE, REJECTED, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.quota import delegation
 from raftalloc.core.settle import due_ms, settle
 from raftalloc.core.state.root import State
@@ -148,7 +157,7 @@ def _apply_command(
             _emit(state, _rejection_event(envelope.command, stored.rejection), row, log)
         return stored
     started = batch.members_started(row) if batch is not None else 0
-    if started or (batch is not None and runner.has_many_members(envelope.command)):
+    if started or (batch is not None and _may_batch_members(state, envelope.command)):
         result = _allocate_members(state, envelope, row, log, started)
     else:
         result = _run_decision(state, decide(state, envelope.command, envelope.origin), row, log)
@@ -161,6 +170,15 @@ def _apply_command(
     if outcome_event is not None:
         _emit(state, outcome_event, row, log)
     return result
+
+
+def _may_batch_members(state: State, command: Command) -> bool:
+    """Draws from shared reservations cannot be decided in chunks."""
+    return (
+        isinstance(command, Allocate)
+        and runner.has_many_members(command)
+        and not state.shares_reservation(command.agent_type)
+    )
 
 
 def _allocate_members(
@@ -239,10 +257,28 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return terminate(state, command, origin)
         case Cancel():
             return allocations.cancel(state, command, origin)
+        case Reserve() if command.cron or command.trigger:
+            return reservation_templates.define_template(state, command, origin)
         case Reserve():
             return reserve(state, command, origin)
         case CancelReservation():
             return cancel_reservation(state, command, origin)
+        case ExtendSeries():
+            return reservation_templates.extend_series(state, command)
+        case FireTrigger():
+            return reservation_templates.fire_trigger(state, command, origin)
+        case SetPool():
+            return pools.set_pool(state, command)
+        case DeletePool():
+            return pools.delete_pool(state, command)
+        case MoveNodes():
+            return pools.move_nodes(state, command)
+        case ScalePool():
+            return scaling.scale_pool(state, command)
+        case AbandonOrder():
+            return scaling.abandon_order(state, command)
+        case ConfirmRemoval():
+            return scaling.confirm_removal(state, command)
         case RegisterNode():
             return admin.register_node(state, command)
         case Cordon() | Uncordon() | Drain() | MarkLost() | MarkReturned():

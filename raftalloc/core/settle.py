@@ -10,12 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 
 from raftalloc.core import work
+from raftalloc.core.decide import evictions
 from raftalloc.core.decide.allocations import build_ended_event
 from raftalloc.core.decide.guarantees import check_reservation
 from raftalloc.core.decide.migration import build_stayed_event, retry_drain, undo_migration
 from raftalloc.core.decide.node_load import build_throttling_event
+from raftalloc.core.decide.reservation_templates import check_template
 from raftalloc.core.decide.reservations import (
     complete_reservation,
+    end_group,
     end_reservation,
     open_reservation,
 )
@@ -30,6 +33,7 @@ from raftalloc.core.model.events import (
     MIGRATED,
     PREEMPTED,
     RESERVATION_ENDED,
+    UNUSED,
     Aged,
     Event,
     NodeMeasured,
@@ -45,6 +49,7 @@ from raftalloc.core.preemption.notices import build_spared_event
 from raftalloc.core.preemption.review import release_victims
 from raftalloc.core.preemption.search import try_preempt
 from raftalloc.core.quota import adjustment, burst, delegation
+from raftalloc.core.scheduler import sharing
 from raftalloc.core.scheduler.admission import admit
 from raftalloc.core.scheduler.backfill import drop_infeasible_starts, drop_missed_starts
 from raftalloc.core.scheduler.requeue import build_requeued_request
@@ -94,13 +99,15 @@ def settle(
             fired = yield from _fire_due(state, expire, fired)
         if state.planned_starts.unchecked:
             yield from drop_infeasible_starts(state)
+        if state.is_sharing_due:
+            yield from sharing.serve_pending(state)
         if state.freed.any():
             yield from _admit(state)
         dropped = list(drop_missed_starts(state)) if state.planned_starts.by_id else []
         yield from dropped
         adjusted = last and (yield from adjustment.fire_due_rules(state))
         due = adjusted or state.deadlines.due(state.now_ms)
-        if not (state.planned_starts.unchecked or dropped or due):
+        if not (state.planned_starts.unchecked or dropped or due or state.is_sharing_due):
             break
     if state.quotas.burstable or state.quotas.bursts:
         yield from burst.update_bursts(state)
@@ -144,7 +151,7 @@ def _spare_unclaimed_victims(state: State) -> Generator[Event, None, None]:
     """
     # Sort, because the order of a derived index can differ between replicas.
     for preemptor in sorted(state.allocations.victims):
-        if preemptor in state.reservations.by_id:
+        if preemptor in state.reservations.by_id or state.pools.is_eviction(preemptor):
             continue
         plan = state.planned_starts.by_id.get(preemptor)
         if preemptor > 0 and (plan is None or not plan.event.held):
@@ -155,7 +162,7 @@ def due_ms(state: State) -> int:
     """Return the next time that there is work without a new command, or 0 if never."""
     heaps = state.deadlines, state.budgets.deadlines, state.throttle.deadlines
     times = [timer[0] for heap in heaps if (timer := heap.first())]
-    if state.budgets.dirty_rows:
+    if state.budgets.dirty_rows or state.is_sharing_due:
         times.append(state.now_ms)
     oldest_ms = state.sessions.oldest_ms()
     if oldest_ms:
@@ -188,6 +195,8 @@ def _fire_timer(state: State, timer: Timer) -> Generator[Event, None, None]:
             yield build_throttling_event(state, subject)
         elif timer_type == deadlines.LOST_NODE:
             yield from end_lost_allocations(state, subject)
+        elif timer_type == deadlines.POOL_EVICTION:
+            yield from evictions.retry(state, subject)
         elif timer_type == deadlines.DRAIN_RETRY:
             yield from retry_drain(state, subject)
         else:
@@ -221,6 +230,10 @@ def _fire_timer(state: State, timer: Timer) -> Generator[Event, None, None]:
         case deadlines.AGE:
             pending = state.queue.requests[subject]
             yield Aged(subject, state.queue.level_at(pending, state.now_ms))
+        case deadlines.RESERVATION_IDLE:
+            yield from end_group(state, state.reservations.group(subject), UNUSED)
+        case deadlines.RESERVATION_CHECK if subject in state.templates.by_id:
+            yield from check_template(state, state.templates.by_id[subject])
         case deadlines.RESERVATION_CHECK:
             yield from check_reservation(state, state.reservations.by_id[subject])
         case deadlines.RESERVATION_START:
@@ -240,7 +253,7 @@ def _end_reason(state: State, row: int) -> str:
     if not 0 < ends_ms <= state.now_ms:
         return LEASE_EXPIRED if 0 < expires_ms <= state.now_ms else MIGRATED
     reservation = state.reservations.by_id.get(state.allocations.get(row, "reservation_id"))
-    window_closed = reservation is not None and reservation.event.end_ms <= state.now_ms
+    window_closed = reservation is not None and reservation.until_ms <= state.now_ms
     return RESERVATION_ENDED if window_closed else DURATION_ENDED
 
 

@@ -23,6 +23,7 @@ from raftalloc.core.evolve.quotas import (
     rebuild_agent_usage,
     update_effective_values,
 )
+from raftalloc.core.evolve.reservation_templates import add_template
 from raftalloc.core.evolve.reservations import recount_held
 from raftalloc.core.model.adjustments import Activation
 from raftalloc.core.model.commands import WEIGHT_ONE
@@ -37,10 +38,12 @@ from raftalloc.core.model.events import (
     Queued,
     QueueSet,
     ReservationAtRisk,
+    ReservationDefined,
     ReservationMade,
     WorkloadSet,
 )
 from raftalloc.core.model.nested import decode_nested
+from raftalloc.core.model.pools import PoolEviction, PoolNodeChanged, PoolSet
 from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, KINDS_MAX, is_valid_kind
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaSpec
 from raftalloc.core.model.records import EndedRecord
@@ -49,6 +52,7 @@ from raftalloc.core.state.allocation_indexes import decode_labels
 from raftalloc.core.state.allocations import unpack_devices
 from raftalloc.core.state.kinds import Kinds
 from raftalloc.core.state.queue import PendingRequest
+from raftalloc.core.state.reservation_templates import Template
 from raftalloc.core.state.reservations import Reservation
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.core.state.sessions import Session
@@ -93,6 +97,10 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
     _unpack_queue(state, body["queue"], strings)
     _unpack_reservations(state, body["reservations"], strings)
     _unpack_outages(state, body, strings)
+    if "reservation_templates" in body:
+        _unpack_templates(state, body["reservation_templates"], strings)
+    if "pools" in body:
+        _unpack_pools(state, body["pools"], strings)
     _unpack_sessions(state, body["sessions"], strings)
     if "workload" in body:
         for event in _unpack_records(WorkloadSet, body["workload"], strings):
@@ -273,6 +281,31 @@ def _unpack_outages(state: State, body: dict[str, Any], strings: Sequence[str]) 
             state.reservations.at_risk[event.reservation_id] = event
     for reservation_id, at_ms in body.get("reservation_checks", ()):
         state.reservations.by_id[reservation_id].check_ms = int(at_ms)
+    for group_id, at_ms in body.get("idle_reservations", ()):
+        state.reservations.idle_since_ms[int(group_id)] = int(at_ms)
+
+
+def _unpack_templates(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
+    defined = _unpack_records(ReservationDefined, packed[0], strings)
+    for event, (*numbers, unbooked, has_started, is_triggered) in zip(
+        work.counted(defined), packed[1], strict=True
+    ):
+        index, check_ms, through_ms = map(int, numbers)
+        codes = {int(start_ms): str(code) for start_ms, code in unbooked}
+        flags = bool(has_started), bool(is_triggered)
+        add_template(state, Template(event, index, check_ms, through_ms, codes, *flags))
+
+
+def _unpack_pools(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
+    defined, evictions, managed, assigned = packed
+    for pool in _unpack_records(PoolSet, defined, strings):
+        state.pools.set(pool)
+        state.fleet.set_dedicated(pool.name, is_dedicated=bool(pool.dedicated_to))
+    for eviction in _unpack_records(PoolEviction, evictions, strings):
+        state.pools.evictions[eviction.node_id] = eviction
+    for node in _unpack_records(PoolNodeChanged, managed, strings):
+        state.pools.set_stage(node)
+    state.pools.assigned = {str(node_id): str(pool) for node_id, pool in assigned}
 
 
 def _unpack_sessions(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:

@@ -45,10 +45,12 @@ from raftalloc.core.model.events import (
     Queued,
     QueueSet,
     ReservationAtRisk,
+    ReservationDefined,
     ReservationMade,
     WorkloadSet,
 )
 from raftalloc.core.model.nested import encode_nested
+from raftalloc.core.model.pools import PoolEviction, PoolNodeChanged, PoolSet
 from raftalloc.core.model.quota_spec import QuotaBurst
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.state.lending import NO_LIMIT
@@ -69,11 +71,15 @@ LAYOUTS = {
         NodeMeasured,
         NodeRegistered,
         NodeThrottled,
+        PoolEviction,
+        PoolNodeChanged,
+        PoolSet,
         Promised,
         Queued,
         QueueSet,
         QuotaBurst,
         ReservationAtRisk,
+        ReservationDefined,
         ReservationMade,
         WorkloadSet,
     )
@@ -192,7 +198,7 @@ def _capture_sections(
         )
     if state.throttle.providers:
         sections["rate_limits"] = encode_throttle(state.throttle, strings)
-    return sections | _capture_outages(state, strings)
+    return sections | _capture_outages(state, strings) | _capture_pools(state, strings)
 
 
 def _capture_outages(state: State, strings: StringTableBuilder) -> dict[str, Chunks]:
@@ -205,7 +211,34 @@ def _capture_outages(state: State, strings: StringTableBuilder) -> dict[str, Chu
     checks = [(key, each.check_ms) for key, each in reservations.by_id.items() if each.check_ms]
     if checks:
         sections["reservation_checks"] = _encode_now(checks)
+    if reservations.idle_since_ms:
+        sections["idle_reservations"] = _encode_now(sorted(reservations.idle_since_ms.items()))
+    if templates := list(state.templates.by_id.values()):
+        progress = [
+            [
+                *(each.index, each.check_ms, each.through_ms),
+                *(sorted(each.unbooked.items()), each.has_started, each.is_triggered),
+            ]
+            for each in templates
+        ]
+        sections["reservation_templates"] = _encode_array(
+            _encode_records(ReservationDefined, [each.event for each in templates], strings),
+            _encode_now(progress),
+        )
     return sections
+
+
+def _capture_pools(state: State, strings: StringTableBuilder) -> dict[str, Chunks]:
+    pools = state.pools
+    if not (pools.by_name or pools.assigned or pools.evictions):
+        return {}
+    section = _encode_array(
+        _encode_records(PoolSet, list(pools.by_name.values()), strings),
+        _encode_records(PoolEviction, list(pools.evictions.values()), strings),
+        _encode_records(PoolNodeChanged, list(pools.managed.values()), strings),
+        _encode_now(list(pools.assigned.items())),
+    )
+    return {"pools": section}
 
 
 def _encode_now(value: Any) -> Chunks:

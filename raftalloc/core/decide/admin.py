@@ -44,6 +44,7 @@ from raftalloc.core.model.events import (
     RulesSwitched,
     SessionOpened,
 )
+from raftalloc.core.model.pools import ACTIVE, ORDERED, REMOVING, with_pool
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX, KINDS_MAX, NODE, PROVIDER, kind_scope
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.records import DONE, Outcome
@@ -97,13 +98,18 @@ def register_node(state: State, command: RegisterNode) -> Decision:
         command.provider,
         command.capacity,
         command.devices,
-        command.attributes,
+        _effective_attributes(state, command),
         command.static,
         command.taints,
         command.soft_taints,
     )
     if event != existing:
         yield event
+    managed = state.pools.managed.get(command.node_id)
+    if managed is not None and managed.stage == ORDERED:
+        yield replace(managed, stage=ACTIVE, deadline_ms=0)
+    if existing is None and state.pools.is_retired(command.node_id):
+        yield NodeStateChanged(command.node_id, DRAINING)  # Its machine is about to be deleted.
     if row >= 0 and state.fleet.states[row] == LOST:
         yield NodeStateChanged(command.node_id, READY)
     elif row in state.fleet.lost_ms:
@@ -111,6 +117,15 @@ def register_node(state: State, command: RegisterNode) -> Decision:
     if existing not in (None, event):
         yield from check_supplier(state, command.node_id)
     return Outcome(DONE)
+
+
+def _effective_attributes(state: State, command: RegisterNode) -> tuple[tuple[str, str], ...]:
+    """Keep a moved node in its pool. An ordered node also inherits its template's attributes."""
+    if managed := state.pools.managed.get(command.node_id):
+        inherited = dict(state.pools.by_name[managed.pool].attributes) | dict(command.attributes)
+        return with_pool(tuple(inherited.items()), managed.pool)
+    pool = state.pools.assigned.get(command.node_id)
+    return command.attributes if pool is None else with_pool(command.attributes, pool)
 
 
 def _check_fleet_totals(state: State, command: RegisterNode, row: int) -> Rejection | None:
@@ -140,6 +155,8 @@ def change_node_state(
     row = state.fleet.row(command.node_id)
     if row < 0:
         return Rejection(rejections.UNKNOWN_NODE, "node_id", command.node_id)
+    if isinstance(command, Cordon | Uncordon) and state.pools.is_retired(command.node_id):
+        return Rejection(rejections.NODE_STATE, "stage", command.node_id)
     current, deadline_ms = state.fleet.states[row], 0
     match command:
         case Cordon():
@@ -199,6 +216,9 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
         for reservation in reservations:
             yield from relocate_reservation(state, reservation)
     yield NodeRemoved(command.node_id)
+    managed = state.pools.managed.get(command.node_id)
+    if managed is not None and managed.stage != REMOVING:
+        yield replace(managed, stage=REMOVING, deadline_ms=0, reason=NODE_REMOVED)
     return Outcome(DONE, count=len(ids))
 
 

@@ -25,6 +25,7 @@ from raftalloc.core.placement.timeline import capacity_profile
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
+from raftalloc.core.scheduler import sharing
 from raftalloc.core.scheduler.admission import (
     build_grant,
     check_agent_type,
@@ -39,7 +40,7 @@ from raftalloc.core.scheduler.feasibility import (
     compile_request,
     quota_blocker,
 )
-from raftalloc.core.scheduler.from_reservation import check_draw, draw_placement
+from raftalloc.core.scheduler.from_reservation import draw_placement, plan_draw
 from raftalloc.core.scheduler.held import check_held
 from raftalloc.core.scheduler.rejections import quota_rejection
 from raftalloc.core.state import queue, queue_buckets
@@ -93,10 +94,17 @@ def allocate(
     type_rejection = check_agent_type(state, command.agent_type)
     if type_rejection is not None:
         return type_rejection
+    is_member = state.shares_reservation(command.agent_type)
+    if is_member:
+        started = yield from sharing.draw_new(state, queued, started)
+        if started and queued.gang:
+            return _granted_outcome(state, queued.request_id, started)
     blocker = None if started else _known_blocker(state, queued, demand)
     if blocker is None:
         started, blocker = yield from start_members(state, queued, demand, started, 0, limit)
-    if blocker is None:
+    if blocker is not None and is_member:
+        started = yield from sharing.draw_new(state, queued, started, is_last_resort=True)
+    if blocker is None or started == queued.count or (started and queued.gang):
         return _granted_outcome(state, queued.request_id, started)
     throttled = check_throttled_alternatives(state, queued)
     rejection = (
@@ -156,11 +164,12 @@ def _granted_outcome(state: State, request_id: int, count: int) -> Outcome:
 
 def _draw(state: State, queued: Queued, demand: Demand) -> Decision:
     """Grant all members from an open reservation, or reject. A draw never waits."""
-    blocked = check_draw(state, queued, demand)
-    if blocked is not None:
-        return blocked
-    for member in range(queued.count):
-        yield build_grant(state, queued, draw_placement(state, queued, demand), member, 0)
+    planned = plan_draw(state, queued, demand)
+    if isinstance(planned, Rejection):
+        return planned
+    for member, reservation_id in enumerate(planned):
+        draw = replace(queued, reservation_id=reservation_id)
+        yield build_grant(state, draw, draw_placement(state, draw, demand), member, 0)
     return _granted_outcome(state, queued.request_id, queued.count)
 
 
@@ -249,7 +258,7 @@ def _check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> 
             return checks.to_rejection(state, shortfall)
     reservation_id = state.allocations.get(row, "reservation_id")
     if reservation_id:
-        end_ms = state.reservations.by_id[reservation_id].event.end_ms
+        end_ms = state.reservations.by_id[reservation_id].until_ms
         if new_ends_ms > end_ms:
             return Rejection(
                 rejections.RESERVATION_NOT_OPEN,

@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.commands import BEST_FIT, PRIORITIES
+from raftalloc.core.model.commands import PRIORITIES
 from raftalloc.core.model.events import (
     DRAINED,
     HOUR_MS,
@@ -27,8 +27,13 @@ from raftalloc.core.model.events import (
     ReservationMoved,
 )
 from raftalloc.core.model.rules import RULES_2
-from raftalloc.core.placement.demand import Demand, compile_demand
-from raftalloc.core.placement.reservations import place_reservation, placement_ids
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.reservations import (
+    compile_reserved,
+    place_reservation,
+    placement_ids,
+    window_capacity,
+)
 from raftalloc.core.preemption import for_reservation
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
 from raftalloc.core.state.matrix import Column
@@ -59,7 +64,7 @@ def check_supplier(state: State, node_id: str, reason: str = "") -> Events:
 def check_reservation(state: State, reservation: Reservation) -> Events:
     """Retry or verify a reservation's placement, notify its victims, and set its timer."""
     reservation_id = reservation.event.reservation_id
-    if reservation.event.end_ms > state.now_ms:
+    if reservation.until_ms > state.now_ms:
         if reservation_id in state.reservations.at_risk:
             yield from _move(state, reservation, _UNPLACED)
         for node_id in reservation.supplier_ids():
@@ -70,7 +75,7 @@ def check_reservation(state: State, reservation: Reservation) -> Events:
                 state,
                 state.fleet.row(node_id),
                 reservation.event.start_ms,
-                reservation.event.end_ms,
+                reservation.until_ms,
             )
             if for_reservation.is_overbooked(profile):
                 yield from _resolve_overbooking(state, node_id)
@@ -83,10 +88,13 @@ def check_reservation(state: State, reservation: Reservation) -> Events:
 def _next_check_ms(state: State, reservation: Reservation) -> int:
     times = [state.notice_ms(reservation)]
     if reservation.event.reservation_id in state.reservations.at_risk:
-        # Retry most often around the start of the window.
-        wait_ms = abs(reservation.event.start_ms - state.now_ms) // 8
-        times.append(state.now_ms + min(max(wait_ms, RETRY_MS_MIN), RETRY_MS_MAX))
+        times.append(state.now_ms + retry_delay_ms(state, reservation.event.start_ms))
     return min((at_ms for at_ms in times if at_ms > state.now_ms), default=0)
+
+
+def retry_delay_ms(state: State, start_ms: int) -> int:
+    """Return the time until the next attempt, which is shortest around the start of the window."""
+    return min(max(abs(start_ms - state.now_ms) // 8, RETRY_MS_MIN), RETRY_MS_MAX)
 
 
 def _find_failure(state: State, reservation: Reservation, node_id: str) -> str:
@@ -98,10 +106,11 @@ def _find_failure(state: State, reservation: Reservation, node_id: str) -> str:
         return DRAINED
     matches = not fleet.is_node[row] or (
         fleet.constraint_mask(booking.constraints)[row]
+        and booking.pool in ("", fleet.pool(row))
         and not fleet.count_untolerated_taints(())[row]
         and all(fleet.model_mask(booking.gpu_models)[row, int(each)] for each, _ in booking.devices)
     )
-    return "" if matches else NODE_CHANGED
+    return "" if matches and state.may_use(booking.agent_type, row) else NODE_CHANGED
 
 
 def _resolve_overbooking(state: State, node_id: str) -> Events:
@@ -133,7 +142,10 @@ def _select_displaced(state: State, node_id: str) -> list[Reservation]:
         }
         if event.node_id == node_id:
             needs.update((~int(device), units) for device, units in event.devices)
-        cells = slice(*profile.times.searchsorted((event.start_ms, event.end_ms))), list(needs)
+        cells = (
+            slice(*profile.times.searchsorted((event.start_ms, reservation.until_ms))),
+            list(needs),
+        )
         spare[cells] += list(needs.values())
         bookings.append((reservation, cells, list(needs.values())))
     displaced = []
@@ -173,12 +185,15 @@ def _plan_move(
     """Place the resources that the suppliers in `leaving` provide. The rest stay in place."""
     booking = reservation.event
     resources = tuple(pair for pair in booking.demand if reservation.supplier(pair[0]) in leaving)
-    demand = compile_demand(state, resources, booking.gpu_models, booking.constraints, BEST_FIT)
+    demand = compile_reserved(state, booking, resources)
     assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
     start_ms = max(booking.start_ms, state.now_ms)
-    placement = place_reservation(
-        state, demand, start_ms, booking.end_ms, moving_id=booking.reservation_id, ended=ended
+    free = window_capacity(
+        state, start_ms, reservation.until_ms, moving_id=booking.reservation_id, ended=ended
     )
+    others = work.counted(state.reservations.group(reservation.group_id), 1)
+    taken = [state.fleet.row(each.event.node_id) for each in others if each is not reservation]
+    placement = place_reservation(state, free, demand, [row for row in taken if row >= 0])
     if placement is None:
         return None
     node_id, chosen, devices = placement_ids(state, resources, placement)

@@ -89,7 +89,7 @@ def migrate(state: State, command: Migrate) -> Decision:
 
 def start_drain(state: State, row: int, deadline_ms: int) -> Generator[Event, None, int]:
     """Migrate allocations off a row, schedule any retry, and return the number moved."""
-    moved = yield from _evacuate(state, row, deadline_ms)
+    moved = yield from evacuate(state, row, state.allocations.ids_on_supplier(row), deadline_ms)
     attempt = schedule_drain_retry(
         state.fleet.ids[row], state.now_ms, 0, moved=moved, remaining=_count_unmoved(state, row)
     )
@@ -102,7 +102,8 @@ def retry_drain(state: State, node_id: str) -> Generator[Event, None, None]:
     """Retry migrating the allocations left on a draining node."""
     row = state.fleet.row(node_id)
     waited_ms = state.fleet.drains[row].wait_ms
-    moved = yield from _evacuate(state, row, state.fleet.deadlines_ms[row])
+    ids = state.allocations.ids_on_supplier(row)
+    moved = yield from evacuate(state, row, ids, state.fleet.deadlines_ms[row])
     left = _count_unmoved(state, row)
     yield schedule_drain_retry(node_id, state.now_ms, waited_ms, moved=moved, remaining=left)
 
@@ -116,20 +117,22 @@ def _count_unmoved(state: State, row: int) -> int:
     )
 
 
-def _evacuate(state: State, source_row: int, deadline_ms: int) -> Generator[Event, None, int]:
-    """Migrate a node's or provider's allocations that fit elsewhere; return the count.
+def evacuate(
+    state: State, source_row: int, ids: list[int], deadline_ms: int
+) -> Generator[Event, None, int]:
+    """Migrate those of a node's or provider's allocations that fit elsewhere; return the count.
 
     Scarce capacity goes to the highest priority, then the oldest. After a failure, equivalent
     allocations are skipped until the next attempt.
     """
     allocations, moved = state.allocations, 0
     failed_keys: dict[Hashable, None] = {}
-    ids = allocations.ids_on_supplier(source_row)
-    ids.sort(
+    ids = sorted(
+        ids,
         key=lambda allocation_id: (
             -allocations.get(allocations.row(allocation_id), "priority"),
             allocation_id,
-        )
+        ),
     )
     for allocation_id in ids:
         row = allocations.row(allocation_id)
@@ -194,13 +197,14 @@ def undo_migration(
 
 def shared_providers(state: State, row: int) -> dict[int, int]:
     """Return the provider rows that an allocation's replacement keeps using, by kind column."""
-    fleet = state.fleet
+    fleet, agent_type = state.fleet, state.strings.text(state.allocations.get(row, "agent_type"))
     return {
         kind: supplier
         for kind, _, supplier in state.allocations.parts(row)
         if state.rules_version >= RULES_2
         and not (fleet.is_node[supplier] or fleet.is_lost(supplier))
         and fleet.states[supplier] in SERVING_STATES
+        and state.may_use(agent_type, supplier)
     }
 
 

@@ -7,13 +7,15 @@ from collections.abc import Generator
 from raftalloc.core.decide import guarantees
 from raftalloc.core.decide.allocations import Decision, build_ended_event
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import BEST_FIT, CancelReservation, Origin, Reserve
+from raftalloc.core.model.commands import CancelReservation, Origin, Reserve
 from raftalloc.core.model.events import (
+    AWAITING_NODE,
     BROKEN,
     CANCELLED,
     COMPLETED,
     RESERVATION_ENDED,
     Event,
+    ReservationAtRisk,
     ReservationEnded,
     ReservationMade,
     ReservationMoved,
@@ -22,121 +24,80 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rules import RULES_2
-from raftalloc.core.placement.demand import Demand, compile_demand
-from raftalloc.core.placement.filters import max_members_when_empty
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.reservations import (
-    agent_usage_of,
-    charged_at,
+    compile_reserved,
     place_reservation,
     placement_ids,
+    window_capacity,
 )
 from raftalloc.core.preemption.for_reservation import evictable_rows
-from raftalloc.core.quota import checks
-from raftalloc.core.quota.checks import Charge, booked_peak
-from raftalloc.core.scheduler.admission import check_agent_type, ensure_quota
-from raftalloc.core.scheduler.rejections import (
-    capacity_rejection,
-    quota_rejection,
-    unsatisfiable_rejection,
-)
-from raftalloc.core.state.matrix import Column
-from raftalloc.core.state.quotas import NO_LIMIT
+from raftalloc.core.scheduler.admission import ensure_quota
+from raftalloc.core.scheduler.booking import Plan, Planner, limit_rejection
+from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.reservations import RESERVATIONS_MAX, SERVING_STATES, Reservation
 from raftalloc.core.state.root import State
 
 
 def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
     """Book a reservation on the best-fitting rows if quota and capacity allow it."""
-    if command.start_ms < state.now_ms:
+    if 0 < command.start_ms < state.now_ms and not command.earliest:
         late = (("late_ms", state.now_ms - command.start_ms),)
         return Rejection(rejections.WINDOW_PAST, "start_ms", "", late)
     if len(state.reservations.by_id) >= RESERVATIONS_MAX:
-        limit = (("limit", RESERVATIONS_MAX),)
-        return Rejection(rejections.LIMIT_REACHED, "workflow_id", "reservations", limit)
-    demand = compile_demand(
-        state, command.demand, command.gpu_models, command.constraints, BEST_FIT
-    )
+        return limit_rejection()
+    planner = build_planner(state, command)
+    if isinstance(planner, Rejection):
+        return planner
+    start_ms = max(command.start_ms, state.now_ms)
+    plan = planner.earliest(start_ms) if command.earliest else planner.at(start_ms)
+    if isinstance(plan, Rejection):
+        return plan
+    reservation_id = yield from book(state, command, plan, origin.principal)
+    return Outcome(DONE, reservation_id, len(plan.slots))
+
+
+def build_planner(state: State, command: Reserve) -> Planner | Rejection:
+    demand = compile_reserved(state, command, command.demand)
     if not isinstance(demand, Demand):
         return Rejection(rejections.UNKNOWN_KIND, f"resources.{demand}", demand)
-    end_ms = command.start_ms + command.duration_ms
-    evictable = evictable_rows(state, command.priority)
-    rejection = (
-        check_agent_type(state, command.agent_type)
-        or _check_limits(state, command.agent_type, demand, command.start_ms, end_ms, evictable)
-        or _check_spec_rules(state, command, demand, end_ms, evictable)
-    )
-    if rejection is not None:
-        return rejection
-    placement = place_reservation(state, demand, command.start_ms, end_ms)
-    if placement is None and len(evictable):
-        placement = place_reservation(state, demand, command.start_ms, end_ms, ended=evictable)
-    if placement is None:
-        if max_members_when_empty(state, demand) < 1:
-            return unsatisfiable_rejection(state, demand, 1)
-        return capacity_rejection(state, demand, 1)
+    return Planner(state, command, demand, evictable_rows(state, command.priority))
+
+
+def book(
+    state: State, command: Reserve, plan: Plan, principal: str, template_id: int = 0
+) -> Generator[Event, None, int]:
+    """Make one reservation for each node of a plan, and return the first ID."""
     yield from ensure_quota(state, command.agent_type)
-    reservation_id = state.next_id
-    node_id, suppliers, devices = placement_ids(state, command.demand, placement)
-    yield ReservationMade(
-        reservation_id=reservation_id,
-        agent_id=command.agent_id,
-        agent_type=command.agent_type,
-        workflow_id=command.workflow_id,
-        principal=origin.principal,
-        priority=command.priority,
-        demand=command.demand,
-        node_id=node_id,
-        suppliers=suppliers,
-        devices=devices,
-        start_ms=command.start_ms,
-        end_ms=end_ms,
-        gpu_models=command.gpu_models,
-        constraints=command.constraints,
-    )
-    return Outcome(DONE, reservation_id, 1)
-
-
-def _check_limits(
-    state: State, agent_type: str, demand: Demand, start_ms: int, end_ms: int, evictable: Column
-) -> Rejection | None:
-    """Check limits against overlapping bookings and usage that lasts into the window."""
-    quotas = state.quotas
-    for row in quotas.chain(quotas.charged_row(agent_type)):
-        for column, amount in demand.parts:
-            limit = int(quotas.limit[row, column])
-            if limit == NO_LIMIT or row in quotas.soft:
-                continue
-            usage = charged_at(state, row, column, start_ms, evictable)
-            usage += booked_peak(state, row, column, start_ms, end_ms)
-            if usage + amount > limit:
-                return quota_rejection(state, row, column, amount, usage)
-    return None
-
-
-def _check_spec_rules(
-    state: State, command: Reserve, demand: Demand, end_ms: int, evictable: Column
-) -> Rejection | None:
-    """Check borrowing and per-agent limits for the reservation's window."""
-    if not state.quotas.specs:
-        return None
-
-    def usage_in_window(row: int, column: int) -> int:
-        booked = booked_peak(state, row, column, command.start_ms, end_ms)
-        return booked + charged_at(state, row, column, command.start_ms, evictable)
-
-    def agent_booked(column: int) -> int:
-        kind, booked = state.kinds.names[column], state.reservations.upcoming()
-        agent_bookings = [
-            reservation.event
-            for reservation in booked
-            if reservation.event.agent_id == command.agent_id
-        ]
-        relief = agent_usage_of(state, command.agent_id, command.agent_type, column, evictable)
-        return sum(dict(booking.demand).get(kind, 0) for booking in agent_bookings) - relief
-
-    charge = Charge(command.agent_type, command.agent_id, demand.parts, 1, end_ms)
-    shortfall = checks.check_reservation(state, charge, usage_in_window, agent_booked)
-    return checks.to_rejection(state, shortfall) if shortfall else None
+    first_id = state.next_id
+    for reservation_id, (resources, placement) in enumerate(plan.slots, first_id):
+        node_id, suppliers, devices = placement_ids(state, resources, placement)
+        yield ReservationMade(
+            reservation_id=reservation_id,
+            agent_id=command.agent_id,
+            agent_type=command.agent_type,
+            workflow_id=command.workflow_id,
+            principal=principal,
+            priority=command.priority,
+            demand=resources,
+            node_id=node_id,
+            suppliers=suppliers,
+            devices=devices,
+            start_ms=plan.start_ms,
+            end_ms=0 if plan.end_ms == FOREVER_MS else plan.end_ms,
+            gpu_models=command.gpu_models,
+            constraints=command.constraints,
+            pool=command.pool,
+            group_id=first_id if len(plan.slots) > 1 else 0,
+            shared_with=command.shared_with,
+            idle_ms=command.idle_ms,
+            template_id=template_id,
+        )
+        if not all(suppliers):
+            yield ReservationAtRisk(
+                reservation_id, AWAITING_NODE, command.agent_id, command.workflow_id, ""
+            )
+    return first_id
 
 
 def can_open(state: State, reservation: Reservation) -> bool:
@@ -168,14 +129,11 @@ def relocate_reservation(state: State, reservation: Reservation) -> Generator[Ev
     booking = reservation.event
     placement = None
     if not reservation.open:
-        demand = compile_demand(
-            state, booking.demand, booking.gpu_models, booking.constraints, BEST_FIT
-        )
+        demand = compile_reserved(state, booking, booking.demand)
         assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
         start_ms = max(booking.start_ms, state.now_ms)
-        placement = place_reservation(
-            state, demand, start_ms, booking.end_ms, moving_id=booking.reservation_id
-        )
+        free = window_capacity(state, start_ms, booking.end_ms, moving_id=booking.reservation_id)
+        placement = place_reservation(state, free, demand)
     if placement is None:
         yield from end_reservation(state, reservation, BROKEN)
         return
@@ -198,13 +156,26 @@ def complete_reservation(state: State, reservation: Reservation) -> Generator[Ev
     yield from end_reservation(state, reservation, BROKEN if is_at_risk else COMPLETED)
 
 
+def end_group(state: State, group: list[Reservation], reason: str) -> Generator[Event, None, None]:
+    """End all nodes of a reservation."""
+    for reservation in group:
+        yield from end_reservation(state, reservation, reason)
+
+
 def cancel_reservation(state: State, command: CancelReservation, origin: Origin) -> Decision:
-    """End a reservation early at its owner's request."""
-    reservation = state.reservations.by_id.get(command.reservation_id)
-    reservation_id = str(command.reservation_id)
-    if reservation is None:
-        return Rejection(rejections.UNKNOWN_RESERVATION, "id", reservation_id)
-    if reservation.event.principal != origin.principal:
+    """End a reservation early at its owner's request. A template takes its bookings with it."""
+    reservations, reservation_id = state.reservations, command.reservation_id
+    template = state.templates.by_id.get(reservation_id)
+    groups = reservations.booked_by(reservation_id)
+    if reservation_id in reservations.by_id:
+        groups = [reservations.resolve(reservation_id)]
+    owner = template.event if template else groups[0][0].event if groups else None
+    if owner is None:
+        return Rejection(rejections.UNKNOWN_RESERVATION, "id", str(reservation_id))
+    if owner.principal != origin.principal:
         return Rejection(rejections.WRONG_OWNER, "id", f"reservation {reservation_id}")
-    yield from end_reservation(state, reservation, CANCELLED)
-    return Outcome(DONE, command.reservation_id, 1)
+    for group in groups:
+        yield from end_group(state, group, CANCELLED)
+    if template is not None:
+        yield ReservationEnded(reservation_id, CANCELLED, owner.agent_id, owner.workflow_id)
+    return Outcome(DONE, reservation_id, 1)

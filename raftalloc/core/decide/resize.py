@@ -15,10 +15,13 @@ from raftalloc.core.decide.allocations import Decision, find_owned_allocation, t
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CRITICAL, FIRST_FIT, Allocate, Origin, Resize
 from raftalloc.core.model.events import READY, Event, Resized
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector, kind_scope
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pipeline import choose_provider, free_until
 from raftalloc.core.quota import checks
@@ -201,6 +204,7 @@ def _choose_suppliers(
     current = {state.kinds.names[kind]: supplier for kind, _, supplier in allocations.parts(row)}
     growth, ends_ms = dict(_increases(state, row, demand)), allocations.get(row, "ends_ms")
     suppliers: list[str] = []
+    origin = _as_demand(state, row)
     for kind, _ in demand:
         column = state.kinds.column(kind)
         supplier = current.get(
@@ -208,7 +212,9 @@ def _choose_suppliers(
         )
         increase = growth.get(column, 0)
         if supplier < 0:
-            supplier = choose_provider(state, capacity, column, increase, FIRST_FIT, ends_ms)
+            supplier = choose_provider(state, capacity, origin, column, increase, ends_ms)
+        elif increase and not state.fleet.access_mask(origin.admitted)[supplier]:
+            return Rejection(rejections.POOL_DEDICATED, "pool", state.fleet.pool(supplier))
         rejection = (
             _check_capacity(state, capacity, supplier, column, increase, ends_ms)
             if increase
@@ -218,6 +224,14 @@ def _choose_suppliers(
             return rejection
         suppliers.append(ids[supplier])
     return tuple(suppliers)
+
+
+def _as_demand(state: State, row: int) -> Demand:
+    """Return an empty first-fit demand with an allocation's pool and tenant."""
+    get, text = state.allocations.get, state.strings.text
+    spec = PlacementSpec(decode_saved_request(text(get(row, "wish"))).terms.pool)
+    admitted = state.admitted_pools(text(get(row, "agent_type")))
+    return Demand((), (), (), 0, (), (), FIRST_FIT, spec, admitted=admitted)
 
 
 def _check_capacity(

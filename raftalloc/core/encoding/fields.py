@@ -260,5 +260,6 @@ FIELD_TYPES: dict[Any, FieldType] = {
     LimitSpec: _nested_type(LimitSpec),
     Caller: _nested_type(Caller),
     Feedback: _nested_type(Feedback),
+    tuple[int, ...]: _nested_type(tuple[int, ...]),
 }
 """Supported field types, keyed by dataclass annotation."""

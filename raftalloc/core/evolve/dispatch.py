@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import assert_never
 
 from raftalloc.core import work
-from raftalloc.core.evolve import quotas, reservations
+from raftalloc.core.evolve import pools, quotas, reservations
+from raftalloc.core.evolve import reservation_templates as templates
 from raftalloc.core.evolve.allocations import (
     apply_ended,
     apply_granted,
@@ -72,6 +73,8 @@ from raftalloc.core.model.events import (
     QuotaSet,
     Refused,
     Renewed,
+    ReservationChecked,
+    ReservationEnded,
     Resized,
     RulesSwitched,
     SessionOpened,
@@ -85,6 +88,7 @@ from raftalloc.core.model.events import (
     Withdrawn,
     WorkloadSet,
 )
+from raftalloc.core.model.pools import PoolEvent
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaOverrun, QuotaPassed
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.model.rules import RULES_2
@@ -101,6 +105,7 @@ def begin_entry(state: State, index: int, at_ms: int) -> None:
     state.index = index
     state.now_ms = max(state.now_ms, at_ms)
     state.strings.sweep()
+    state.reservations.has_sharing_changed = True  # Time decides which requests still fit a window.
     if state.quotas.history.enabled:
         advance_history(state)
 
@@ -110,10 +115,12 @@ def evolve(state: State, event: Event) -> None:
     match event:
         case Granted():
             apply_granted(state, event)
+            state.pools.mark_used((event.node_id,))
+            templates.on_workflow_changed(state, event.workflow_id, +1)
+            if event.reservation_id:
+                reservations.on_draws_changed(state, event.reservation_id)
         case Ended():
-            rows = _supplier_rows(state, event.allocation_id) if state.reservations.at_risk else ()
-            apply_ended(state, event)
-            reservations.on_capacity_freed(state, rows)
+            _apply_ended(state, event)
         case Renewed():
             apply_renewed(state, event)
         case Resized():
@@ -131,8 +138,16 @@ def evolve(state: State, event: Event) -> None:
             state.sessions.expire(event.before_ms)
         case Refused() | EntrySkipped() | Terminated() | QuotaPassed():
             """These events are recorded but do not change the state."""
+        case ReservationChecked() | ReservationEnded() if (
+            event.reservation_id in state.templates.by_id
+        ):
+            templates.apply_template_event(state, event)
         case _ if isinstance(event, reservations.ReservationEvent):
             reservations.apply_reservation_event(state, event)
+        case _ if isinstance(event, templates.TemplateEvent):
+            templates.apply_template_event(state, event)
+        case _ if isinstance(event, PoolEvent):
+            pools.apply_pool_event(state, event)
         case NodeContactChanged():
             _set_lost(state, state.fleet.row(event.node_id), lost=event.lost)
         case LeaderTook():
@@ -200,6 +215,8 @@ def _apply_fleet_or_quota_event(
             state.invalidate_timelines()  # The GPU arrays may have been widened.
             _invalidate_fleet_caches(state, row)
             reservations.on_supplier_ready(state, row)
+            if event.provider:
+                pools.on_provider_changed(state)
         case NodeStateChanged():
             row = state.fleet.row(event.node_id)
             state.fleet.set_state(row, event.state, event.deadline_ms)
@@ -211,15 +228,23 @@ def _apply_fleet_or_quota_event(
         case NodeRemoved():
             row = state.fleet.row(event.node_id)
             _invalidate_fleet_caches(state, row)
+            if not state.fleet.is_node[row]:
+                pools.on_provider_changed(state)
             state.fleet.remove(row)
+            state.pools.assigned.pop(event.node_id, None)
+            state.pools.evictions.pop(event.node_id, None)
         case NodeThrottled() | NodeUnthrottled():
             row = state.fleet.row(event.node_id)
             state.fleet.set_throttled(row, event if isinstance(event, NodeThrottled) else None)
             _invalidate_fleet_caches(state, row)
         case QuotaSet():
+            admitted = state.admitted_pools(event.name)
             apply_quota_set(state, event)
+            if admitted != state.admitted_pools(event.name):
+                pools.on_tenants_changed(state)
         case QuotaDeleted():
             apply_quota_deleted(state, event)
+            pools.on_tenants_changed(state)
         case QuotaOverrun() | QuotaBurst():
             apply_overrun_or_burst(state, event)
         case QuotaAdjusted() | AdjustmentEnded():
@@ -230,6 +255,17 @@ def _apply_fleet_or_quota_event(
             quotas.apply_delegation_event(state, event)
         case _:
             assert_never(event)
+
+
+def _apply_ended(state: State, event: Ended) -> None:
+    rows = _supplier_rows(state, event.allocation_id) if state.reservations.at_risk else ()
+    row = state.allocations.row(event.allocation_id) if state.reservations.by_id else -1
+    reservation_id = state.allocations.get(row, "reservation_id") if row >= 0 else 0
+    apply_ended(state, event)
+    reservations.on_capacity_freed(state, rows)
+    templates.on_workflow_changed(state, event.workflow_id, -1)
+    if reservation_id:
+        reservations.on_draws_changed(state, reservation_id)
 
 
 def _supplier_rows(state: State, allocation_id: int) -> dict[int, None]:
@@ -308,6 +344,7 @@ def _apply_queued(state: State, event: Queued) -> None:
 def _apply_withdrawn(state: State, event: Withdrawn) -> None:
     started = state.queue.requests[event.request_id].started
     dequeue(state, event.request_id)
+    templates.on_workflow_changed(state, event.workflow_id, 0)
     # A request shares its ID with its first member, which gets its own tombstone if it started.
     if not started:
         state.allocations.tombstones.add(EndedRecord(event.request_id, event.reason, state.now_ms))

@@ -185,6 +185,7 @@ def dequeue(state: State, request_id: int) -> None:
     _record_abandoned_hold(state, request_id)
     drop_planned_start(state, request_id)
     state.unplannable.pop(request_id, None)
+    state.reservations.has_sharing_changed = True
     new_head = state.queue.remove(request_id)
     if new_head:
         state.schedule_head_timers(new_head)

@@ -10,6 +10,7 @@ from raftalloc.core import work
 from raftalloc.core.evolve.allocations import invalidate_shares
 from raftalloc.core.evolve.queue import on_order_changed
 from raftalloc.core.evolve.quotas import charge_reservation_agent
+from raftalloc.core.evolve.reservation_templates import on_booked
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import (
     ReservationAtRisk,
@@ -49,8 +50,10 @@ def apply_reservation_event(state: State, event: ReservationEvent) -> None:
     match event:
         case ReservationMoved() | ReservationAtRisk():
             _rebind(state, reservation, event)
+            on_draws_changed(state, event.reservation_id)
         case ReservationOpened():
             _hold(state, state.reservations.open(event.reservation_id), +1)
+            on_draws_changed(state, event.reservation_id)
         case ReservationChecked():
             _schedule_check(state, reservation, event.next_ms)
         case ReservationEnded():
@@ -72,6 +75,7 @@ def _apply_made(state: State, event: ReservationMade) -> None:
     _hold(state, reservation, +1)
     _schedule_check(state, reservation, state.notice_ms(reservation))
     _on_placed(state, reservation)
+    on_booked(state, event)
     if state.rules_version >= RULES_2 and state.queue.requests:
         state.freed.everything = True  # Its start is a new cutoff for requests without a duration.
 
@@ -90,6 +94,24 @@ def _rebind(
     _hold(state, reservation, +1)
     _on_placed(state, reservation)
     state.freed.everything = True
+
+
+def on_draws_changed(state: State, reservation_id: int) -> None:
+    """Restart or stop a reservation's idle timer, and offer it to its members again."""
+    reservations = state.reservations
+    reservation = reservations.by_id[reservation_id]
+    reservations.has_sharing_changed = True
+    if not (reservation.event.idle_ms and reservation.open):
+        return
+    group_id, draws = reservation.group_id, state.allocations.by_reservation
+    if reservation_id in draws or any(
+        each.event.reservation_id in draws for each in work.counted(reservations.group(group_id), 1)
+    ):
+        reservations.idle_since_ms.pop(group_id, None)
+    else:
+        reservations.idle_since_ms[group_id] = state.now_ms
+        deadline_ms = state.now_ms + reservation.event.idle_ms
+        state.deadlines.push(deadline_ms, deadlines.RESERVATION_IDLE, group_id)
 
 
 def recount_held(state: State, reservation: Reservation) -> None:
@@ -204,6 +226,8 @@ def _at_risk_suited_to(state: State, row: int) -> list[Reservation]:
 def _covers(state: State, reservation: Reservation, row: int, available: Column) -> bool:
     """Return whether a row could stand in for a reservation's missing node, or a missing provider."""
     booking, is_node = reservation.event, bool(state.fleet.is_node[row])
+    if is_node and booking.pool not in ("", state.fleet.pool(row)):
+        return False
     enough = [
         available.item(state.kinds.column(kind)) >= amount
         for (kind, amount), supplier in zip(booking.demand, booking.suppliers, strict=True)

@@ -183,6 +183,8 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
     _intern_strings(state, outputs.rows, strings, (agents, types, workflows, principals))
     ids = np.arange(state.next_id, state.next_id + count)
     tokens = np.arange(state.token + 1, state.token + 1 + count)
+    if state.pools.idle:
+        state.pools.mark_used(state.fleet.ids_for_rows(np.unique(outputs.nodes).tolist()))
     state.next_id += count
     state.token += count
     state.allocations.timed_count += int(np.count_nonzero(outputs.ends_ms))

@@ -216,6 +216,7 @@ def is_state_eligible(state: State) -> bool:
     """
     return can_batch_releases(state) and not (
         state.planned_starts.unchecked
+        or state.is_sharing_due
         or state.budgets.dirty_rows
         or (state.budgets.by_row and state.budgets.deadlines.due(state.now_ms))
         or state.fleet.has_taints(soft=True)
@@ -248,6 +249,7 @@ def is_settled(state: State) -> bool:
     return not (
         state.deadlines.due(state.now_ms) is not None
         or state.freed.any()
+        or state.is_sharing_due
         or state.planned_starts.unchecked
         or state.budgets.dirty_rows
     )

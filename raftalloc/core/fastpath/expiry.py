@@ -15,7 +15,7 @@ from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.blocks import MixedRecords
 from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, ResultCollector
 from raftalloc.core.evolve.queue import on_order_changed
-from raftalloc.core.fastpath import commit, kernel_arrays, quota_guard, runner
+from raftalloc.core.fastpath import commit, kernel_arrays, quota_guard, runner, tenant_guard
 from raftalloc.core.fastpath.eligibility import SLOW_PATH_COLUMNS, can_batch_releases
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.fastpath.strings import EventStrings
@@ -40,6 +40,8 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
         np.array([columns[name][rows] for name in SLOW_PATH_COLUMNS]).any(axis=0)
     )
     rows = rows[: ineligible.min(initial=len(rows))]
+    if state.templates.watched:
+        rows = rows[: np.flatnonzero(tenant_guard.is_watched(state, rows)).min(initial=len(rows))]
     if len(rows) < runner.RUN_MIN:
         return 0
     _mark_freed(state, rows)

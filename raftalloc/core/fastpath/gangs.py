@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from raftalloc.core.fastpath import quota_guard
+from raftalloc.core.fastpath import quota_guard, tenant_guard
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.queue_guard import ranks_behind_planned, unreserved_nodes
 from raftalloc.core.model.quantities import NODE, kind_scope
@@ -58,10 +58,10 @@ def _fits_quota(state: State, quota: int, demand: DemandParts, members: int) -> 
 
 def _fits_capacity(state: State, run: Run, demand: DemandParts, members: int) -> bool:
     """Check whole members against unreserved nodes, and each other kind against providers."""
-    fleet, free = state.fleet, state.fleet.matrix.free
+    free = state.fleet.matrix.free
     members_per_node = np.where(unreserved_nodes(state, run.inputs), members, 0)
     needs_node = False
-    ready = [row for row in fleet.providers() if fleet.is_ready[row]]
+    ready = tenant_guard.open_providers(state)
     for kind, amount in demand:
         if kind_scope(state.kinds.names[kind]) == NODE:
             needs_node = True

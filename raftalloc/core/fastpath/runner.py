@@ -22,7 +22,14 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column, all_in_range
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.encoding.results import EventColumns, ResultCollector
-from raftalloc.core.fastpath import commit, job_arrays, kernel_arrays, quota_guard, renewals
+from raftalloc.core.fastpath import (
+    commit,
+    job_arrays,
+    kernel_arrays,
+    quota_guard,
+    renewals,
+    tenant_guard,
+)
 from raftalloc.core.fastpath.eligibility import (
     Batch,
     count_new_attempts,
@@ -232,7 +239,7 @@ def prepare_run(state: State, batch: Batch, row: int, stop: int) -> commit.Run:
         release.column("token")[release_slice].copy(),
         release.map_strings("agent_id", find, release_slice),
         principals[releases],
-        allocate.map_strings("agent_type", partial(_find_quota_row, state.quotas), grants),
+        allocate.map_strings("agent_type", partial(_find_quota_row, state), grants),
         allocate.column("priority")[grants].copy(),
         allocate.column("duration_ms")[grants].copy(),
         allocate.column("lease_ttl_ms")[grants].copy(),
@@ -246,9 +253,10 @@ def prepare_run(state: State, batch: Batch, row: int, stop: int) -> commit.Run:
     return commit.Run(batch, row, grants, release_slice, inputs, outputs)
 
 
-def _find_quota_row(quotas: Quotas, agent_type: str) -> int:
-    """Return the quota row, or -1 if it is missing, or is implicit where that is forbidden."""
-    row = quotas.row(agent_type)
+def _find_quota_row(state: State, agent_type: str) -> int:
+    """Return the quota row, or -1 if it is missing, forbidden or has capacity of its own."""
+    quotas = state.quotas
+    row = -1 if tenant_guard.has_own_capacity(state, agent_type) else quotas.row(agent_type)
     return -1 if row >= 0 and quotas.implicit[row] and quotas.rejects_unknown() else row
 
 
@@ -260,6 +268,8 @@ def count_eligible(state: State, run: commit.Run) -> int:
         known = quotas >= 0
         known[np.repeat(np.arange(len(known)), np.diff(starts))[kinds < 0]] = False
         eligible = min(eligible, np.flatnonzero(~run.is_release).item(known.argmin()))
+    if eligible and state.templates.watched:
+        eligible = tenant_guard.count_unwatched(state, run.prefix(eligible))
     if eligible and state.fleet.throttled:
         eligible = count_same_class(state, run.prefix(eligible))
     return (
@@ -353,12 +363,11 @@ def _build_fleet_arrays(
     state: State, inputs: kernel_arrays.KernelInput
 ) -> kernel_arrays.FleetArrays:
     fleet, matrix = state.fleet, state.fleet.matrix
-    ready = [row for row in fleet.providers() if fleet.is_ready[row]]
     return kernel_arrays.FleetArrays(
         len(fleet.ids),
         unreserved_nodes(state, inputs),
         fleet.serial,
-        np.array(ready, np.int64),
+        np.array(tenant_guard.open_providers(state), np.int64),
         _node_scoped_mask(tuple(state.kinds.names)),
         matrix.free,
         matrix.used,

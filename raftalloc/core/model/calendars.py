@@ -30,6 +30,16 @@ def next_period_start(period: int, at_ms: int) -> int:
     return start_day * DAY_MS
 
 
+def format_utc(at_ms: int) -> str:
+    """Format epoch ms in ISO 8601, with a fraction only if there is one."""
+    day, rest_ms = divmod(at_ms, DAY_MS)
+    year, month = _year_and_month(day)
+    seconds, millis = divmod(rest_ms, 1000)
+    date = f"{year:04}-{month:02}-{day - _first_day(year, month) + 1:02}"
+    time = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
+    return f"{date}T{time}.{millis:03}Z" if millis else f"{date}T{time}Z"
+
+
 def _year_and_month(day: int) -> tuple[int, int]:
     """Convert days since the epoch to (year, month), with months numbered from 1.
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.model import throttle
+from raftalloc.core.model import pools, reservation_templates, throttle
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import QuotaNode
@@ -114,6 +114,8 @@ OPERATOR_NAMES: Final = {
 
 COUNT_MAX: Final = 10_000
 """Maximum members in one job array."""
+ALL_NODES: Final = -1
+"""Reserves every matching node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +203,16 @@ class Cancel:
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """Reserve capacity for the window [start_ms, start_ms + duration_ms)."""
+    """Reserve capacity for the window [start_ms, start_ms + duration_ms).
+
+    With `cron` or `trigger`, this defines a template that books windows later.
+    `events.ReservationDefined` documents the fields that are not listed here.
+
+    Attributes:
+        start_ms: 0 means now.
+        earliest: Book the first window that fits, from `start_ms` on.
+        wait_ms: Time after which a conditional reservation expires.
+    """
 
     agent_id: str
     agent_type: str
@@ -212,6 +223,16 @@ class Reserve:
     duration_ms: int
     gpu_models: tuple[str, ...] = ()
     constraints: tuple[Constraint, ...] = ()
+    pool: str = ""
+    nodes: int = 1
+    earliest: bool = False
+    shared_with: tuple[str, ...] = ()
+    idle_ms: int = 0
+    cron: str = ""
+    timezone: str = ""
+    trigger: str = ""
+    trigger_on: int = reservation_templates.ON_NAME
+    wait_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -480,6 +501,14 @@ Command = (
     | throttle.AcquirePermit
     | throttle.SettlePermit
     | Terminate
+    | pools.SetPool
+    | pools.DeletePool
+    | pools.MoveNodes
+    | pools.ScalePool
+    | pools.AbandonOrder
+    | pools.ConfirmRemoval
+    | reservation_templates.ExtendSeries
+    | reservation_templates.FireTrigger
 )
 
 

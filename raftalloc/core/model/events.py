@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.model import throttle_events
+from raftalloc.core.model import pools, reservation_templates, throttle_events
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.commands import (
     CONSERVATIVE,
@@ -76,6 +76,9 @@ COMPLETED: Final = "COMPLETED"
 BROKEN: Final = "BROKEN"
 NODE_CHANGED: Final = "NODE_CHANGED"
 OVERBOOKED: Final = "OVERBOOKED"
+AWAITING_NODE: Final = "AWAITING_NODE"
+UNUSED: Final = "UNUSED"
+EXPIRED: Final = "EXPIRED"
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,8 +220,8 @@ class Preempting:
 
     Attributes:
         allocation_id: The victim.
-        preemptor: ID of the preempting request or reservation; 0 for an exceeded quota, negative
-            for an exhausted budget.
+        preemptor: ID of the preempting request, reservation or pool eviction; 0 for an exceeded
+            quota, negative for an exhausted budget.
         deadline_ms: Time when the victim ends, unless it is released or spared first.
         agent_id: The victim's agent.
         workflow_id: The victim's workflow.
@@ -545,7 +548,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class ReservationMade:
-    """Capacity was reserved for a time window.
+    """Capacity was reserved for a time window. A reservation of several nodes has one event each.
 
     Attributes:
         reservation_id: The new reservation.
@@ -559,9 +562,14 @@ class ReservationMade:
         suppliers: Node or provider for each kind in `demand`, in the same order.
         devices: GPU numbers and the amount reserved on each.
         start_ms: Start of the window, inclusive.
-        end_ms: End of the window, exclusive.
+        end_ms: End of the window, exclusive; 0 for a standing reservation.
         gpu_models: Acceptable GPU models; empty means any.
         constraints: Conditions on node attributes.
+        pool: Required pool; empty means any.
+        group_id: ID of the first node's reservation if there are several, otherwise 0.
+        shared_with: Quota subtrees whose requests draw from it without naming it.
+        idle_ms: Time without draws after which it ends; 0 means never.
+        template_id: Recurring or conditional reservation that booked it, or 0.
     """
 
     reservation_id: int
@@ -578,6 +586,60 @@ class ReservationMade:
     end_ms: int
     gpu_models: tuple[str, ...] = ()
     constraints: tuple[Constraint, ...] = ()
+    pool: str = ""
+    group_id: int = 0
+    shared_with: tuple[str, ...] = ()
+    idle_ms: int = 0
+    template_id: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ReservationDefined:
+    """A recurring or conditional reservation was created. It holds no capacity itself.
+
+    Attributes:
+        reservation_id: The new reservation.
+        agent_id: Owning agent.
+        agent_type: Agent type, which selects the quota.
+        workflow_id: Owning workflow.
+        principal: Authenticated caller.
+        priority: Priority class.
+        demand: Resources per node; empty for whole nodes.
+        start_ms: Time before which no occurrence starts.
+        duration_ms: Length of each window; 0 means no end.
+        gpu_models: Acceptable GPU models; empty means any.
+        constraints: Conditions on node attributes.
+        pool: Required pool; empty means any.
+        nodes: Number of nodes, or -1 for all that match.
+        shared_with: Quota subtrees whose requests draw from it without naming it.
+        idle_ms: Time without draws after which a window ends; 0 means never.
+        cron: Schedule of a recurring reservation.
+        timezone: IANA time zone of the schedule.
+        trigger: Trigger name or workflow ID that a conditional reservation waits for.
+        trigger_on: 0 for a name, 1 for the start of a workflow, 2 for its end.
+        expires_ms: Time when a conditional reservation expires unless it has been booked.
+    """
+
+    reservation_id: int
+    agent_id: str
+    agent_type: str
+    workflow_id: str
+    principal: str
+    priority: int
+    demand: Vector
+    start_ms: int
+    duration_ms: int
+    gpu_models: tuple[str, ...] = ()
+    constraints: tuple[Constraint, ...] = ()
+    pool: str = ""
+    nodes: int = 1
+    shared_with: tuple[str, ...] = ()
+    idle_ms: int = 0
+    cron: str = ""
+    timezone: str = ""
+    trigger: str = ""
+    trigger_on: int = reservation_templates.ON_NAME
+    expires_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -614,7 +676,8 @@ class ReservationEnded:
 
     Attributes:
         reservation_id: The reservation.
-        reason: `COMPLETED`, `CANCELLED` or `BROKEN` (its capacity became unavailable).
+        reason: `COMPLETED`, `CANCELLED`, `BROKEN` (its capacity became unavailable), `UNUSED` or
+            `EXPIRED` (a conditional reservation was not booked in time).
         agent_id: Owning agent.
         workflow_id: Owning workflow.
     """
@@ -939,8 +1002,9 @@ class ReservationAtRisk:
 
     Attributes:
         reservation_id: The reservation.
-        reason: `NODE_LOST`, `DRAINED`, `NODE_REMOVED`, `NODE_CHANGED` (its attributes, taints or
-            GPU models no longer match) or `OVERBOOKED` (it has too little capacity).
+        reason: `NODE_LOST`, `DRAINED`, `NODE_REMOVED`, `NODE_CHANGED` (its pool, attributes,
+            taints or GPU models no longer match), `OVERBOOKED` (it has too little capacity) or
+            `AWAITING_NODE` (its elastic pool will add a node before the window).
         agent_id: Owning agent.
         workflow_id: Owning workflow.
         node_id: The node or provider that can no longer serve it.
@@ -1065,6 +1129,15 @@ Event = (
     | ReservationChecked
     | NodeContactChanged
     | Terminated
+    | pools.PoolSet
+    | pools.PoolDeleted
+    | pools.NodeMoved
+    | pools.PoolEviction
+    | pools.PoolNodeChanged
+    | ReservationDefined
+    | reservation_templates.SeriesExtended
+    | reservation_templates.ReservationTriggered
+    | reservation_templates.ReservationNotBooked
 )
 
 

@@ -256,7 +256,10 @@ class Quota:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """An upcoming or open reservation."""
+    """An upcoming or open reservation. See `events.ReservationMade` for the shared fields.
+
+    If it has several `nodes`, its amounts are their totals, and it has no suppliers of its own.
+    """
 
     reservation_id: int
     open: bool
@@ -275,6 +278,11 @@ class Reservation:
     index: int
     risk_reason: str = ""
     risk_node_id: str = ""
+    pool: str = ""
+    shared_with: tuple[str, ...] = ()
+    idle_ms: int = 0
+    template_id: int = 0
+    nodes: tuple[Reservation, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -345,6 +353,7 @@ class Explanation:
         rules: (quota, rule) for active or scheduled adjustments of the request's quotas.
         never: The reason the request would be rejected even by an idle cluster.
         imposed_end_ms: The end that a reservation would impose on a request without a duration.
+        reservation_id: The reservation that the request would draw from.
     """
 
     verdict: int
@@ -360,6 +369,7 @@ class Explanation:
     rules: tuple[tuple[str, AdjustmentStatus], ...] = ()
     never: Rejection | None = None
     imposed_end_ms: int = 0
+    reservation_id: int = 0
 
 
 RAISE_QUOTA: Final = "RAISE_QUOTA"

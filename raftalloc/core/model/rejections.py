@@ -10,6 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from raftalloc.core.model.calendars import format_utc
 from raftalloc.core.model.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.quantities import PROVIDER, display_unit, format_quantity, kind_scope
 
@@ -79,6 +80,15 @@ COST_EXCEEDS_BURST: Final = "COST_EXCEEDS_BURST"
 NO_RATE_GRANTED: Final = "NO_RATE_GRANTED"
 STALE_DRAW: Final = "STALE_DRAW"
 THROTTLE_FULL: Final = "THROTTLE_FULL"
+UNKNOWN_POOL: Final = "UNKNOWN_POOL"
+POOL_EXISTS: Final = "POOL_EXISTS"
+POOL_CHANGED: Final = "POOL_CHANGED"
+POOL_IN_USE: Final = "POOL_IN_USE"
+POOL_DEDICATED: Final = "POOL_DEDICATED"
+UNKNOWN_TRIGGER: Final = "UNKNOWN_TRIGGER"
+
+EARLIEST_START: Final = "earliest_start"
+"""The number, added to replies and never stored, that gives a reservation's first possible start."""
 
 HOLDER: Final = "holder"
 """Field reported for the ID of a rate limiter or permit."""
@@ -247,6 +257,11 @@ SPECS: Final = (
                 "set a duration that ends before then",
             ),
             Variant(
+                "nodes",
+                "not enough nodes are free throughout the window: {members} requested, {nodes_able} free",
+                "reserve less, or choose another time",
+            ),
+            Variant(
                 "extension_ms",
                 "cannot extend the allocation: an upcoming reservation needs its {kind} ({asked})",
                 "request a shorter extension",
@@ -313,6 +328,11 @@ SPECS: Final = (
                 "pool",
                 "pool {subject} has no nodes",
                 "omit the pool, or use one that appears in a node's `pool` attribute",
+            ),
+            Variant(
+                "nodes",
+                "not enough nodes: {members} requested, {members_possible} match and are large enough",
+                "reserve fewer nodes, relax the pool or constraints, or add nodes",
             ),
             Variant(
                 "tolerations",
@@ -478,6 +498,13 @@ SPECS: Final = (
         meaning="The operation is not allowed while the node is cordoned, draining or lost.",
         message="node {subject} is not ready",
         remedy="uncordon the node or, if it is lost, wait for it to reconnect",
+        variants=(
+            Variant(
+                "stage",
+                "node {subject} is being removed from its elastic pool",
+                "raise the pool's minimum size to get another node",
+            ),
+        ),
     ),
     RejectionSpec(
         code=NODE_THROTTLED,
@@ -548,6 +575,13 @@ SPECS: Final = (
         meaning="The request exceeds the reservation's remaining capacity.",
         message="not enough {kind} in reservation {subject}: {asked} requested, {left} left",
         remedy="request less or release allocations that use the reservation",
+        variants=(
+            Variant(
+                "count",
+                "the nodes of reservation {subject} can take {members_possible} members of the {members} requested",
+                "request fewer or smaller members, or release allocations that use the reservation",
+            ),
+        ),
     ),
     RejectionSpec(
         code=RESERVATION_AT_RISK,
@@ -560,6 +594,11 @@ SPECS: Final = (
                 "resources",
                 "the capacity of reservation {id} on {subject} is still used by preempted or migrating allocations",
                 "try again after their grace period",
+            ),
+            Variant(
+                "pool",
+                "reservation {id} is waiting for a node in elastic pool {subject}",
+                "check that `raftalloc autoscale` is running",
             ),
         ),
     ),
@@ -770,6 +809,62 @@ SPECS: Final = (
             ),
         ),
     ),
+    RejectionSpec(
+        code=UNKNOWN_POOL,
+        category="NOT_FOUND",
+        meaning="No pool with this name is defined.",
+        message="pool {subject} not found",
+        remedy="check the name with `raftalloc pool list`, or run `raftalloc pool create`",
+        variants=(
+            Variant(
+                "template",
+                "pool {subject} is not elastic",
+                "give it a node template and a maximum size with `raftalloc pool update`",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=POOL_EXISTS,
+        category="ALREADY_EXISTS",
+        meaning="A pool with this name is already defined.",
+        message="pool {subject} already exists",
+        remedy="use `raftalloc pool update`, or choose another name",
+    ),
+    RejectionSpec(
+        code=POOL_CHANGED,
+        category="ABORTED",
+        meaning="The pool was changed after it was read.",
+        message="pool {subject} was changed concurrently: it is at version {version}, not {given}",
+        remedy="read the pool again and repeat the change",
+    ),
+    RejectionSpec(
+        code=POOL_IN_USE,
+        category="FAILED_PRECONDITION",
+        meaning="The pool still has members, or requests or reservations that name it.",
+        message="pool {subject} still has {nodes} nodes, {requests} requests waiting and {reservations} reservations",
+        remedy="move or remove its nodes and providers, and cancel the rest",
+        variants=(
+            Variant(
+                "template",
+                "pool {subject} still has {nodes} nodes that the autoscaler ordered",
+                "set its minimum and maximum to 0, and let `raftalloc autoscale` remove them",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=POOL_DEDICATED,
+        category="FAILED_PRECONDITION",
+        meaning="The request could only be placed in a pool that is dedicated to other quotas.",
+        message="pool {subject} is dedicated to other quotas, and nothing else can serve this request",
+        remedy="use another pool, or add the quota with `raftalloc pool update --dedicated-to`",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_TRIGGER,
+        category="NOT_FOUND",
+        meaning="No conditional reservation is waiting for this trigger.",
+        message="no reservation is waiting for trigger {subject}",
+        remedy="check the name with `raftalloc reservation list`; a reservation fires only once",
+    ),
 )
 _BY_CODE: Final = {spec.code: spec for spec in SPECS}
 CODES: Final = tuple(_BY_CODE)
@@ -799,6 +894,8 @@ def describe(rejection: Rejection) -> str:
     if rejection.lost_nodes:
         values["lost_nodes"] = rejection.lost_nodes
         template += "; this includes allocations on lost {lost_nodes}"
+    if start_ms := rejection.number(EARLIEST_START):
+        template += f"; the earliest window that fits starts at {format_utc(start_ms)}"
     return _PLURAL_AFTER_ONE.sub(r"1 \1", template.format_map(values))
 
 
@@ -807,6 +904,8 @@ def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:
     _, remedy = _select_wording(rejection)
     if _exceeds_whole_limit(rejection):
         return "request less or raise the quota" if rejection.code == QUOTA_EXCEEDED else remedy
+    if rejection.number(EARLIEST_START):
+        return "book that window with `--start earliest`, or reserve less"
     if rejection.lost_nodes:
         return (
             "release them, or have an operator run `raftalloc allocation terminate` or "
@@ -815,6 +914,11 @@ def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:
     if may_wait and _BY_CODE[rejection.code].waiting_helps and rejection.field != TERMS:
         return f"set `wait` to queue the request; otherwise {remedy}"
     return remedy
+
+
+def may_fit_later(rejection: Rejection) -> bool:
+    """Return whether the cause is other usage, which may end."""
+    return _BY_CODE[rejection.code].waiting_helps and not _exceeds_whole_limit(rejection)
 
 
 def _select_wording(rejection: Rejection) -> tuple[str, str]:

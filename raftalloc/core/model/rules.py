@@ -22,7 +22,7 @@ from raftalloc.core.model.constraints import needs_rules_2
 
 RULES_1: Final = 1
 RULES_2: Final = 2
-"""Adds throttling."""
+"""Adds throttling, pools, and guarantees for priorities and reservations."""
 
 
 def _fields_after(command_type: type[Command], name: str) -> tuple[Field[Any], ...]:
@@ -34,6 +34,7 @@ _COMMANDS: Final = get_args(Command)
 _RULES_2_COMMANDS: Final = _COMMANDS[_COMMANDS.index(ReturnBudget) + 1 :]
 _RULES_2_FIELDS: Final[dict[type[Command], tuple[Field[Any], ...]]] = {
     SetQueue: _fields_after(SetQueue, "reclaim"),
+    Reserve: _fields_after(Reserve, "constraints"),
 }
 """Fields added to version 1 commands. A field left at its default is not written to the log."""
 
@@ -47,6 +48,10 @@ def required_rules(command: Command) -> int:
     if type(command) in _RULES_2_COMMANDS or _disables_backfill(command):
         return RULES_2
     if isinstance(command, (Allocate, Reserve)) and any(map(needs_rules_2, command.constraints)):
+        return RULES_2
+    if isinstance(command, Reserve) and not (
+        command.start_ms and command.duration_ms and command.demand
+    ):
         return RULES_2
     for field in _RULES_2_FIELDS.get(type(command), ()):
         if getattr(command, field.name) != field.default:

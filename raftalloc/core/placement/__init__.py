@@ -6,6 +6,8 @@ A member takes all its node resources from one node, and each cluster-wide kind 
     demand         a request compiled to matrix columns
     free_capacity  the capacity visible to a decision
     filters        node feasibility
+    pools          the providers and future nodes that pools offer
+    packing        the size that an elastic pool needs
     pressure       nodes throttled by measured load
     topology       spread, affinity and anti-affinity
     scorers        node costs for each policy
@@ -14,6 +16,8 @@ A member takes all its node resources from one node, and each cluster-wide kind 
     devices        fractional and whole GPUs
     timeline       future free capacity
     lookahead      conflicts with reservations and planned starts
+    reservations   rows that are free throughout a window
+    windows        the times at which a reservation might fit
     gang           all-or-nothing placement
 
 Placement never changes replicated state. The common path is a few NumPy passes over the fleet.

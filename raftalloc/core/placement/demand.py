@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from raftalloc.core.model.commands import FGD, IN, LEAST_WASTE, POLICY_NUMBERS, Constraint
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
+from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU, NODE, Vector, kind_scope
 from raftalloc.core.state.root import CACHE_MAX, State
 
@@ -18,7 +19,7 @@ class Demand:
     """The requirements of one member, split into node and provider resources.
 
     `gpu` is in thousandths of a device, or 0 for none. A `throttleable` demand avoids throttled
-    nodes.
+    nodes. `admitted` names the dedicated pools that it may use.
     """
 
     resources: Vector
@@ -30,6 +31,7 @@ class Demand:
     policy: int
     spec: PlacementSpec = NO_PLACEMENT_SPEC
     throttleable: bool = False
+    admitted: tuple[str, ...] = ()
 
     @property
     def parts(self) -> tuple[tuple[int, int], ...]:
@@ -41,7 +43,7 @@ class Demand:
         """The constraints, followed by the pool as a node attribute constraint."""
         if not self.spec.pool:
             return self.constraints
-        return (*self.constraints, Constraint("pool", IN, (self.spec.pool,)))
+        return (*self.constraints, Constraint(POOL_ATTRIBUTE, IN, (self.spec.pool,)))
 
     @property
     def scorers(self) -> tuple[tuple[int, int], ...]:
@@ -67,9 +69,13 @@ def compile_demand(
     spec: PlacementSpec = NO_PLACEMENT_SPEC,
     *,
     throttleable: bool = False,
+    admitted: tuple[str, ...] = (),
 ) -> Demand | str:
     """Return the compiled demand (cached), or the name of the first unknown kind."""
-    key = (demand, models, constraints, policy, spec, throttleable)
+    pool = state.pools.by_name.get(spec.pool)
+    if pool is not None and pool.policy:
+        policy, spec = pool.policy, replace(spec, scorers=()) if spec.scorers else spec
+    key = (demand, models, constraints, policy, spec, throttleable, admitted)
     compiled = state.demand_cache.get(key)
     if compiled is not None:
         assert isinstance(compiled, Demand), "the demand cache contains an unexpected type"
@@ -84,7 +90,9 @@ def compile_demand(
         parts.append((column, amount))
     gpu = dict(demand).get(GPU, 0)
     node, provider = tuple(node_parts), tuple(provider_parts)
-    compiled = Demand(demand, node, provider, gpu, models, constraints, policy, spec, throttleable)
+    compiled = Demand(
+        demand, node, provider, gpu, models, constraints, policy, spec, throttleable, admitted
+    )
     if len(state.demand_cache) >= CACHE_MAX:
         state.demand_cache.clear()
     state.demand_cache[key] = compiled

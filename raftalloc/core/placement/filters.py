@@ -11,14 +11,15 @@ from collections.abc import Iterator
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import fits_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.pools import members_on_future_nodes, usable_providers
 from raftalloc.core.placement.pressure import throttling_applies
 from raftalloc.core.placement.topology import eligible_nodes, topology_filters
 from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import CACHE_MAX, State
 
 
@@ -44,7 +45,9 @@ def _eligibility_filters(state: State, demand: Demand) -> Iterator[tuple[str, Ma
     fleet = state.fleet
     yield "state", fleet.is_ready
     if demand.spec.pool:
-        yield "pool", fleet.constraint_mask((Constraint("pool", IN, (demand.spec.pool,)),))
+        yield "pool", fleet.constraint_mask(demand.constraints_and_pool[-1:])
+    if state.pools.by_tenant:
+        yield "dedicated", fleet.access_mask(demand.admitted)
     yield "constraint", fleet.constraint_mask(demand.constraints)
     untolerated = fleet.count_untolerated_taints(demand.spec.tolerations)
     if untolerated.any():
@@ -69,31 +72,39 @@ def _usage_filters(
 def max_members_when_empty(state: State, demand: Demand) -> int:
     """Count the members that an empty fleet could hold, including cordoned and lost nodes.
 
-    The count is exact because members are identical.
+    Elastic pools count at their maximum size. The count is exact because members are identical.
     """
-    key = (demand.resources, demand.models, demand.constraints, demand.spec)
+    key = (demand.resources, demand.models, demand.constraints, demand.spec, demand.admitted)
     cached = state.feasibility_cache.get(key)
     if cached is not None:
         assert isinstance(cached, int), "the member count cache contains an unexpected type"
         return cached
-    fleet = state.fleet
+    capacity = state.fleet.matrix.capacity
     counts = [
-        sum(int(fleet.matrix.capacity[row, column]) // amount for row in fleet.providers())
+        sum(capacity.item(row, column) // amount for row in usable_providers(state, demand, column))
         for column, amount in demand.provider_parts
     ]
     if demand.node_parts:
-        counts.append(_max_members_on_nodes(state, demand))
+        members = members_when_empty(state, demand, np.flatnonzero(matching_nodes(state, demand)))
+        counts.append(sum(members.tolist()) + members_on_future_nodes(state, demand))
     if len(state.feasibility_cache) >= CACHE_MAX:
         state.feasibility_cache.clear()
     state.feasibility_cache[key] = min(counts)
     return min(counts)
 
 
-def _max_members_on_nodes(state: State, demand: Demand) -> int:
+def matching_nodes(state: State, demand: Demand) -> Mask:
+    """Return a `(rows,)` mask of the nodes that would be eligible if they were ready."""
     fleet = state.fleet
-    mask = fleet.is_node & fleet.constraint_mask(demand.constraints_and_pool)
+    mask: Mask = fleet.is_node & fleet.constraint_mask(demand.constraints_and_pool)
     mask &= fleet.count_untolerated_taints(demand.spec.tolerations) == 0
-    rows = np.flatnonzero(mask)
+    mask &= fleet.access_mask(demand.admitted)
+    return mask
+
+
+def members_when_empty(state: State, demand: Demand, rows: Column) -> Column:
+    """Return the number of members that each of these nodes could hold."""
+    fleet = state.fleet
     members = np.full(len(rows), 1 << 40, np.int64)
     for column, amount in demand.node_parts:
         members = np.minimum(members, fleet.matrix.capacity[rows, column] // amount)
@@ -103,4 +114,4 @@ def _max_members_on_nodes(state: State, demand: Demand) -> int:
             members = np.minimum(members, devices * (DEVICE_UNITS // demand.gpu))
         else:
             members = np.minimum(members, devices // (demand.gpu // DEVICE_UNITS))
-    return sum(members.tolist())
+    return members

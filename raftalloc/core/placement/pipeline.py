@@ -13,6 +13,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.lookahead import exclude_booked, fit_for_duration, free_until
+from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.scorers import cheapest_row, score_nodes
 from raftalloc.core.placement.topology import count_soft_violations
 from raftalloc.core.state.fleet import Mask
@@ -34,7 +35,7 @@ def place(
     """
     suppliers: dict[int, int] = {}
     for column, amount in demand.provider_parts:
-        row = choose_provider(state, capacity, column, amount, demand.policy, end_ms)
+        row = choose_provider(state, capacity, demand, column, amount, end_ms)
         if row < 0:
             return None
         suppliers[column] = row
@@ -68,12 +69,12 @@ def choose_node(state: State, capacity: FreeCapacity, demand: Demand, mask: Mask
 
 
 def choose_provider(
-    state: State, capacity: FreeCapacity, column: int, amount: int, policy: int, end_ms: int
+    state: State, capacity: FreeCapacity, demand: Demand, column: int, amount: int, end_ms: int
 ) -> int:
     """Return the provider row for a kind, or -1. Providers are few, so a loop suffices."""
     work.spend()
-    best, best_free = -1, 0
-    for row in state.fleet.providers():
+    best, best_free, policy = -1, 0, demand.policy
+    for row in usable_providers(state, demand, column):
         if not state.fleet.is_ready[row] or capacity.free[row, column] < amount:
             continue
         free = int(free_until(state, capacity, row, end_ms)[0][column])

@@ -2,30 +2,45 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.model.commands import BEST_FIT, Reserve
+from raftalloc.core.model.events import ReservationMade
+from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.demand import Demand, compile_demand
 from raftalloc.core.placement.devices import choose_devices
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import choose_node
+from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import min_free_during, release_times
 from raftalloc.core.state.matrix import Column, weighted_score
 from raftalloc.core.state.root import State
 
 
-def place_reservation(
-    state: State,
-    demand: Demand,
-    start_ms: int,
-    end_ms: int,
-    *,
-    moving_id: int = 0,
-    ended: Column | None = None,
-) -> Placement | None:
-    """Find the best-fit placement that is free throughout a window, or return None.
+def compile_reserved(
+    state: State, request: Reserve | ReservationMade, resources: Vector
+) -> Demand | str:
+    """Compile some of a reservation's resources, or return the name of an unknown kind."""
+    return compile_demand(
+        state,
+        resources,
+        request.gpu_models,
+        request.constraints,
+        BEST_FIT,
+        PlacementSpec(request.pool) if request.pool else NO_PLACEMENT_SPEC,
+        admitted=state.admitted_pools(request.agent_type),
+    )
+
+
+def window_capacity(
+    state: State, start_ms: int, end_ms: int, *, moving_id: int = 0, ended: Column | None = None
+) -> FreeCapacity:
+    """Return a copy of the capacity that is free throughout a window.
 
     `moving_id` is the reservation being relocated, whose current booking is ignored. So are the
     allocation rows in `ended`.
@@ -36,19 +51,21 @@ def place_reservation(
     )
     _credit_draws_left_behind(state, capacity, moving_id)
     capacity.score = weighted_score(capacity.free, capacity.weights)
-    suppliers: dict[int, int] = {}
-    for column, amount in demand.provider_parts:
-        rows = [
-            row
-            for row in state.fleet.providers()
-            if state.fleet.is_ready[row] and capacity.free[row, column] >= amount
-        ]
-        if not rows:
-            return None
-        suppliers[column] = min(rows, key=lambda row: int(capacity.free[row, column]))
+    return capacity
+
+
+def place_reservation(
+    state: State, capacity: FreeCapacity, demand: Demand, taken: Sequence[int] = ()
+) -> Placement | None:
+    """Find the best fit in a `window_capacity`, avoiding the node rows in `taken`."""
+    suppliers = reserve_providers(state, capacity, demand)
+    if suppliers is None:
+        return None
     if not demand.node_parts:
         return Placement(-1, suppliers, ())
-    row = choose_node(state, capacity, demand, feasible_nodes(state, capacity, demand))
+    candidates = feasible_nodes(state, capacity, demand)
+    candidates[list(taken)] = False
+    row = choose_node(state, capacity, demand, candidates)
     if row < 0:
         return None
     suppliers.update((column, row) for column, _ in demand.node_parts)
@@ -60,12 +77,30 @@ def place_reservation(
     return Placement(row, suppliers, devices)
 
 
+def reserve_providers(
+    state: State, capacity: FreeCapacity, demand: Demand
+) -> dict[int, int] | None:
+    """Return the tightest provider row for each cluster-wide kind, or None if one has none."""
+    suppliers: dict[int, int] = {}
+    for column, amount in demand.provider_parts:
+        free = capacity.free[:, column]
+        rows = [row for row in ready_providers(state, demand, column) if free[row] >= amount]
+        if not rows:
+            return None
+        suppliers[column] = min(rows, key=free.item)
+    return suppliers
+
+
 def placement_ids(
     state: State, demand: Vector, placement: Placement
 ) -> tuple[str, tuple[str, ...], Vector]:
-    """Convert a placement to the node, supplier and device IDs used in events."""
+    """Convert a placement to the node, supplier and device IDs used in events.
+
+    A kind that has no supplier yet gets an empty ID.
+    """
     ids = state.fleet.ids
-    suppliers = tuple(ids[placement.suppliers[state.kinds.column(kind)]] for kind, _ in demand)
+    rows = [placement.suppliers.get(state.kinds.column(kind), -1) for kind, _ in demand]
+    suppliers = tuple(state.fleet.ids_for_rows(rows))
     devices = tuple((str(device), amount) for device, amount in placement.devices)
     return ids[placement.node] if placement.node >= 0 else "", suppliers, devices
 

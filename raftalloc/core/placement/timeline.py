@@ -50,13 +50,13 @@ class Changes(NamedTuple):
         np.add.at(free, (kinds.rows, kinds.slots), kinds.amounts)
 
 
-def _join(*changes: Changes) -> Changes:
+def join_changes(*changes: Changes) -> Changes:
     return Changes(*map(np.concatenate, zip(*changes, strict=True)))
 
 
-def _booking_changes(found: BookingColumns) -> Changes:
+def booking_changes(found: BookingColumns) -> Changes:
     """Return the capacity that bookings take and return. Open ones have already taken theirs."""
-    return _join(
+    return join_changes(
         Changes(found.row, found.slot, found.start_ms, -found.amount * (found.start_ms > 0)),
         Changes(found.row, found.slot, found.end_ms, found.amount),
     )
@@ -82,7 +82,7 @@ def releases_of(state: State, rows: Column, times: Column) -> Changes:
     numbers = np.arange(state.fleet.device_free.shape[1])
     owners, devices = ((columns["devices"][rows[holders]][:, None] >> numbers) & 1).nonzero()
     rows, times = rows[holders[owners]], times[holders[owners]]
-    return _join(
+    return join_changes(
         changes, Changes(columns["node"][rows], ~devices, times, columns["device_amount"][rows])
     )
 
@@ -144,7 +144,7 @@ def build_profile(
     changes = releases_of(state, rows, ends)
     if state.reservations.by_id and len(times):
         found = state.reservations.bookings.on_row(row, times.item(0), times.item(-1) + 1)
-        changes = _join(changes, _booking_changes(found))
+        changes = join_changes(changes, booking_changes(found))
     changes = changes.select(changes.rows == row)
     work.spend(50 + len(changes.rows) // 8)
     free_now, devices_now = state.fleet.matrix.free[row], state.fleet.device_free[row]
@@ -313,7 +313,7 @@ def min_free_during(
     found = state.reservations.bookings.during(start_ms, end_ms)
     is_moving = found.reservation_id == moving_id
     found.end_ms[is_moving] = found.start_ms[is_moving]
-    changes = _join(releases_of(state, rows, ends[rows]), _booking_changes(found))
+    changes = join_changes(releases_of(state, rows, ends[rows]), booking_changes(found))
     free, device_free = state.fleet.matrix.free.copy(order="F"), state.fleet.device_free.copy()
     work.spend(200 + len(free) // 20 + len(changes.rows) // 8)
     changes.select(changes.times <= start_ms).add_to(free, device_free)
@@ -335,7 +335,7 @@ def allocations_released_by(state: State, at_ms: int, *, victims: bool = False) 
     """Return the allocation rows whose quota is available to others by `at_ms`."""
     ends = release_times(state, slice(state.allocations.table.high_water), victims=victims)
     for reservation_id, draws in state.allocations.by_reservation.items():
-        ends[list(draws)] = state.reservations.by_id[reservation_id].event.end_ms
+        ends[list(draws)] = state.reservations.by_id[reservation_id].until_ms
     return state.charged_rows(np.flatnonzero(ends <= at_ms))
 
 
@@ -355,7 +355,7 @@ def _project_fleet(
     free, device_free = releases.free_at(at_ms)
     work.spend(50 + len(free) // 20)
     if releases.state.reservations.by_id:
-        changes = _booking_changes(
+        changes = booking_changes(
             releases.state.reservations.bookings.during(at_ms, booked_before_ms)
         )
         changes.select(changes.times <= at_ms).add_to(free, device_free)

@@ -62,8 +62,10 @@ def count_soft_violations(
 
 
 def eligible_nodes(state: State, demand: Demand) -> Mask:
-    """Return a `(rows,)` mask by node state, attributes and taints, ignoring capacity."""
-    return state.fleet.eligible_mask(demand.constraints_and_pool, demand.spec.tolerations)
+    """Return a `(rows,)` mask by node state, pool, attributes and taints, ignoring capacity."""
+    return state.fleet.eligible_mask(
+        demand.constraints_and_pool, demand.spec.tolerations, demand.admitted
+    )
 
 
 def unknown_attributes(state: State, spec: PlacementSpec) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import members_per_node, place_gang
+from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import build_profile
 from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.state.allocations import Part
@@ -86,7 +87,9 @@ class CapacityTrial:
         self.domains = np.zeros(len(state.fleet.is_node), np.int64)
         if demand.spec.gang_layout != GANG_ANY:
             self.domains = state.fleet.domains(demand.spec.gang_key)
-        self.providers = [row for row in state.fleet.providers() if state.fleet.is_ready[row]]
+        self.providers = {
+            kind: ready_providers(state, demand, kind) for kind, _ in demand.provider_parts
+        }
         # Free capacity now and at each future commitment, for the rows that have any.
         self._timelines: dict[int, Timeline] = {}
         self._notified = dict.fromkeys(
@@ -133,7 +136,7 @@ class CapacityTrial:
         return tuple(
             kind
             for kind, amount in self.demand.provider_parts
-            if sum(max(0, free.item(row, kind)) // amount for row in self.providers) < members
+            if sum(max(0, free.item(row, kind)) // amount for row in self.providers[kind]) < members
         )
 
     def short_node_kinds(self, node: int, members: int) -> Kinds:
@@ -186,7 +189,9 @@ class CapacityTrial:
                     committed.update(dict.fromkeys(plan.amounts))
         for node_id in committed:
             row = state.fleet.row(node_id)
-            if row >= 0 and (self.nodes[row] or row in self.providers):
+            if row >= 0 and (
+                self.nodes[row] or any(row in rows for rows in self.providers.values())
+            ):
                 on_row = state.planned_starts.on_supplier(node_id)
                 self._add_timeline(row, [plan for plan in on_row if plan.event.request_id in plans])
 

@@ -151,7 +151,7 @@ def _agent_change(
     )
     for other in work.counted(state.reservations.by_id.values(), 1):
         if other.event.agent_id == booking.agent_id:
-            is_active = other.event.start_ms <= at_ms < other.event.end_ms
+            is_active = other.event.start_ms <= at_ms < other.until_ms
             change += (is_active - other.open) * dict(other.event.demand).get(
                 state.kinds.names[kind], 0
             )

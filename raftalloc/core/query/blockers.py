@@ -45,6 +45,7 @@ from raftalloc.core.placement.devices import INFEASIBLE, device_shortfall
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.placement.pipeline import place
+from raftalloc.core.placement.pools import ready_providers, usable_providers
 from raftalloc.core.placement.topology import lacks_affinity_target, unknown_attributes
 from raftalloc.core.query import explain
 from raftalloc.core.quota import checks
@@ -125,6 +126,12 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
     demand = compile_request(state, queued)
     if queued.reservation_id or not isinstance(demand, Demand):
         return BlockerSets((), ())
+    if (
+        state.reservations.shared
+        and allowed_nodes is None
+        and explain.explain_queued(state, queued).reservation_id
+    ):
+        return BlockerSets((), ())
     members = (queued.terms.gang_min or queued.count) if queued.gang else 1
     sets: list[tuple[Blocker, ...]] = []
     changes: list[Change] = []
@@ -132,8 +139,8 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
         sets.append((blocker,))
         changes.append(change)
     providers = provider_shortages(state, demand)
-    sets += [(provider_blocker(state, column, amount),) for column, amount in providers]
-    changes += provider_changes(state, providers)
+    sets += [(provider_blocker(state, demand, *each),) for each in providers]
+    changes += provider_changes(state, demand, providers)
     capacity = FreeCapacity(state)
     filters = [
         (name, passes.copy())
@@ -353,29 +360,28 @@ def provider_shortages(state: State, demand: Demand) -> list[tuple[int, int]]:
     return [
         (column, amount)
         for column, amount in demand.provider_parts
-        if _max_provider_free(state, column) < amount
+        if _max_provider_free(state, demand, column) < amount
     ]
 
 
-def _max_provider_free(state: State, column: int) -> int:
-    fleet = state.fleet
-    ready = [row for row in fleet.providers() if fleet.is_ready[row]]
-    return max(0, *(int(fleet.matrix.free[row, column]) for row in ready), 0)
+def _max_provider_free(state: State, demand: Demand, column: int) -> int:
+    ready = ready_providers(state, demand, column)
+    return int(state.fleet.matrix.free[ready, column].max(initial=0))
 
 
-def provider_blocker(state: State, column: int, amount: int) -> Blocker:
+def provider_blocker(state: State, demand: Demand, column: int, amount: int) -> Blocker:
     """Build a `NO_PROVIDER` blocker with the largest free amount."""
-    available = _max_provider_free(state, column)
+    available = _max_provider_free(state, demand, column)
     return Blocker(explain.NO_PROVIDER, "", state.kinds.names[column], amount, available)
 
 
-def provider_changes(state: State, kinds: list[tuple[int, int]]) -> list[Change]:
+def provider_changes(state: State, demand: Demand, kinds: list[tuple[int, int]]) -> list[Change]:
     """Suggest changes to each kind's closest provider.
 
     A provider can supply several kinds, so as few as possible are made ready.
     """
     fleet, free = state.fleet, state.fleet.matrix.free
-    nearest = {column: _closest_provider(state, column, amount) for column, amount in kinds}
+    nearest = {column: _closest_provider(state, demand, column, amount) for column, amount in kinds}
     unready = [
         row for row in dict.fromkeys(nearest.values()) if row >= 0 and not fleet.is_ready[row]
     ]
@@ -392,7 +398,7 @@ def provider_changes(state: State, kinds: list[tuple[int, int]]) -> list[Change]
     raise AssertionError("making every closest provider ready must cover all kinds")
 
 
-def _closest_provider(state: State, column: int, amount: int) -> int:
+def _closest_provider(state: State, demand: Demand, column: int, amount: int) -> int:
     """Return the kind's provider with the fewest problems, preferring ready ones, or -1."""
     fleet, free = state.fleet, state.fleet.matrix.free
 
@@ -400,7 +406,9 @@ def _closest_provider(state: State, column: int, amount: int) -> int:
         unready, shortfall = not fleet.is_ready[row], int(free[row, column]) < amount
         return unready + shortfall, unready, -int(free[row, column]), fleet.serials[row]
 
-    offering = [row for row in fleet.providers() if fleet.matrix.capacity[row, column]]
+    offering = [
+        row for row in usable_providers(state, demand, column) if fleet.matrix.capacity[row, column]
+    ]
     return min(offering, key=distance, default=-1)
 
 

@@ -15,7 +15,7 @@ from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.fairshare import drf
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, Origin
-from raftalloc.core.model.events import NODE_LOST, Promised, Queued
+from raftalloc.core.model.events import AWAITING_NODE, NODE_LOST, Promised, Queued
 from raftalloc.core.model.records import (
     FITS_NOW,
     MUST_WAIT,
@@ -30,6 +30,12 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import node_filters
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import fit_for_duration
+from raftalloc.core.placement.pools import (
+    growth_left,
+    matching_templates,
+    members_per_template,
+    ready_providers,
+)
 from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
 from raftalloc.core.query.explain_preemption import preemption_blockers
 from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
@@ -49,10 +55,11 @@ from raftalloc.core.scheduler.feasibility import (
     try_relocate,
     try_start,
 )
-from raftalloc.core.scheduler.from_reservation import check_draw, draw_placement
+from raftalloc.core.scheduler.from_reservation import draw_placement, plan_draw
 from raftalloc.core.scheduler.held import check_held
 from raftalloc.core.scheduler.imposed_end import shortest_run
 from raftalloc.core.scheduler.rejections import max_gpu_available
+from raftalloc.core.scheduler.sharing import Draw, plan_new_draw
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.planned_starts import PlannedStart, build_planned_start
 from raftalloc.core.state.root import State
@@ -121,6 +128,10 @@ def explain_queued(
         return Explanation(NEVER_FITS, (blocker,), nodes, (), 0, "", position, never=unknown)
     if queued.reservation_id:
         return _explain_draw(state, queued, demand)
+    if allowed_nodes is None and (
+        draw := _explain_shared_draw(state, queued, is_last_resort=False)
+    ):
+        return draw
     members = (queued.terms.gang_min or queued.count) if queued.gang else 1
     excluded, feasible = _count_exclusions(
         state, shortest_run(state, queued), demand, allowed_nodes
@@ -158,6 +169,8 @@ def explain_queued(
             bursts=_bursts(state, queued, demand, result),
             imposed_end_ms=result[0].end_ms,
         )
+    if allowed_nodes is None and (draw := _explain_shared_draw(state, queued, is_last_resort=True)):
+        return draw
     impossible = check_satisfiable(state, queued, demand) or _check_attributes(state, demand)
     if allowed_nodes is None and (held := check_held(state, queued, demand, extra_starts)):
         rule = result.shortfall.rule if result.held_for and result.shortfall else ""
@@ -171,6 +184,12 @@ def explain_queued(
             Blocker(build_rejection(state, demand, result).code, "", kind, requested, possible)
         )
     blockers += _alternative_blockers(state, queued)
+    if allowed_nodes is None and not feasible:
+        blockers += [
+            Blocker(AWAITING_NODE, pool.name, "", 1, growth_left(state, pool))
+            for pool in matching_templates(state, demand)
+            if members_per_template(state, pool, demand)
+        ]
     verdict = MUST_WAIT if impossible is None else NEVER_FITS
     return Explanation(
         verdict, tuple(blockers), nodes, excluded, feasible, "", position, never=impossible
@@ -208,14 +227,31 @@ def _alternative_blockers(state: State, queued: Queued) -> list[Blocker]:
     ]
 
 
+def _explain_shared_draw(
+    state: State, queued: Queued, *, is_last_resort: bool
+) -> Explanation | None:
+    """Explain a new request that a shared reservation would serve, or return None."""
+    if queued.request_id in state.queue.requests or not state.shares_reservation(queued.agent_type):
+        return None
+    draw = plan_new_draw(state, queued, queued.count, is_last_resort=is_last_resort)
+    return _explain_planned_draw(state, queued, draw) if draw else None
+
+
+def _explain_planned_draw(state: State, queued: Queued, draw: Draw) -> Explanation:
+    reservation_id = draw.reservation_ids[0]
+    row = draw_placement(state, replace(queued, reservation_id=reservation_id), draw.demand).node
+    chosen = state.fleet.ids[row] if row >= 0 else ""
+    nodes = state.fleet.node_count
+    found = Explanation(FITS_NOW, (), nodes, (), 1 if chosen else 0, chosen, 0, draw.alternative)
+    return replace(found, reservation_id=reservation_id)
+
+
 def _explain_draw(state: State, queued: Queued, demand: Demand) -> Explanation:
     """Explain a draw from a reservation. Draws never queue: `MUST_WAIT` means retry later."""
     nodes = state.fleet.node_count
-    blocked = check_draw(state, queued, demand)
-    if blocked is None:
-        row = draw_placement(state, queued, demand).node
-        chosen = state.fleet.ids[row] if row >= 0 else ""
-        return Explanation(FITS_NOW, (), nodes, (), 1 if chosen else 0, chosen, 0)
+    blocked = plan_draw(state, queued, demand)
+    if not isinstance(blocked, Rejection):
+        return _explain_planned_draw(state, queued, Draw(0, demand, blocked))
     kind = blocked.subject if blocked.subject in dict(queued.demand) else ""
     kind = blocked.field.partition(".")[2] or kind
     requested, remaining = blocked.number(f"asked.{kind}"), blocked.number(f"left.{kind}")
@@ -260,7 +296,7 @@ def _provider_blockers(state: State, demand: Demand) -> list[Blocker]:
     blockers, fleet = [], state.fleet
     for column, amount in demand.provider_parts:
         free = [
-            int(fleet.matrix.free[row, column]) for row in fleet.providers() if fleet.is_ready[row]
+            fleet.matrix.free.item(row, column) for row in ready_providers(state, demand, column)
         ]
         if max(free, default=0) < amount:
             kind = state.kinds.names[column]
@@ -322,6 +358,8 @@ def describe_filter(state: State, name: str, demand: Demand) -> tuple[str, str]:
     """
     if name == "throttled":
         return rejections.NODE_THROTTLED, ""
+    if name == "dedicated":
+        return rejections.POOL_DEDICATED, ""
     rule, _, key = name.partition(".")
     if rule in ("spread", "affinity") and key in unknown_attributes(state, demand.spec):
         return NO_ATTRIBUTE, key

@@ -9,8 +9,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftalloc.core import work
+from raftalloc.core.decide.reservations import build_planner
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import Allocate, CommandEnvelope
+from raftalloc.core.model.commands import Allocate, CommandEnvelope, Reserve
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.topology import unknown_attributes
 from raftalloc.core.query.lost_nodes import NODES_NAMED_MAX, usage_on_lost_nodes
@@ -20,9 +21,14 @@ from raftalloc.core.state.root import State
 def add_rejection_details(
     state: State, envelope: CommandEnvelope, rejection: Rejection
 ) -> Rejection:
-    """Name the missing node attribute, owning principal or lost nodes that are the cause."""
+    """Name the missing node attribute, owning principal or lost nodes that are the cause.
+
+    For a reservation, also name the earliest window that fits.
+    """
     work.spend()
     command = envelope.command
+    if isinstance(command, Reserve) and rejections.may_fit_later(rejection):
+        rejection = _with_earliest_start(state, command, rejection)
     if rejection.code == rejections.WRONG_OWNER and rejection.field != rejections.HOLDER:
         return _with_owner(state, envelope.origin.principal, rejection)
     if rejection.code == rejections.QUOTA_EXCEEDED and state.fleet.lost_ms:
@@ -32,6 +38,18 @@ def add_rejection_details(
         if unknown:
             return replace(rejection, field=rejections.TERMS, subject=unknown[0])
     return rejection
+
+
+def _with_earliest_start(state: State, command: Reserve, rejection: Rejection) -> Rejection:
+    planner = build_planner(state, command)
+    if command.earliest or isinstance(planner, Rejection):
+        return rejection
+    plan = planner.earliest(max(command.start_ms, state.now_ms))
+    if isinstance(plan, Rejection):
+        return rejection
+    return replace(
+        rejection, numbers=(*rejection.numbers, (rejections.EARLIEST_START, plan.start_ms))
+    )
 
 
 def _with_lost_nodes(state: State, agent_id: str, rejection: Rejection) -> Rejection:
@@ -65,7 +83,8 @@ def _find_owner(state: State, object_type: str, object_id: int) -> str:
         pending = state.queue.requests.get(object_id)
         return pending.queued.principal if pending else ""
     if object_type == "reservation":
-        reservation = state.reservations.by_id.get(object_id)
-        return reservation.event.principal if reservation else ""
+        group = state.reservations.resolve(object_id)
+        found = state.templates.by_id.get(object_id) or next(iter(group), None)
+        return found.event.principal if found else ""
     delegation = state.delegations.by_id.get(object_id)
     return delegation.event.principal if delegation else ""

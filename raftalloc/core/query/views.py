@@ -23,7 +23,6 @@ from raftalloc.core.model.records import (
     PendingRequestView,
     QueueRow,
     Quota,
-    Reservation,
     Utilization,
 )
 from raftalloc.core.query.allocation_columns import AllocationBatch, read_allocation
@@ -223,7 +222,7 @@ def tombstone(state: State, allocation_id: int) -> EndedRecord | None:
     return state.allocations.tombstones.get(allocation_id)
 
 
-# Nodes, quotas and reservations
+# Nodes and quotas
 
 
 def node(state: State, node_id: str) -> Node | None:
@@ -389,54 +388,11 @@ def _available(state: State, chain: list[int]) -> Vector:
     return tuple(sorted(found.items()))
 
 
-def reservation(state: State, reservation_id: int) -> Reservation | None:
-    """Return a booked or open reservation, or None."""
-    work.spend(15)
-    found = state.reservations.by_id.get(reservation_id)
-    if found is None:
-        return None
-    event, risk = found.event, state.reservations.at_risk.get(reservation_id)
-    remaining: Vector = tuple(sorted((k, a) for k, a in found.remaining.items() if a))
-    return Reservation(
-        reservation_id=event.reservation_id,
-        open=found.open,
-        agent_id=event.agent_id,
-        agent_type=event.agent_type,
-        workflow_id=event.workflow_id,
-        principal=event.principal,
-        priority=event.priority,
-        demand=event.demand,
-        remaining=remaining if found.open else (),
-        node_id=event.node_id,
-        suppliers=event.suppliers,
-        devices=event.devices,
-        start_ms=event.start_ms,
-        end_ms=event.end_ms,
-        index=found.index,
-        risk_reason=risk.reason if risk else "",
-        risk_node_id=risk.node_id if risk else "",
-    )
-
-
-def reservations(state: State, *, workflow_id: str = "") -> list[Reservation]:
-    """Return booked and open reservations, ordered by ID."""
-    found = (
-        reservation(state, reservation_id) for reservation_id in sorted(state.reservations.by_id)
-    )
-    return [
-        record
-        for record in found
-        if record and (not workflow_id or record.workflow_id == workflow_id)
-    ]
-
-
-def utilization(state: State) -> Utilization:
-    """Return fleet totals by kind, summed as Python integers to avoid overflow."""
-    fleet, matrix = state.fleet, state.fleet.matrix
-    rows = fleet.rows_in_order()
-    ready = [row for row in rows if fleet.is_ready[row]]
-    kinds = []
-    measured = _measured_usage(state)
+def usage_by_kind(state: State, rows: list[int]) -> tuple[KindUse, ...]:
+    """Return the totals of some fleet rows, summed as Python integers to avoid overflow."""
+    matrix, kinds = state.fleet.matrix, []
+    ready = [row for row in rows if state.fleet.is_ready[row]]
+    measured = _measured_usage(state, rows)
     for column, kind in enumerate(state.kinds.names):
         capacity = sum(matrix.capacity[rows, column].tolist())
         used = sum(matrix.used[rows, column].tolist())
@@ -444,21 +400,27 @@ def utilization(state: State) -> Utilization:
         free = sum(max(0, value) for value in matrix.free[ready, column].tolist())
         if capacity or used:
             kinds.append(KindUse(kind, capacity, used, reserved, free, *measured.get(kind, (0, 0))))
+    return tuple(kinds)
+
+
+def utilization(state: State) -> Utilization:
+    """Return fleet totals."""
+    fleet = state.fleet
     return Utilization(
-        kinds=tuple(kinds),
+        kinds=usage_by_kind(state, fleet.rows_in_order()),
         allocations_live=state.live_count(),
         requests_waiting=state.pending_count(),
-        nodes_ready=sum(1 for row in ready if fleet.is_node[row]),
+        nodes_ready=int((fleet.is_ready & fleet.is_node).sum()),
         nodes_total=fleet.node_count,
         providers_total=fleet.provider_count,
     )
 
 
-def _measured_usage(state: State) -> dict[str, tuple[int, int]]:
+def _measured_usage(state: State, rows: list[int]) -> dict[str, tuple[int, int]]:
     """Return measured usage (rounded down) and the reporting nodes' capacity, by kind."""
     found: dict[str, tuple[int, int]] = {}
-    for row, event in state.fleet.load_reports.by_row.items():
-        for kind, share in event.shares:
+    for row in filter(state.fleet.load_reports.by_row.__contains__, rows):
+        for kind, share in state.fleet.load_reports.shares(row):
             capacity = state.fleet.matrix.capacity.item(row, state.kinds.column(kind))
             used, total = found.get(kind, (0, 0))
             found[kind] = used + capacity * share // FULL_UTILIZATION, total + capacity

@@ -44,6 +44,7 @@ from raftalloc.core.scheduler import backfill, imposed_end, ordering, pruning
 from raftalloc.core.scheduler.feasibility import Blocked, compile_request, end_time_ms, try_start
 from raftalloc.core.scheduler.requeue import build_requeue_spec
 from raftalloc.core.state import queue_buckets
+from raftalloc.core.state.allocations import earlier_deadline
 from raftalloc.core.state.queue import PendingRequest
 from raftalloc.core.state.queue_buckets import QueueBucket, SlotMask
 from raftalloc.core.state.quotas import DEFAULT, QUOTAS_MAX
@@ -91,7 +92,7 @@ def build_grant(
     end_ms = placement.end_ms or end_time_ms(state, queued)
     if queued.reservation_id:
         window_end = state.reservations.by_id[queued.reservation_id].event.end_ms
-        end_ms = min(end_ms, window_end) if end_ms else window_end
+        end_ms = earlier_deadline(end_ms, window_end)
     expires_ms = state.now_ms + queued.lease_ttl_ms if queued.lease_ttl_ms else 0
     ids, demand, models = state.fleet.ids, queued.demand, queued.gpu_models
     if placement.alternative:

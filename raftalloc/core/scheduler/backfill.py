@@ -31,6 +31,7 @@ from raftalloc.core.model.events import Event, Promised, PromiseDropped, Queued,
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement import timeline
 from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.placement.pools import is_in_allowed_pool
 from raftalloc.core.placement.pressure import is_throttled_everywhere
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import ordering, overdue
@@ -312,12 +313,14 @@ def _is_feasible(state: State, planned: PlannedStart) -> bool:
     """Return whether a plan's rows still accept its request and will have capacity for it."""
     event = planned.event
     start_ms = max(event.start_ms, state.now_ms)
-    priority = state.queue.requests[event.request_id].queued.priority
+    queued = state.queue.requests[event.request_id].queued
     for node_id, amounts in planned.amounts.items():
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_ready[row]:
             return False
-        if row in state.fleet.throttled and priority < CRITICAL:
+        if row in state.fleet.throttled and queued.priority < CRITICAL:
+            return False
+        if state.rules_version >= RULES_2 and not is_in_allowed_pool(state, queued, row):
             return False
         if planned.is_hold:  # What it waits for is in use, so only the row's size can rule it out.
             sizes = state.fleet.matrix.capacity[row]

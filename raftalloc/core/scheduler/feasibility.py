@@ -82,6 +82,7 @@ def compile_request(state: State, queued: Queued) -> Demand | str:
         queued.policy,
         effective_spec(queued),
         throttleable=queued.priority < CRITICAL,
+        admitted=state.admitted_pools(queued.agent_type),
     )
 
 
@@ -107,6 +108,7 @@ def compile_options(state: State, queued: Queued, demand: Demand) -> list[Demand
             queued.policy,
             spec,
             throttleable=demand.throttleable,
+            admitted=demand.admitted,
         )
         demands.append(option if isinstance(option, Demand) else demand)
     return demands

@@ -7,32 +7,143 @@ rate budgets are not set aside, so they are checked.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from dataclasses import replace
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import FIRST_FIT
 from raftalloc.core.model.events import Queued
+from raftalloc.core.model.placement_spec import GANG_ANY
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import choose_devices
-from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.quota import checks, commitments
 from raftalloc.core.scheduler.rejections import constraint_rejection
 from raftalloc.core.state.reservations import SERVING_STATES, Reservation
 from raftalloc.core.state.root import State
 
 
-def check_draw(state: State, queued: Queued, demand: Demand) -> Rejection | None:
-    """Return a rejection unless the reservation can supply every member of the request."""
-    subject = str(queued.reservation_id)
-    reservation = state.reservations.by_id.get(queued.reservation_id)
-    if reservation is None:
-        return Rejection(rejections.UNKNOWN_RESERVATION, "reservation_id", subject)
-    if reservation.event.principal != queued.principal:
+def plan_draw(state: State, queued: Queued, demand: Demand) -> list[int] | Rejection:
+    """Return the reservation ID for every member of a request that names one, or a rejection."""
+    subject, group = str(queued.reservation_id), state.reservations.resolve(queued.reservation_id)
+    if not group:
+        is_unbooked = queued.reservation_id in state.templates.by_id
+        code = rejections.RESERVATION_NOT_OPEN if is_unbooked else rejections.UNKNOWN_RESERVATION
+        return Rejection(code, "reservation_id", subject)
+    booking = group[0].event
+    if booking.principal != queued.principal and not any(
+        name in booking.shared_with for name in state.tenant_names(queued.agent_type)
+    ):
         return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {subject}")
+    if len(group) == 1:
+        rejection = _check_draw(state, group[0], queued, demand)
+        return rejection or [booking.reservation_id] * queued.count
+    ids = assign_members(state, group, queued, demand, queued.count)
+    if len(ids) == queued.count:
+        return check_group_quota(state, group, queued, demand, queued.count) or ids
+    roomiest = max(group, key=lambda each: _count_remaining(each, demand))
+    numbers = (("members", queued.count), ("members_possible", len(ids)))
+    return _check_draw(state, roomiest, replace(queued, count=1), demand) or Rejection(
+        rejections.RESERVATION_EXHAUSTED, "count", subject, numbers
+    )
+
+
+def assign_members(
+    state: State, group: list[Reservation], queued: Queued, demand: Demand, members: int
+) -> list[int]:
+    """Return a reservation ID for as many of `members` as fit, filling the nodes in order."""
+    if demand.node_parts and (demand.spec.has_topology_rules or demand.spec.gang_layout):
+        return _assign_by_placement(state, group, queued, demand, members)
+    ids: list[int] = []
+    for reservation in work.counted(group, 5):
+        count = _count_available(state, reservation, demand, members - len(ids))
+        ids += [reservation.event.reservation_id] * count
+    return ids
+
+
+def _assign_by_placement(
+    state: State, group: list[Reservation], queued: Queued, demand: Demand, members: int
+) -> list[int]:
+    """Apply topology rules and gang layouts to a fleet that has only the group's room."""
+    fleet, capacity, by_row = state.fleet, FreeCapacity(state).copy(), {}
+    capacity.planned_starts = None
+    capacity.free[:] = 0
+    capacity.device_free = np.where(fleet.model_mask(()), DEVICE_UNITS, 0)
+    for reservation in work.counted(group):
+        if count := _count_available(state, reservation, demand, members):
+            row = fleet.row(reservation.event.node_id)
+            by_row[row] = reservation.event.reservation_id
+            for column, amount in demand.node_parts:
+                capacity.free[row, column] = amount * count
+    layout = demand.spec.gang_layout if queued.gang else GANG_ANY
+    spec = replace(demand.spec, scorers=(), gang_layout=layout)
+    on_nodes = replace(demand, provider_parts=(), policy=FIRST_FIT, spec=spec, throttleable=False)
+    minimum = (demand.spec.gang_min or members) if queued.gang else 1
+    placements = place_gang(state, capacity, on_nodes, members, minimum, 0)
+    return [by_row[placement.node] for placement in placements or ()]
+
+
+def _count_remaining(reservation: Reservation, demand: Demand) -> int:
+    return min(reservation.remaining.get(kind, 0) // amount for kind, amount in demand.resources)
+
+
+def _count_available(state: State, reservation: Reservation, demand: Demand, most: int) -> int:
+    """Count the members, up to `most`, that one reservation can supply now."""
+
+    def is_blocked(count: int) -> bool:
+        work.spend(20 + 20 * count * bool(demand.gpu))
+        return bool(
+            _check_available(state, reservation, demand, count)
+            or _check_rows(state, reservation, demand, count)
+        )
+
+    counts = range(1, min(_count_remaining(reservation, demand), most) + 1)
+    return bisect_left(counts, x=True, key=is_blocked)
+
+
+def members_when_undrawn(state: State, group: list[Reservation], demand: Demand) -> int:
+    """Count the members that a group could supply if nothing were drawn from it."""
+    members = 0
+    for reservation in work.counted(group, 10):
+        booking = reservation.event
+        reserved = dict(booking.demand)
+        count = min(reserved.get(kind, 0) // amount for kind, amount in demand.resources)
+        if count and reservation.open and booking.reservation_id not in state.reservations.at_risk:
+            is_allowed = _check_suppliers(state, reservation, demand) is None
+            members += count if is_allowed and _has_models(state, reservation, demand) else 0
+    return members
+
+
+def _has_models(state: State, reservation: Reservation, demand: Demand) -> bool:
+    if not demand.gpu:
+        return True
+    models = state.fleet.model_mask(demand.models)[state.fleet.row(reservation.event.node_id)]
+    units = sum(units for device, units in reservation.event.devices if models[int(device)])
+    return units >= demand.gpu
+
+
+def check_group_quota(
+    state: State, group: list[Reservation], queued: Queued, demand: Demand, members: int
+) -> Rejection | None:
+    """Check the quota rules that a reservation does not set aside."""
+    queued = replace(queued, count=members)
+    return _check_counts(state, group[0], queued) or _check_rate_budgets(
+        state, group[0], queued, demand
+    )
+
+
+def _check_draw(
+    state: State, reservation: Reservation, queued: Queued, demand: Demand
+) -> Rejection | None:
+    """Return a rejection unless one reservation can supply every member of the request."""
+    subject = str(queued.reservation_id)
     if not reservation.open:
         window = (("start_ms", reservation.event.start_ms), ("end_ms", reservation.event.end_ms))
         return Rejection(rejections.RESERVATION_NOT_OPEN, "reservation_id", subject, window)
@@ -47,8 +158,7 @@ def check_draw(state: State, queued: Queued, demand: Demand) -> Rejection | None
     return (
         _check_available(state, reservation, demand, queued.count)
         or _check_rows(state, reservation, demand, queued.count)
-        or _check_counts(state, reservation, queued)
-        or _check_rate_budgets(state, reservation, queued, demand)
+        or check_group_quota(state, [reservation], queued, demand, queued.count)
     )
 
 
@@ -86,6 +196,9 @@ def _check_available(
         row = state.fleet.row(reservation.supplier(kind))
         if row < 0:
             failed = state.reservations.at_risk[reservation_id].node_id
+            if not failed:
+                pool = reservation.event.pool
+                return Rejection(rejections.RESERVATION_AT_RISK, "pool", pool, numbers)
             return Rejection(rejections.RESERVATION_AT_RISK, "reservation_id", failed, numbers)
         vacant = matrix.capacity.item(row, column) - matrix.used.item(row, column)
         if min(vacant, reservation.held[kind]) < amount * count:
@@ -113,26 +226,38 @@ def _check_rate_budgets(
         return None
     until_ms = booking.end_ms
     if queued.duration_ms:
-        until_ms = min(until_ms, state.now_ms + queued.duration_ms)
+        until_ms = min(reservation.until_ms, state.now_ms + queued.duration_ms)
     charge = checks.Charge(booking.agent_type, queued.agent_id, parts, queued.count, until_ms)
     chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
     shortfall = next(checks.check_budgets(state, charge, chain), None)
     return checks.to_rejection(state, shortfall) if shortfall else None
 
 
-def _check_rows(
-    state: State, reservation: Reservation, demand: Demand, count: int
-) -> Rejection | None:
-    """Check the constraints, node states and devices of a reservation with enough left."""
-    node = state.fleet.row(reservation.event.node_id)
-    if demand.node_parts and not state.fleet.constraint_mask(demand.constraints)[node]:
+def _check_suppliers(state: State, reservation: Reservation, demand: Demand) -> Rejection | None:
+    """Check the constraints, pools and states of the suppliers of the requested kinds."""
+    fleet, node = state.fleet, state.fleet.row(reservation.event.node_id)
+    has_pools = state.rules_version >= RULES_2
+    constraints = demand.constraints_and_pool if has_pools else demand.constraints
+    if demand.node_parts and not fleet.constraint_mask(constraints)[node]:
         column, amount = demand.node_parts[0]
         return constraint_rejection(state, column, amount, largest=0, matching=0)
     for column, _ in demand.parts:
         supplier = reservation.supplier(state.kinds.names[column])
-        if state.fleet.states[state.fleet.row(supplier)] not in SERVING_STATES:
+        row = fleet.row(supplier)
+        if fleet.states[row] not in SERVING_STATES:
             # Lost and draining nodes accept no new allocations.
             return Rejection(rejections.NODE_STATE, "reservation_id", supplier)
+        if not fleet.access_mask(demand.admitted)[row]:
+            return Rejection(rejections.POOL_DEDICATED, "pool", fleet.pool(row))
+    return None
+
+
+def _check_rows(
+    state: State, reservation: Reservation, demand: Demand, count: int
+) -> Rejection | None:
+    """Check the suppliers and devices of a reservation with enough left."""
+    if rejection := _check_suppliers(state, reservation, demand):
+        return rejection
     if demand.gpu and not _devices_suffice(state, reservation, demand, count):
         subject = str(reservation.event.reservation_id)
         numbers = (("asked.gpu", demand.gpu), ("left.gpu", reservation.remaining.get("gpu", 0)))

@@ -148,7 +148,7 @@ class QuotaForecast:
             amounts = np.where(columns["kinds"][rows] == column, columns["amounts"][rows], 0)
             np.add.at(totals, columns["quota"][rows], amounts.sum(axis=1))
             for each in () if agent else state.reservations.by_id.values():
-                if each.open and each.event.end_ms <= self._at_ms:
+                if each.open and each.until_ms <= self._at_ms:
                     amount = dict(each.event.demand).get(state.kinds.names[column], 0)
                     totals[state.quotas.row(each.event.agent_type)] += amount
         return {leaf: totals.item(leaf) for leaf in np.flatnonzero(totals).tolist()}

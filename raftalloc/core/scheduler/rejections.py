@@ -5,6 +5,7 @@ The rejection's field names the cause. `model.rejections` formats the message.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from dataclasses import replace
 
 import numpy as np
@@ -13,9 +14,15 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.filters import feasible_nodes, max_members_when_empty
+from raftalloc.core.placement.filters import feasible_nodes, matching_nodes, max_members_when_empty
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.gang import members_per_node, place_gang
+from raftalloc.core.placement.pools import (
+    matching_templates,
+    pool_nodes,
+    ready_providers,
+    usable_providers,
+)
 from raftalloc.core.placement.pressure import throttling_applies
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.state.fleet import Mask
@@ -44,27 +51,30 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
         gpu_models      no node has enough matching devices
         count           one member fits, but not the gang
         resources       no single node has every kind
+
+    The code is `POOL_DEDICATED` instead if the demand would fit in another tenant's pool.
     """
     fleet = state.fleet
-    candidates = fleet.is_node & fleet.constraint_mask(demand.constraints_and_pool)
-    matching = np.flatnonzero(
-        candidates & (fleet.count_untolerated_taints(demand.spec.tolerations) == 0)
-    )
-    if demand.node_parts and not len(matching):
-        rejection = _check_pool_and_taints(state, demand, candidates)
+    if pool := _dedicated_pool_in_the_way(state, demand, members):
+        return Rejection(rejections.POOL_DEDICATED, "pool", pool)
+    matching = np.flatnonzero(matching_nodes(state, demand))
+    templates = matching_templates(state, demand)
+    if demand.node_parts and not len(matching) and not templates:
+        rejection = _check_pool_and_taints(state, demand)
         if rejection is not None:
             return rejection
-    providers = np.array(fleet.providers(), np.int64)
     for column, amount in demand.parts:
         on_node = (column, amount) in demand.node_parts
-        rows = matching if on_node else providers
+        rows = matching if on_node else np.array(usable_providers(state, demand, column), np.int64)
         largest = int(fleet.matrix.capacity[rows, column].max(initial=0))
+        for template in templates:
+            largest = max(largest, state.kinds.columns(template.capacity).get(column, 0))
         if largest >= amount:
             continue
         node_totals = fleet.matrix.capacity[np.flatnonzero(fleet.is_node), column]
         if on_node and int(node_totals.max(initial=0)) >= amount:
             return constraint_rejection(
-                state, column, amount, largest=largest, matching=len(matching)
+                state, column, amount, largest=largest, matching=len(matching) + len(templates)
             )
         kind = state.kinds.names[column]
         numbers = ((f"asked.{kind}", amount), (f"largest.{kind}", largest))
@@ -86,11 +96,29 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
     )
 
 
-def _check_pool_and_taints(state: State, demand: Demand, candidates: Mask) -> Rejection | None:
+def _dedicated_pool_in_the_way(state: State, demand: Demand, members: int) -> str:
+    """Return a closed pool that the demand names, or that it needs in order to fit."""
+    pools = state.pools.by_name.values() if state.pools.by_tenant else ()
+    closed = [each.name for each in pools if each.dedicated_to and each.name not in demand.admitted]
+    if demand.spec.pool in closed:
+        return demand.spec.pool
+
+    def fits_with(count: int) -> bool:
+        admitted = tuple(sorted((*demand.admitted, *closed[:count])))
+        return max_members_when_empty(state, replace(demand, admitted=admitted)) >= members
+
+    needed = bisect_left(range(len(closed) + 1), x=True, lo=1, key=fits_with)
+    return closed[needed - 1] if needed <= len(closed) else ""
+
+
+def _check_pool_and_taints(state: State, demand: Demand) -> Rejection | None:
     """Return `UNSATISFIABLE` if the pool is empty or taints exclude every matching node."""
     fleet, pool = state.fleet, demand.spec.pool
+    candidates = fleet.is_node & fleet.constraint_mask(demand.constraints_and_pool)
+    candidates &= fleet.access_mask(demand.admitted)
     numbers = (("nodes_matching", int(candidates.sum())),)
-    if pool and not np.any(fleet.is_node & fleet.constraint_mask(demand.constraints_and_pool[-1:])):
+    is_elastic = any(each.name == pool and each.max_nodes for each in state.pools.elastic())
+    if pool and not is_elastic and not pool_nodes(state, pool):
         return Rejection(rejections.UNSATISFIABLE, "pool", pool, numbers)
     if candidates.any():
         return Rejection(rejections.UNSATISFIABLE, "tolerations", "", numbers)
@@ -132,10 +160,11 @@ def capacity_rejection(
         else eligible_nodes(state, demand) & allowed_nodes
     )
     nodes = np.flatnonzero(ready)
-    providers = np.array([r for r in fleet.providers() if fleet.is_ready[r]], np.int64)
     counts = (("members", members), ("nodes_ready", len(nodes)))
     for column, amount in demand.parts:
-        rows = nodes if (column, amount) in demand.node_parts else providers
+        rows = nodes
+        if (column, amount) in demand.provider_parts:
+            rows = np.array(ready_providers(state, demand, column), np.int64)
         free = fleet.matrix.free[rows, column]
         if int(free.max(initial=0)) >= amount:
             continue
@@ -155,7 +184,7 @@ def capacity_rejection(
     throttled = find_throttled_node(state, demand, members, allowed_nodes)
     if throttled >= 0:
         return throttled_rejection(state, throttled)
-    feasible_count = len(providers)
+    feasible_count = int(fleet.is_ready[list(fleet.providers())].sum())
     if demand.node_parts:
         feasible_count = int((feasible_nodes(state, FreeCapacity(state), demand) & ready).sum())
     field = "count" if members > 1 else "duration_ms"

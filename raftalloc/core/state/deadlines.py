@@ -33,6 +33,8 @@ RATE_HEALTH = 15
 RATE_SWEEP = 16
 RESERVATION_CHECK = 17
 LOST_NODE = 18
+RESERVATION_IDLE = 19
+POOL_EVICTION = 20
 
 IMMEDIATELY = 1
 """A deadline that has always passed, for work that must precede all other timers."""

@@ -12,7 +12,7 @@ a time.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -24,6 +24,7 @@ from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import LOST, READY, NodeRegistered, NodeThrottled
 from raftalloc.core.model.placement_spec import Toleration
+from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX, Vector
 from raftalloc.core.state.allocations import unpack_devices
 from raftalloc.core.state.matrix import Column, Matrix, exact_sum
@@ -79,7 +80,10 @@ class Fleet:
         self._providers: list[int] = []
         self._constraint_masks: dict[tuple[Constraint, ...], Mask] = {}
         self._model_masks: dict[tuple[str, ...], Mask] = {}
-        self._eligible_masks: dict[tuple[tuple[Constraint, ...], tuple[Toleration, ...]], Mask] = {}
+        self._eligible_masks: dict[Hashable, Mask] = {}
+        self._members: dict[str, dict[int, None]] = {}
+        self._dedicated: dict[str, None] = {}
+        self._access_masks: dict[tuple[str, ...], Mask] = {}
         self._unthrottled_mask: tuple[Mask, Mask] | None = None
         self._tainted: dict[bool, dict[int, None]] = {False: {}, True: {}}
         self._taint_counts: dict[tuple[bool, tuple[Toleration, ...]], Column] = {}
@@ -130,19 +134,55 @@ class Fleet:
         return mask
 
     def eligible_mask(
-        self, constraints: tuple[Constraint, ...], tolerations: tuple[Toleration, ...]
+        self,
+        constraints: tuple[Constraint, ...],
+        tolerations: tuple[Toleration, ...],
+        admitted: tuple[str, ...] = (),
     ) -> Mask:
-        """Return a read-only (rows,) mask of ready, matching nodes with no untolerated taint."""
-        mask = self._eligible_masks.get((constraints, tolerations))
+        """Return a read-only (rows,) mask of ready, matching nodes with no untolerated taint.
+
+        Of the dedicated pools, it includes only those in `admitted`.
+        """
+        mask = self._eligible_masks.get((constraints, tolerations, admitted))
         if mask is None:
             if len(self._eligible_masks) >= _MASKS_MAX:
                 self._eligible_masks.clear()
             mask = self.is_node & self.is_ready & (self.count_untolerated_taints(tolerations) == 0)
             if constraints:
                 mask &= self.constraint_mask(constraints)
+            if self._dedicated:
+                mask &= self.access_mask(admitted)
             mask.flags.writeable = False
-            self._eligible_masks[constraints, tolerations] = mask
+            self._eligible_masks[constraints, tolerations, admitted] = mask
         return mask
+
+    def access_mask(self, admitted: tuple[str, ...]) -> Mask:
+        """Return a (rows,) mask without the members of dedicated pools other than `admitted`."""
+        mask = self._access_masks.get(admitted)
+        if mask is None:
+            if len(self._access_masks) >= _MASKS_MAX:
+                self._access_masks.clear()
+            mask = self._access_masks[admitted] = np.ones(len(self.is_node), np.bool_)
+            for pool in self._dedicated:
+                if pool not in admitted:
+                    mask[list(self.members(pool))] = False
+        return mask
+
+    def pool(self, row: int) -> str:
+        """Return the name of a row's pool, or an empty string."""
+        return self._attributes[row].get(POOL_ATTRIBUTE, "")
+
+    def members(self, pool: str) -> Collection[int]:
+        """Return the rows of a pool's nodes and providers, in unspecified order."""
+        return self._members.get(pool, ())
+
+    def pool_names(self) -> list[str]:
+        """Return the sorted names of the pools that have members."""
+        return sorted(self._members)
+
+    def is_model_among(self, model: str, models: tuple[str, ...]) -> bool:
+        """Return whether a GPU model is acceptable. Empty `models` accept any."""
+        return not models or self._model_key(model) in map(self._model_key, models)
 
     def unthrottled_mask(self) -> Mask:
         """Return a cached, read-only (rows,) mask of ready, untainted and unthrottled nodes."""
@@ -213,7 +253,7 @@ class Fleet:
         self._ensure_size(max(len(self.ids), row + 1), kinds, len(event.devices))
         self._update_totals(row, -1)
         self.registered[row] = event
-        self._attributes[row] = dict(event.attributes)
+        self._set_attributes(row, dict(event.attributes))
         self.is_node[row] = not event.provider
         self.serial[row] = self.serials[row]
         self.is_ready[row] = self.states[row] == READY
@@ -222,6 +262,14 @@ class Fleet:
         self._update_device_free(row)
         self._update_masks(row)
         return row
+
+    def set_dedicated(self, pool: str, *, is_dedicated: bool) -> None:
+        if is_dedicated:
+            self._dedicated[pool] = None
+        else:
+            self._dedicated.pop(pool, None)
+        self._access_masks.clear()
+        self._eligible_masks.clear()
 
     def set_state(self, row: int, state: int, deadline_ms: int) -> None:
         """Set a row's state and drain deadline, cancelling any drain retry."""
@@ -254,7 +302,8 @@ class Fleet:
         else:
             self.node_count -= 1
         self._update_totals(row, -1)
-        self.ids[row], self.registered[row], self._attributes[row] = "", None, {}
+        self.ids[row], self.registered[row] = "", None
+        self._set_attributes(row, {})
         self.states[row] = self.deadlines_ms[row] = self.serials[row] = 0
         self.serial[row] = 0
         self.is_node[row] = self.is_ready[row] = False
@@ -293,7 +342,9 @@ class Fleet:
         self.deadlines_ms, self.serials = deadlines_ms, serials
         self.allocations = array("q", bytes(8 * rows))
         self.ids = [event.node_id if event else "" for event in registered]
-        self._attributes = [dict(event.attributes) if event else {} for event in registered]
+        self._attributes = [{}] * rows
+        for row, event in enumerate(registered):
+            self._set_attributes(row, dict(event.attributes) if event else {})
         devices = np.array([len(event.devices) if event else 0 for event in registered], np.int64)
         self._ensure_size(rows, kinds, int(devices.max(initial=0)))
         self._rows = {event.node_id: row for row, event in enumerate(registered) if event}
@@ -314,6 +365,17 @@ class Fleet:
     def ensure_device_columns(self, devices: int) -> None:
         """Widen the GPU arrays to at least `devices` columns."""
         self._ensure_size(len(self.ids), 0, devices)
+
+    def _set_attributes(self, row: int, attributes: dict[str, str]) -> None:
+        if previous := self.pool(row):
+            del self._members[previous][row]
+            if not self._members[previous]:
+                del self._members[previous]
+        self._attributes[row] = attributes
+        if pool := self.pool(row):
+            self._members.setdefault(pool, {})[row] = None
+        if pool != previous:
+            self._access_masks.clear()
 
     def _registration(self, row: int) -> NodeRegistered:
         event = self.registered[row]
@@ -359,6 +421,7 @@ class Fleet:
             grown_row[:old_rows] = getattr(self, name)
             setattr(self, name, grown_row)
         self._eligible_masks.clear()
+        self._access_masks.clear()
         self._constraint_masks.clear()
         self._model_masks.clear()
         self._taint_counts.clear()
@@ -413,9 +476,8 @@ class Fleet:
     def _update_model_mask(self, mask: Mask, row: int, models: tuple[str, ...]) -> None:
         event = self.registered[row]
         mask[row] = False
-        wanted = [self._model_key(model) for model in models]
         for device, model in enumerate(event.devices if event else ()):
-            mask[row, device] = not models or self._model_key(model) in wanted
+            mask[row, device] = self.is_model_among(model, models)
 
 
 def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool:

@@ -4,12 +4,16 @@ A reservation is bound to suppliers and GPUs when it is created. While upcoming 
 but placement rejects grants that would still need that capacity when the window opens. Once open,
 its whole demand is held and only allocations that name the reservation can use it. When the window
 closes, those allocations end and the remainder is freed.
+
+A reservation of several nodes is a *group*: one `Reservation` per node, with consecutive IDs and the
+same window. Any other reservation is a group of one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from typing import TypeVar
 
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import (
@@ -19,10 +23,12 @@ from raftalloc.core.model.events import (
     ReservationMade,
     ReservationMoved,
 )
-from raftalloc.core.state.bookings import Booking, Bookings
+from raftalloc.core.state.bookings import FOREVER_MS, Booking, Bookings
+
+Key = TypeVar("Key")
 
 RESERVATIONS_MAX = 4096
-"""Maximum upcoming and open reservations, which bounds the work per decision."""
+"""Maximum upcoming and open reservations, counting each node, which bounds the work per decision."""
 DISTANT_MS = 600_000
 """A request without a duration may run until a reservation that is at least this far away."""
 SERVING_STATES = (READY, CORDONED)
@@ -51,6 +57,15 @@ class Reservation:
     held: dict[str, int] = field(default_factory=dict)
     check_ms: int = 0
 
+    @property
+    def until_ms(self) -> int:
+        """The end of its window, or `FOREVER_MS` for a standing reservation."""
+        return self.event.end_ms or FOREVER_MS
+
+    @property
+    def group_id(self) -> int:
+        return self.event.group_id or self.event.reservation_id
+
     def rank(self) -> tuple[int, int]:
         """Return a sort key that puts the highest priority first, then the oldest."""
         return -self.event.priority, self.event.reservation_id
@@ -72,12 +87,23 @@ class Reservation:
 
 
 class Reservations:
-    """Upcoming and open reservations by ID."""
+    """Upcoming and open reservations by ID.
+
+    Attributes:
+        idle_since_ms: When each open group with an idle timeout last had no draws, while it has none.
+        shared: The open reservations that each quota subtree may draw from. Derived.
+        has_sharing_changed: Whether pending requests must be offered those again. Derived.
+    """
 
     def __init__(self, to_bookings: Callable[[Reservation], list[Booking]]) -> None:
         self.by_id: dict[int, Reservation] = {}
         self.bookings = Bookings()
         self.at_risk: dict[int, ReservationAtRisk] = {}
+        self.idle_since_ms: dict[int, int] = {}
+        self.shared: dict[str, dict[int, None]] = {}
+        self.has_sharing_changed = True
+        self._groups: dict[int, dict[int, None]] = {}
+        self._by_template: dict[int, dict[int, None]] = {}
         self._to_bookings = to_bookings
         self._upcoming_by_supplier: dict[str, dict[int, None]] = {}
         self._open_by_supplier: dict[str, dict[int, None]] = {}
@@ -87,6 +113,9 @@ class Reservations:
         """Add an upcoming reservation."""
         reservation = Reservation(event, index, open=False, remaining={}, devices={})
         self.by_id[event.reservation_id] = reservation
+        self._groups.setdefault(reservation.group_id, {})[event.reservation_id] = None
+        if event.template_id:
+            self._by_template.setdefault(event.template_id, {})[reservation.group_id] = None
         self._link(reservation)
         return reservation
 
@@ -122,11 +151,45 @@ class Reservations:
         reservation.held = dict(reservation.event.demand)
         reservation.devices = {int(device): amount for device, amount in reservation.event.devices}
         self._link(reservation)
+        for tenant in reservation.event.shared_with:
+            self.shared.setdefault(tenant, {})[reservation_id] = None
         return reservation
 
     def remove(self, reservation_id: int) -> None:
-        self._unlink(self.by_id.pop(reservation_id))
+        reservation = self.by_id.pop(reservation_id)
+        self._unlink(reservation)
         self.at_risk.pop(reservation_id, None)
+        for tenant in reservation.event.shared_with:
+            _discard(self.shared, tenant, reservation_id)
+        _discard(self._groups, reservation.group_id, reservation_id)
+        if reservation.group_id not in self._groups:
+            self.idle_since_ms.pop(reservation.group_id, None)
+            _discard(self._by_template, reservation.event.template_id, reservation.group_id)
+
+    def group(self, group_id: int) -> list[Reservation]:
+        """Return the reservations of a group, in ID order."""
+        return [self.by_id[each] for each in self._groups.get(group_id, ())]
+
+    def group_ids(self) -> list[int]:
+        return sorted(self._groups)
+
+    def booked_by(self, template_id: int) -> list[list[Reservation]]:
+        """Return the groups that a recurring or conditional reservation has booked, by start."""
+        groups = map(self.group, self._by_template.get(template_id, ()))
+        return sorted(groups, key=lambda group: _by_start(group[0]))
+
+    def resolve(self, reservation_id: int) -> list[Reservation]:
+        """Return the group that an ID stands for. For a template, that is its first booking."""
+        if reservation_id in self.by_id:
+            return self.group(self.by_id[reservation_id].group_id)
+        return next(iter(self.booked_by(reservation_id)), [])
+
+    def idle_deadline_ms(self, group_id: int) -> int:
+        """Return when an unused group ends, or 0. One that is at risk cannot be blamed for it."""
+        group = self.group(group_id) if group_id in self.idle_since_ms else []
+        if not group or any(each.event.reservation_id in self.at_risk for each in group):
+            return 0
+        return self.idle_since_ms[group_id] + group[0].event.idle_ms
 
     def cutoffs_ms(self, now_ms: int) -> Column:
         """Return the ends that may be imposed on a request without a duration, earliest first."""
@@ -179,10 +242,15 @@ class Reservations:
         index = self._open_by_supplier if reservation.open else self._upcoming_by_supplier
         self._upcoming_count -= not reservation.open
         for supplier in reservation.supplier_ids():
-            del index[supplier][reservation_id]
-            if not index[supplier]:
-                del index[supplier]
+            _discard(index, supplier, reservation_id)
         self.bookings.replace(reservation_id, ())
+
+
+def _discard(index: dict[Key, dict[int, None]], key: Key, value: int) -> None:
+    values = index.get(key, {})
+    values.pop(value, None)
+    if not values:
+        index.pop(key, None)
 
 
 def _by_start(reservation: Reservation) -> tuple[int, int]:

@@ -36,8 +36,10 @@ from raftalloc.core.state.fleet import Fleet
 from raftalloc.core.state.kinds import Kinds
 from raftalloc.core.state.node_load import exceeded_thresholds
 from raftalloc.core.state.planned_starts import PlannedStarts
+from raftalloc.core.state.pools import Pools
 from raftalloc.core.state.queue import Queue
 from raftalloc.core.state.quotas import Quotas
+from raftalloc.core.state.reservation_templates import Templates
 from raftalloc.core.state.reservations import Reservation, Reservations
 from raftalloc.core.state.sessions import Sessions
 from raftalloc.core.state.shares import ShareCache
@@ -108,6 +110,8 @@ class State:
         self.allocations = AllocationTable()
         self.queue = Queue()
         self.reservations = Reservations(self._to_bookings)
+        self.templates = Templates()
+        self.pools = Pools()
         self.sessions = Sessions()
         self.demand_mix = DemandMix()
         self.label_index = LabelIndex()
@@ -144,7 +148,39 @@ class State:
         parts += [(row_of(event.node_id), ~int(device), units) for device, units in event.devices]
         owner = event.reservation_id, event.priority, self.quotas.row(event.agent_type)
         start_ms = 0 if reservation.open else max(event.start_ms, 1)
-        return [Booking(*owner, *part, start_ms, event.end_ms) for part in parts]
+        return [Booking(*owner, *part, start_ms, reservation.until_ms) for part in parts]
+
+    def tenant_names(self, agent_type: str) -> list[str]:
+        """Return an agent type, which may have no quota yet, and the quotas above it."""
+        chain = self.quotas.chain(self.quotas.charged_row(agent_type))
+        return list(dict.fromkeys((agent_type, *(self.quotas.names[row] for row in chain))))
+
+    def admitted_pools(self, agent_type: str) -> tuple[str, ...]:
+        """Return the sorted names of the dedicated pools that an agent type may use."""
+        by_tenant = self.pools.by_tenant
+        if not by_tenant:
+            return ()
+        names = self.tenant_names(agent_type)
+        return tuple(sorted({pool: None for name in names for pool in by_tenant.get(name, ())}))
+
+    def may_use(self, agent_type: str, row: int) -> bool:
+        """Return whether the pool of a fleet row is open to an agent type."""
+        return not self.pools.by_tenant or bool(
+            self.fleet.access_mask(self.admitted_pools(agent_type))[row]
+        )
+
+    def shares_reservation(self, agent_type: str) -> bool:
+        """Return whether an agent type's requests may draw from an open reservation unasked."""
+        shared = self.reservations.shared
+        return bool(shared) and any(name in shared for name in self.tenant_names(agent_type))
+
+    @property
+    def is_sharing_due(self) -> bool:
+        """Whether `settle` must offer shared reservations to the pending requests."""
+        reservations = self.reservations
+        return bool(
+            reservations.shared and self.queue.requests and reservations.has_sharing_changed
+        )
 
     def is_uncharged(self, row: int) -> bool:
         """Return whether an allocation is a replacement whose original still bears the charge."""
@@ -196,6 +232,9 @@ class State:
             return self.quotas.deadline_ms(str(subject), burst=timer_type == deadlines.BURST)
         if timer_type == deadlines.ADJUSTMENT:
             return self.quotas.adjustments.deadline_ms(self.quotas.row(str(subject)))
+        if timer_type == deadlines.POOL_EVICTION:
+            eviction = self.pools.evictions.get(str(subject))
+            return eviction.retry_ms if eviction else 0
         if isinstance(subject, str):
             return self._node_deadline(timer_type, self.fleet.row(subject))
         if timer_type in (deadlines.WAIT, deadlines.AGE, deadlines.VICTIM_SEARCH):
@@ -203,9 +242,12 @@ class State:
         if timer_type == deadlines.DELEGATION:
             delegation = self.delegations.by_id.get(subject)
             return delegation.event.expires_ms if delegation and not delegation.closed else 0
+        if timer_type == deadlines.RESERVATION_IDLE:
+            return self.reservations.idle_deadline_ms(subject)
         reservation = self.reservations.by_id.get(subject)
         if reservation is None:
-            return 0
+            template = self.templates.by_id.get(subject)
+            return template.check_ms if template else 0
         if timer_type == deadlines.RESERVATION_CHECK:
             return reservation.check_ms
         if timer_type == deadlines.RESERVATION_END:
@@ -312,6 +354,13 @@ class State:
             push(reservation.check_ms, deadlines.RESERVATION_CHECK, subject_id)
             if not reservation.open:
                 push(reservation.event.start_ms, deadlines.RESERVATION_START, subject_id)
+        for subject_id in self.reservations.idle_since_ms:
+            deadline_ms = self.reservations.idle_deadline_ms(subject_id)
+            push(deadline_ms, deadlines.RESERVATION_IDLE, subject_id)
+        for subject_id, template in self.templates.by_id.items():
+            push(template.check_ms, deadlines.RESERVATION_CHECK, subject_id)
+        for eviction in self.pools.evictions.values():
+            push(eviction.retry_ms, deadlines.POOL_EVICTION, eviction.node_id)
         for subject_id, delegation in self.delegations.by_id.items():
             expires_ms = 0 if delegation.closed else delegation.event.expires_ms
             push(expires_ms, deadlines.DELEGATION, subject_id)

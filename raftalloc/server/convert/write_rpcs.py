@@ -20,6 +20,7 @@ from raftalloc.api.v1 import (
     throttle_pb2,
 )
 from raftalloc.core.model import commands
+from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query import views
 from raftalloc.server import validation
 from raftalloc.server.convert import quotas, requests, responses, throttle_requests
@@ -66,7 +67,7 @@ def _cancel_response(
 def _reserve_response(
     request: reservations_pb2.ReserveRequest, outcome: Outcome, state: State
 ) -> reservations_pb2.ReserveResponse:
-    found = views.reservation(state, outcome.subject)
+    found = reservation_views.reservation(state, outcome.subject)
     if found is not None:
         return reservations_pb2.ReserveResponse(reservation=responses.reservation_to_proto(found))
     # This is a retry, and the reservation has ended since the first attempt.

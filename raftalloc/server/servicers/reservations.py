@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import reservations_pb2
 from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.query import views
+from raftalloc.core.query import reservations as reservation_views
 from raftalloc.server import validation
 from raftalloc.server.convert import requests, responses
 from raftalloc.server.status import rejection_to_error
@@ -31,7 +31,7 @@ class ReservationsServicer:
         """Return a booked or open reservation."""
         requests.reject_unknown_fields(request)
         reservation_id = validation.required_id("id", request.id)
-        found = views.reservation(self._engine.state, reservation_id)
+        found = reservation_views.reservation(self._engine.state, reservation_id)
         if found is None:
             raise rejection_to_error(
                 Rejection(rejections.UNKNOWN_RESERVATION, "id", str(reservation_id))
@@ -46,7 +46,7 @@ class ReservationsServicer:
         """List booked and open reservations."""
         requests.reject_unknown_fields(request)
         workflow_id = validation.optional_name("workflow_id", request.workflow_id)
-        found = views.reservations(self._engine.state, workflow_id=workflow_id)
+        found = reservation_views.reservations(self._engine.state, workflow_id=workflow_id)
         return reservations_pb2.ListReservationsResponse(
             reservations=[responses.reservation_to_proto(record) for record in found],
             index=self._engine.index,

@@ -23,7 +23,7 @@ from raftalloc.core.model.events import (
     ReservationMoved,
 )
 from raftalloc.core.model.quota_spec import Budget
-from raftalloc.core.query import views
+from raftalloc.core.query import reservations as reservation_views
 from tests.core.support.commands import allocate, node, provider, quota, reserve
 from tests.core.support.timed_cluster import MINUTE, TimedCluster, quota_with
 from tests.simulation.rng import Dice
@@ -75,7 +75,7 @@ def random_command(rng, state, now_ms):
             preemption=rng.choice(commands.PREEMPTIONS), lost_timeout_ms=rng.choice((0, STEP_MS))
         ),
     ]
-    for each in views.reservations(state):
+    for each in reservation_views.reservations(state):
         part = {kind: amount // rng.randint(1, 2) or 1 for kind, amount in each.demand}
         choices += [allocate(reservation_id=each.reservation_id, **part)] * 2 * each.open
     return rng.choice(choices)
@@ -105,7 +105,7 @@ def spare(state, supplier, kind, at_ms):
 
 def check_guarantee(cluster):
     state, fleet = cluster.state, cluster.state.fleet
-    for each in views.reservations(state):
+    for each in reservation_views.reservations(state):
         for (kind, _), supplier in zip(each.demand, each.suppliers, strict=True):
             if not supplier:
                 assert each.reservation_id in cluster.values(ReservationAtRisk, "reservation_id")

@@ -25,7 +25,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.quota_spec import Budget
 from raftalloc.core.model.records import DONE, GRANTED
-from raftalloc.core.query import views
+from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query.explain import explain
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve
 from tests.core.support.timed_cluster import DAY, HOUR, MINUTE, TimedCluster, quota_with
@@ -62,7 +62,7 @@ def test_reservation_moves_at_once_or_is_at_risk_until_a_node_appears(failure, h
     changes, reason = FAILURES[failure]
     cluster.run(*changes)
     assert cluster.values(ReservationAtRisk, "reason") == ([] if has_spare else [reason])
-    assert views.reservation(cluster.state, 1).node_id == ("n2" if has_spare else "")
+    assert reservation_views.reservation(cluster.state, 1).node_id == ("n2" if has_spare else "")
     cluster.now_ms = HOUR
     cluster.run(N2, allocate(cpu=8, gpu=1000, reservation_id=1))
     assert cluster.values(Granted, "node_id") == ["n2"]

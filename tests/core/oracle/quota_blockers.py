@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT
 from raftalloc.core.model.records import Quota
+from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query import views
 from raftalloc.core.state.root import State
 from tests.core.oracle.budgets import LONGEST_MS
@@ -39,7 +40,7 @@ class Tree:
         self.leaf = request.agent_type if request.agent_type in self.known else "default"
         self.chain = list(self.above(self.leaf))
         self.allocations = views.allocations(state, limit=1 << 30)
-        self.windows = {each.reservation_id: each for each in views.reservations(state)}
+        self.windows = {each.reservation_id: each for each in reservation_views.reservations(state)}
 
     def above(self, name: str) -> Iterator[str]:
         """A node and its ancestors."""

@@ -10,6 +10,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.query import agent_usage, views
+from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query.agent_usage import NO_RULE, AgentUsage
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import Talk, allocate, node, reserve
@@ -20,13 +21,13 @@ def naive(talk_state, under: str) -> dict[tuple[str, str], Counter[str]]:
     found: dict[tuple[str, str], Counter[str]] = {}
     below = {quota.name for quota in views.quotas(talk_state, with_implicit=True, under=under)}
     for one in views.allocations(talk_state, limit=1 << 30):
-        window = views.reservation(talk_state, one.reservation_id)
+        window = reservation_views.reservation(talk_state, one.reservation_id)
         charged = window.agent_type if window else one.agent_type
         if charged in below:
             held = found.setdefault((one.agent_id, charged), Counter())
             held.update(dict(one.demand))
             held[""] += 1
-    for window in views.reservations(talk_state):
+    for window in reservation_views.reservations(talk_state):
         if window.open and window.agent_type in below:
             held = found.setdefault((window.agent_id, window.agent_type), Counter())
             held.update(dict(window.remaining))

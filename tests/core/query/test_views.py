@@ -6,6 +6,7 @@ import pytest
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.records import EndedRecord, KindUse
+from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query import views
 from tests.core.support.commands import Talk, allocate, node, provider, quota, reserve, there
 
@@ -88,7 +89,7 @@ def test_what_is_not_there_is_none(talk):
     assert views.pending_request(state, 1) is None
     assert views.node(state, "n9") is None
     assert views.quota(state, "x") is None
-    assert views.reservation(state, 1) is None
+    assert reservation_views.reservation(state, 1) is None
     assert views.tombstone(state, 1) is None
 
 
@@ -129,10 +130,10 @@ def test_reservations_by_id_and_workflow():
     talk.ask(1000, reserve("r", cpu=2000, start_ms=1000, duration_ms=100, workflow_id="w1"))
     talk.ask(1000, reserve("s", cpu=1000, start_ms=5000, duration_ms=100, workflow_id="w2"))
     talk.ask(1001, allocate("r", cpu=500, reservation_id=1))
-    first, second = views.reservations(talk.state)
+    first, second = reservation_views.reservations(talk.state)
     assert (first.open, first.remaining) == (True, (("cpu", 1500),))
     assert (second.open, second.remaining) == (False, ())
-    assert views.reservations(talk.state, workflow_id="w2") == [second]
+    assert reservation_views.reservations(talk.state, workflow_id="w2") == [second]
 
 
 def test_ended_ids_are_remembered_with_their_reason(talk):

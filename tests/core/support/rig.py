@@ -20,6 +20,7 @@ from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.invariants import check
 from raftalloc.core.machine import ApplyResult, apply, fold, next_due_ms
 from raftalloc.core.model.commands import CommandEnvelope, Entry
+from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query import views
 from raftalloc.core.state.root import State
 from tests.core.oracle.audit import Audit
@@ -179,7 +180,7 @@ class Rig:
 
     def _windows_agree(self) -> None:
         world = self.audit.world
-        shown = views.reservations(self.state)
+        shown = reservation_views.reservations(self.state)
         assert [r.reservation_id for r in shown] == sorted(world.windows)
         for each in shown:
             window = world.windows[each.reservation_id]

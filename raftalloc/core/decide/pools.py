@@ -1,0 +1,127 @@
+"""Define and delete pools, and move nodes between them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import fields, replace
+
+from raftalloc.core import work
+from raftalloc.core.decide import evictions
+from raftalloc.core.decide.admin import define_kinds
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.guarantees import check_supplier
+from raftalloc.core.model import rejections
+from raftalloc.core.model.events import Event
+from raftalloc.core.model.pools import (
+    CREATE,
+    POOLS_MAX,
+    REMOVED,
+    DeletePool,
+    MoveNodes,
+    NodeMoved,
+    PoolDeleted,
+    PoolSet,
+    SetPool,
+    with_pool,
+)
+from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.state.root import State
+
+
+def set_pool(state: State, command: SetPool) -> Decision:
+    """Create or replace a pool. Running work stays; other tenants' reservations move out."""
+    existing = state.pools.by_name.get(command.name)
+    rejection = _check_change(state, command, existing)
+    if rejection is not None:
+        return rejection
+    rejection = yield from define_kinds(state, (kind for kind, _ in command.capacity), "template")
+    if rejection is not None:
+        return rejection
+    pool = PoolSet(**{field.name: getattr(command, field.name) for field in fields(command)})
+    if existing is None or existing != replace(pool, version=existing.version):
+        yield replace(pool, version=state.index)
+        for node_id in sorted(state.fleet.ids[row] for row in state.fleet.members(pool.name)):
+            yield from check_supplier(state, node_id)
+    return Outcome(DONE)
+
+
+def _check_change(state: State, command: SetPool, existing: PoolSet | None) -> Rejection | None:
+    if existing is None:
+        if command.version not in (CREATE, ANY_VERSION):
+            return Rejection(rejections.UNKNOWN_POOL, "name", command.name)
+        if len(state.pools.by_name) >= POOLS_MAX:
+            return Rejection(rejections.LIMIT_REACHED, "name", "pools", (("limit", POOLS_MAX),))
+        return None
+    if command.version == CREATE:
+        return Rejection(rejections.POOL_EXISTS, "name", command.name)
+    if command.version not in (ANY_VERSION, existing.version):
+        numbers = (("given", command.version), ("version", existing.version))
+        return Rejection(rejections.POOL_CHANGED, "version", command.name, numbers)
+    return None if command.capacity else _check_no_managed_nodes(state, command.name)
+
+
+def _check_no_managed_nodes(state: State, name: str) -> Rejection | None:
+    managed = len(state.pools.managed_in(name))
+    if managed:
+        return Rejection(rejections.POOL_IN_USE, "template", name, (("nodes", managed),))
+    return None
+
+
+def delete_pool(state: State, command: DeletePool) -> Decision:
+    """Delete a pool that has no members, and that no request or reservation names."""
+    name = command.name
+    nodes = len(state.fleet.members(name))
+    if name not in state.pools.by_name and not nodes:
+        return Rejection(rejections.UNKNOWN_POOL, "name", name)
+    if rejection := _check_no_managed_nodes(state, name):
+        return rejection
+    pending = work.counted(state.queue.requests.values(), 1)
+    requests = sum(each.queued.terms.pool == name for each in pending)
+    reservations = sum(each.event.pool == name for each in state.reservations.by_id.values())
+    reservations += sum(each.event.pool == name for each in state.templates.by_id.values())
+    if nodes or requests or reservations:
+        numbers = (("nodes", nodes), ("requests", requests), ("reservations", reservations))
+        return Rejection(rejections.POOL_IN_USE, "name", name, numbers)
+    yield PoolDeleted(name)
+    return Outcome(DONE)
+
+
+def move_nodes(state: State, command: MoveNodes) -> Decision:
+    """Move all nodes or none, then deal with the work that may not use their new pool."""
+    node_ids = list(dict.fromkeys(command.node_ids))
+    rejection = _check_move(state, node_ids, command.pool)
+    if rejection is not None:
+        return rejection
+    for node_id in node_ids:
+        yield from _relabel(state, node_id, command.pool)
+    # Reservations go first: they have first call on capacity, and their draws follow them.
+    for node_id in node_ids:
+        yield from check_supplier(state, node_id)
+    for node_id in node_ids:
+        yield from evictions.start(state, node_id, command.running, command.timeout_ms)
+    return Outcome(DONE, count=len(node_ids))
+
+
+def _check_move(state: State, node_ids: list[str], pool: str) -> Rejection | None:
+    if pool and pool not in state.pools.by_name and not state.fleet.members(pool):
+        return Rejection(rejections.UNKNOWN_POOL, "pool", pool)
+    for node_id in node_ids:
+        if state.fleet.row(node_id) < 0:
+            return Rejection(rejections.UNKNOWN_NODE, "node_ids", node_id)
+        if state.pools.is_retired(node_id):
+            return Rejection(rejections.NODE_STATE, "stage", node_id)
+    return None
+
+
+def _relabel(state: State, node_id: str, pool: str) -> Iterator[Event]:
+    row = state.fleet.row(node_id)
+    registered, previous = state.fleet.registered[row], state.fleet.pool(row)
+    assert registered is not None, "a known node is not registered"
+    if pool == previous:
+        return
+    if managed := state.pools.managed.get(node_id):
+        yield replace(managed, stage=REMOVED, deadline_ms=0, reason="MOVED")
+    yield NodeMoved(node_id, pool, previous)
+    yield replace(registered, attributes=with_pool(registered.attributes, pool))

@@ -1,0 +1,172 @@
+"""Define, extend, trigger and retry recurring and conditional reservations."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import fields
+from typing import Any, Final
+
+from raftalloc.core import work
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.guarantees import retry_delay_ms
+from raftalloc.core.decide.reservations import book, build_planner
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import Origin, Reserve
+from raftalloc.core.model.events import (
+    EXPIRED,
+    Event,
+    ReservationChecked,
+    ReservationDefined,
+    ReservationEnded,
+)
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.reservation_templates import (
+    ON_NAME,
+    ON_WORKFLOW_START,
+    TEMPLATES_MAX,
+    ExtendSeries,
+    FireTrigger,
+    ReservationNotBooked,
+    ReservationTriggered,
+    SeriesExtended,
+)
+from raftalloc.core.scheduler.admission import check_agent_type
+from raftalloc.core.state.reservation_templates import Template
+from raftalloc.core.state.root import State
+
+Events = Generator[Event, None, None]
+
+_COMMON_FIELDS: Final = tuple(
+    field.name for field in fields(Reserve) if hasattr(ReservationDefined, field.name)
+)
+
+
+def _common_values(record: Reserve | ReservationDefined) -> dict[str, Any]:
+    return {name: getattr(record, name) for name in _COMMON_FIELDS}
+
+
+def define_template(state: State, command: Reserve, origin: Origin) -> Decision:
+    """Create a recurring or conditional reservation, unless it could never be booked."""
+    if len(state.templates.by_id) >= TEMPLATES_MAX:
+        subject, limit = "recurring and conditional reservations", (("limit", TEMPLATES_MAX),)
+        return Rejection(rejections.LIMIT_REACHED, "workflow_id", subject, limit)
+    planner = build_planner(state, command)
+    if isinstance(planner, Rejection):
+        return planner
+    rejection = (
+        check_agent_type(state, command.agent_type)
+        or planner.check_satisfiable()
+        or planner.check_whole_quota()
+    )
+    if rejection is not None:
+        return rejection
+    reservation_id = state.next_id
+    yield ReservationDefined(
+        reservation_id=reservation_id,
+        principal=origin.principal,
+        expires_ms=state.now_ms + command.wait_ms if command.trigger else 0,
+        **_common_values(command),
+    )
+    return Outcome(DONE, reservation_id, 1)
+
+
+def extend_series(state: State, command: ExtendSeries) -> Decision:
+    """Book the occurrences that are new. A repeat, or one for a cancelled series, does nothing."""
+    template = state.templates.by_id.get(command.reservation_id)
+    if template is None or not template.event.cron:
+        return Outcome(DONE)
+    starts = [start_ms for start_ms in command.starts if start_ms > template.through_ms]
+    if starts:
+        yield SeriesExtended(command.reservation_id, starts[-1])
+        yield from _book_occurrences(state, template, starts)
+        yield from _set_timer(state, template)
+    return Outcome(DONE, command.reservation_id, len(starts))
+
+
+def fire_trigger(state: State, command: FireTrigger, origin: Origin) -> Decision:
+    """Fire every reservation that waits for a name, highest priority first."""
+    waiting = [
+        template
+        for template in work.counted(state.templates.by_id.values(), 1)
+        if (template.event.trigger, template.event.trigger_on) == (command.name, ON_NAME)
+        and not template.is_triggered
+    ]
+    if not waiting:
+        return Rejection(rejections.UNKNOWN_TRIGGER, "name", command.name)
+    waiting.sort(key=lambda template: -template.event.priority)
+    for template in waiting:
+        yield _build_triggered_event(template, origin.principal)
+        yield from check_template(state, template)
+    return Outcome(DONE, waiting[0].event.reservation_id, len(waiting))
+
+
+def check_template(state: State, template: Template) -> Events:
+    """Retry unbooked occurrences, or test, book or expire a conditional reservation."""
+    event = template.event
+    if event.cron:
+        yield from _book_occurrences(state, template, sorted(template.unbooked))
+    elif event.expires_ms <= state.now_ms:
+        yield ReservationEnded(event.reservation_id, EXPIRED, event.agent_id, event.workflow_id)
+    else:
+        if not template.is_triggered and _is_condition_met(state, template):
+            yield _build_triggered_event(template, "")
+        if template.is_triggered:
+            yield from _book(state, template, 0)
+    if event.reservation_id in state.templates.by_id:
+        yield from _set_timer(state, template)
+
+
+def _is_condition_met(state: State, template: Template) -> bool:
+    """A workflow starts with its first grant, and ends when it neither holds nor awaits any."""
+    event = template.event
+    if event.trigger_on == ON_NAME or not template.has_started:
+        return False
+    if event.trigger_on == ON_WORKFLOW_START:
+        return True
+    pending = work.counted(state.queue.requests.values(), 1)
+    return not state.templates.watched[event.trigger].live and not any(
+        each.queued.workflow_id == event.trigger for each in pending
+    )
+
+
+def _build_triggered_event(template: Template, principal: str) -> ReservationTriggered:
+    event = template.event
+    return ReservationTriggered(event.reservation_id, principal, event.agent_id, event.workflow_id)
+
+
+def _book_occurrences(state: State, template: Template, starts: list[int]) -> Events:
+    for start_ms in starts:
+        if start_ms + template.event.duration_ms > state.now_ms:
+            yield from _book(state, template, start_ms)
+
+
+def _book(state: State, template: Template, start_ms: int) -> Events:
+    """Book what is left of an occurrence or, if `start_ms` is 0, the earliest window."""
+    event = template.event
+    command = Reserve(**_common_values(event))
+    planner = build_planner(state, command)
+    assert not isinstance(planner, Rejection), "a reservation has an unknown resource kind"
+    end_ms = start_ms + event.duration_ms if start_ms else 0
+    plan = (
+        planner.at(max(start_ms, state.now_ms), end_ms)
+        if start_ms
+        else planner.earliest(state.now_ms)
+    )
+    if not isinstance(plan, Rejection):
+        yield from book(state, command, plan, event.principal, event.reservation_id)
+    elif template.unbooked.get(start_ms) != plan.code:
+        yield ReservationNotBooked(
+            event.reservation_id, start_ms, plan.code, event.agent_id, event.workflow_id
+        )
+
+
+def _set_timer(state: State, template: Template) -> Events:
+    event, now_ms = template.event, state.now_ms
+    times = [event.expires_ms] if event.expires_ms else []
+    for start_ms in template.unbooked:
+        retry_ms = now_ms + retry_delay_ms(state, start_ms or now_ms)
+        times.append(min(retry_ms, start_ms) if start_ms > now_ms else retry_ms)
+    next_ms = min(times, default=0)
+    if next_ms != template.check_ms:
+        yield ReservationChecked(event.reservation_id, next_ms)

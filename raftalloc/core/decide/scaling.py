@@ -1,0 +1,112 @@
+"""Order and retire the nodes of elastic pools.
+
+An order is in the log before any machine is created, and only the call that made it learns of it.
+A restart or failover can therefore lose an order, which then times out, but cannot repeat one.
+Deletion works the other way around: a node stays `REMOVING` until its removal is confirmed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from raftalloc.core import work
+from raftalloc.core.decide.admin import remove_node
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.guarantees import check_supplier
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import RemoveNode
+from raftalloc.core.model.events import AWAITING_NODE, DRAINING, NodeStateChanged
+from raftalloc.core.model.pools import (
+    ACTIVE,
+    IDLE,
+    ORDERED,
+    REMOVED,
+    REMOVING,
+    AbandonOrder,
+    ConfirmRemoval,
+    PoolNodeChanged,
+    PoolSet,
+    ScalePool,
+    ordered_node_id,
+)
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.scheduler.pool_sizes import PoolSize, compute_pool_sizes, is_in_use
+from raftalloc.core.state.root import State
+
+
+def scale_pool(state: State, command: ScalePool) -> Decision:
+    """Apply `plan_scaling`. The outcome names the first new order and counts them."""
+    pool = state.pools.by_name.get(command.name)
+    if pool is None or not pool.capacity:
+        return Rejection(rejections.UNKNOWN_POOL, "template" if pool else "name", command.name)
+    changes = plan_scaling(state, pool, compute_pool_sizes(state)[pool.name])
+    yield from changes
+    retired = [each.node_id for each in changes if each.stage == REMOVING]
+    retired = [node_id for node_id in retired if state.fleet.row(node_id) >= 0]
+    # Drain them all first, so that no reservation moves from one to another.
+    yield from (NodeStateChanged(node_id, DRAINING) for node_id in retired)
+    for node_id in retired:
+        yield from check_supplier(state, node_id, AWAITING_NODE)
+    orders = [each.order_id for each in changes if each.stage == ORDERED]
+    return Outcome(DONE, orders[0] if orders else 0, len(orders))
+
+
+def plan_scaling(state: State, pool: PoolSet, size: PoolSize) -> list[PoolNodeChanged]:
+    """Return the changes of stage that are due."""
+    changes = list(_review_nodes(state, pool, size))
+    count = min(size.desired - size.ready - size.ordered, pool.max_nodes - size.total)
+    first_id = state.next_id
+    while any(_is_taken(state, pool, first_id + offset) for offset in range(count)):
+        first_id += 1
+    deadline_ms = state.now_ms + pool.startup_ms
+    return changes + [
+        PoolNodeChanged(ordered_node_id(pool.name, each), pool.name, each, ORDERED, deadline_ms)
+        for each in range(first_id, first_id + count)
+    ]
+
+
+def _is_taken(state: State, pool: PoolSet, order_id: int) -> bool:
+    return state.fleet.row(ordered_node_id(pool.name, order_id)) >= 0
+
+
+def _review_nodes(state: State, pool: PoolSet, size: PoolSize) -> Iterator[PoolNodeChanged]:
+    """Abandon late orders, start and stop cooldowns, and retire nodes, newest first."""
+    fleet, surplus = state.fleet, 0 if size.needed else size.ready - size.desired
+    for node in work.counted(state.pools.managed_in(pool.name)[::-1], 10):
+        row, is_due = fleet.row(node.node_id), node.deadline_ms <= state.now_ms
+        if node.stage == ORDERED and is_due:
+            yield _retire(node, "TIMED_OUT")
+        elif node.stage == ACTIVE and not is_in_use(state, pool, row):
+            yield replace(node, stage=IDLE, deadline_ms=state.now_ms + pool.cooldown_ms)
+        elif node.stage == IDLE and is_in_use(state, pool, row):
+            yield replace(node, stage=ACTIVE, deadline_ms=0)
+        elif node.stage == IDLE and is_due and fleet.is_lost(row):
+            yield _retire(node, "LOST")
+        elif node.stage == IDLE and is_due and fleet.is_ready[row] and surplus > 0:
+            surplus -= 1
+            yield _retire(node, IDLE)
+
+
+def _retire(node: PoolNodeChanged, reason: str) -> PoolNodeChanged:
+    return replace(node, stage=REMOVING, deadline_ms=0, reason=reason)
+
+
+def abandon_order(state: State, command: AbandonOrder) -> Decision:
+    """Retire an order, unless its node has registered after all."""
+    node = state.pools.managed.get(command.node_id)
+    if node is None or node.stage != ORDERED:
+        return Outcome(DONE)
+    yield _retire(node, "FAILED")
+    return Outcome(DONE, count=1)
+
+
+def confirm_removal(state: State, command: ConfirmRemoval) -> Decision:
+    """Remove a retired node. For any other node, including one already removed, do nothing."""
+    if not state.pools.is_retired(command.node_id):
+        return Outcome(DONE)
+    if state.fleet.row(command.node_id) >= 0:
+        yield from remove_node(state, RemoveNode(command.node_id, force=True))
+    yield replace(state.pools.managed[command.node_id], stage=REMOVED)
+    return Outcome(DONE, count=1)

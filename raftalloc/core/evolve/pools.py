@@ -1,0 +1,67 @@
+"""Apply pool events."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from raftalloc.core.evolve import reservations
+from raftalloc.core.model.pools import (
+    NodeMoved,
+    PoolDeleted,
+    PoolEvent,
+    PoolEviction,
+    PoolNodeChanged,
+    PoolSet,
+)
+from raftalloc.core.state import deadlines
+from raftalloc.core.state.root import State
+
+
+def apply_pool_event(state: State, event: PoolEvent) -> None:
+    pools = state.pools
+    match event:
+        case PoolSet():
+            pools.set(event)
+            state.fleet.set_dedicated(event.name, is_dedicated=bool(event.dedicated_to))
+            _retry_placements(state)
+            for row in state.fleet.members(event.name):
+                reservations.on_supplier_ready(state, row)
+        case PoolDeleted():
+            pools.remove(event.name)
+            state.fleet.set_dedicated(event.name, is_dedicated=False)
+            _retry_placements(state)
+        case NodeMoved():
+            pools.assigned[event.node_id] = event.pool
+        case PoolEviction():
+            state.next_id = max(state.next_id, event.eviction_id + 1)
+            if event.retry_ms:
+                pools.evictions[event.node_id] = event
+                state.deadlines.push(event.retry_ms, deadlines.POOL_EVICTION, event.node_id)
+            else:
+                pools.evictions.pop(event.node_id, None)
+        case PoolNodeChanged():
+            state.next_id = max(state.next_id, event.order_id + 1)
+            pools.set_stage(event)
+        case _:
+            assert_never(event)
+
+
+def on_tenants_changed(state: State) -> None:
+    """Review all placements after a quota joined or left a subtree that pools may name."""
+    if state.pools.by_tenant:
+        _retry_placements(state)
+        reservations.check_all(state)
+
+
+def on_provider_changed(state: State) -> None:
+    """Retry all requests: a provider that enters or leaves a pool changes the choice of others."""
+    if state.pools.by_name:
+        _retry_placements(state)
+
+
+def _retry_placements(state: State) -> None:
+    state.feasibility_cache.clear()
+    state.unplannable.clear()
+    state.backfill_cache_key = None
+    state.planned_starts.mark_all_unchecked()
+    state.freed.everything = True

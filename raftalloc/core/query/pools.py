@@ -1,0 +1,102 @@
+"""Views of pools."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftalloc.core import work
+from raftalloc.core.decide.evictions import misplaced_ids
+from raftalloc.core.decide.scaling import plan_scaling
+from raftalloc.core.model.pools import PoolNodeChanged, PoolSet
+from raftalloc.core.model.records import KindUse
+from raftalloc.core.query.views import usage_by_kind
+from raftalloc.core.scheduler.pool_sizes import PoolSize, compute_pool_sizes
+from raftalloc.core.state.root import State
+
+KEPT = "KEPT"
+MIGRATING = "MIGRATING"
+PREEMPTING = "PREEMPTING"
+WAITING = "WAITING"
+
+
+@dataclass(frozen=True, slots=True)
+class Misplaced:
+    """An allocation that its node's pool excludes.
+
+    `status` is `KEPT`, `MIGRATING`, `PREEMPTING`, or `WAITING` for a place to migrate to.
+    `deadline_ms` is when it ends, or 0.
+    """
+
+    allocation_id: int
+    agent_id: str
+    node_id: str
+    status: str
+    deadline_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class PoolView:
+    """A pool with its members and their usage. One that is only a node label has version 0.
+
+    Attributes:
+        size: Set for an elastic pool, like the remaining fields.
+        is_scaling_due: Whether `ScalePool` would change anything.
+    """
+
+    definition: PoolSet
+    node_ids: tuple[str, ...]
+    provider_ids: tuple[str, ...]
+    kinds: tuple[KindUse, ...]
+    size: PoolSize | None = None
+    managed: tuple[PoolNodeChanged, ...] = ()
+    is_scaling_due: bool = False
+
+
+def pools(state: State, name: str = "") -> list[PoolView]:
+    """Return all pools sorted by name, or the one named if it exists."""
+    names = sorted({**state.pools.by_name, **dict.fromkeys(state.fleet.pool_names())})
+    names = [each for each in names if name in ("", each)]
+    has_elastic = any(pool.name in names for pool in state.pools.elastic())
+    sizes = compute_pool_sizes(state) if has_elastic else {}
+    return [_view(state, each, sizes.get(each)) for each in names]
+
+
+def pool_usage(state: State) -> dict[str, tuple[KindUse, ...]]:
+    """Return the usage of each defined pool."""
+    return {name: usage_by_kind(state, _rows(state, name)) for name in state.pools.by_name}
+
+
+def misplaced(state: State, node_ids: tuple[str, ...]) -> list[Misplaced]:
+    """Return the allocations that these nodes' and providers' pools exclude."""
+    found, get = [], state.allocations.get
+    for node_id in work.counted(node_ids, 5):
+        supplier, eviction = state.fleet.row(node_id), state.pools.evictions.get(node_id)
+        for allocation_id in misplaced_ids(state, supplier) if supplier >= 0 else ():
+            row = state.allocations.row(allocation_id)
+            status, deadline_ms = (WAITING, eviction.deadline_ms) if eviction else (KEPT, 0)
+            if get(row, "preempt_ms"):
+                status, deadline_ms = PREEMPTING, get(row, "preempt_ms")
+            elif get(row, "replacement"):
+                status, deadline_ms = MIGRATING, get(row, "migrate_ms")
+            agent_id = state.strings.text(get(row, "agent"))
+            found.append(Misplaced(allocation_id, agent_id, node_id, status, deadline_ms))
+    return found
+
+
+def _rows(state: State, name: str) -> list[int]:
+    return sorted(state.fleet.members(name), key=state.fleet.serials.__getitem__)
+
+
+def _view(state: State, name: str, size: PoolSize | None) -> PoolView:
+    fleet, rows = state.fleet, _rows(state, name)
+    work.spend(100 + len(rows))
+    definition = state.pools.by_name.get(name, PoolSet(name, 0))
+    return PoolView(
+        definition,
+        tuple(fleet.ids[row] for row in rows if fleet.is_node[row]),
+        tuple(fleet.ids[row] for row in rows if not fleet.is_node[row]),
+        usage_by_kind(state, rows),
+        size,
+        tuple(state.pools.managed_in(name)),
+        size is not None and bool(plan_scaling(state, definition, size)),
+    )

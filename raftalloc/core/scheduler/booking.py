@@ -1,0 +1,274 @@
+"""Plan a reservation: check its quota, and choose nodes that are free throughout its window."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import ALL_NODES, Reserve
+from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, Vector, kind_scope
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.filters import (
+    matching_nodes,
+    max_members_when_empty,
+    members_when_empty,
+)
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.packing import TemplatePacker
+from raftalloc.core.placement.pools import growth_left, members_per_template
+from raftalloc.core.placement.reservations import (
+    compile_reserved,
+    place_reservation,
+    reserve_providers,
+    window_capacity,
+)
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.placement.windows import possible_starts
+from raftalloc.core.scheduler.admission import check_agent_type
+from raftalloc.core.scheduler.booking_quota import check_window_quota
+from raftalloc.core.scheduler.rejections import (
+    capacity_rejection,
+    quota_rejection,
+    unsatisfiable_rejection,
+)
+from raftalloc.core.state.bookings import FOREVER_MS
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.quotas import NO_LIMIT
+from raftalloc.core.state.reservations import RESERVATIONS_MAX, Reservation
+from raftalloc.core.state.root import State
+
+STARTS_TRIED_MAX: Final = 32
+"""Possible starts that are tried in order. The search bisects the rest."""
+
+Slot = tuple[Vector, Placement]
+"""The resources and placement of one node. The node is -1 while an elastic pool has yet to add it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """A reservation that can be booked."""
+
+    start_ms: int
+    end_ms: int
+    slots: list[Slot]
+
+
+class Planner:
+    """Plans one request on an unchanged state. It may displace the allocation rows `evictable`."""
+
+    def __init__(self, state: State, command: Reserve, demand: Demand, evictable: Column) -> None:
+        self._state, self._command, self._demand = state, command, demand
+        self._evictable = evictable
+        self._nodes = command.nodes
+        if command.nodes == ALL_NODES:
+            self._nodes = max(self._count_suited(eligible_nodes(state, demand)), 1)
+
+    def at(self, start_ms: int, end_ms: int = 0) -> Plan | Rejection:
+        """Plan the window from `start_ms`, which by default has the requested duration."""
+        state, command = self._state, self._command
+        end_ms = end_ms or (start_ms + command.duration_ms if command.duration_ms else FOREVER_MS)
+        if len(state.reservations.by_id) + self._nodes > RESERVATIONS_MAX:
+            return limit_rejection()
+        rejection = check_agent_type(state, command.agent_type) or self._check_quota(
+            [command.demand] * self._nodes, start_ms, end_ms
+        )
+        if rejection is not None:
+            return rejection
+        slots = self._place(start_ms, end_ms)
+        if len(slots) < self._nodes:
+            return self.check_satisfiable() or self._shortage(len(slots))
+        if not command.demand:  # The size of whole nodes is known only now.
+            rejection = self._check_quota([resources for resources, _ in slots], start_ms, end_ms)
+        return rejection or Plan(start_ms, end_ms, slots)
+
+    def earliest(self, from_ms: int) -> Plan | Rejection:
+        """Plan the first window that fits, or return the rejection of the one at `from_ms`."""
+        first = self.at(from_ms)
+        if isinstance(first, Plan) or not rejections.may_fit_later(first):
+            return first
+        window = from_ms, self._command.duration_ms
+        starts = possible_starts(
+            self._state,
+            self._command.agent_type,
+            self._demand,
+            self._nodes_needed_from_fleet(),
+            window,
+            self._evictable,
+        ).tolist()
+        for start_ms in starts[:STARTS_TRIED_MAX]:
+            if isinstance(plan := self.at(start_ms), Plan):
+                return plan
+        rest = starts[STARTS_TRIED_MAX:]
+        index = bisect_left(rest, x=True, key=lambda each: isinstance(self.at(each), Plan))
+        return self.at(rest[index]) if index < len(rest) else first
+
+    def check_satisfiable(self) -> Rejection | None:
+        """Return a rejection if the reservation would not fit an idle fleet."""
+        state, demand = self._state, self._demand
+        if demand.parts and max_members_when_empty(state, demand) < 1:
+            return unsatisfiable_rejection(state, demand, 1)
+        if demand.parts and self._nodes == 1:
+            return None
+        pool = state.pools.by_name.get(demand.spec.pool)
+        if pool is not None and pool.dedicated_to and pool.name not in demand.admitted:
+            return Rejection(rejections.POOL_DEDICATED, "pool", pool.name)
+        possible = self._count_suited(matching_nodes(state, demand)) + self._growth()
+        if demand.parts:
+            possible = min(possible, max_members_when_empty(state, demand))
+        numbers = (("members", self._nodes), ("members_possible", possible))
+        if possible < self._nodes:
+            return Rejection(rejections.UNSATISFIABLE, "nodes", "", numbers)
+        return None
+
+    def check_whole_quota(self) -> Rejection | None:
+        """Return a rejection if the reservation exceeds a limit even without other usage."""
+        state, quotas = self._state, self._state.quotas
+        for row in quotas.chain(quotas.charged_row(self._command.agent_type)):
+            for column, amount in self._demand.parts if row not in quotas.soft else ():
+                if quotas.limit.item(row, column) < min(amount * self._nodes, NO_LIMIT):
+                    used = quotas.charged(row, column)
+                    return quota_rejection(state, row, column, amount * self._nodes, used)
+        return None
+
+    def _shortage(self, placed: int) -> Rejection:
+        if self._state.rules_version < RULES_2:
+            return capacity_rejection(self._state, self._demand, 1)
+        numbers = (("members", self._nodes), ("nodes_able", placed))
+        return Rejection(rejections.NO_CAPACITY, "nodes", "", numbers)
+
+    def _check_quota(self, demands: list[Vector], start_ms: int, end_ms: int) -> Rejection | None:
+        totals = Counter[str]()
+        for resources in work.counted(demands, 2):
+            totals.update(dict(resources))
+        node, provider = self._state.split_demand(tuple(totals.items()))
+        parts = (*node.items(), *provider.items())
+        return check_window_quota(
+            self._state, self._command, parts, (start_ms, end_ms), self._evictable
+        )
+
+    def _count_suited(self, mask: Mask) -> int:
+        """Count the nodes in `mask` that are large enough."""
+        state, rows = self._state, np.flatnonzero(mask)
+        if not self._demand.parts:
+            return int(state.fleet.matrix.capacity[rows].any(axis=1).sum())
+        return int(np.count_nonzero(members_when_empty(state, self._demand, rows)))
+
+    # Placement
+
+    def _place(self, start_ms: int, end_ms: int) -> list[Slot]:
+        """Use free capacity if it suffices, then preemptible work, then an elastic pool's growth."""
+        state = self._state
+        capacity = window_capacity(state, start_ms, end_ms)
+        slots = self._place_on(capacity)
+        if len(slots) < self._nodes and len(self._evictable):
+            displacing = self._place_on(
+                window_capacity(state, start_ms, end_ms, ended=self._evictable)
+            )
+            if len(displacing) == self._nodes:
+                return displacing
+        if len(slots) < self._nodes and self._growth():
+            slots += self._await_nodes(capacity, self._nodes - len(slots), start_ms, end_ms)
+        return slots
+
+    def _place_on(self, capacity: FreeCapacity) -> list[Slot]:
+        """Place as many nodes as fit, and subtract them from `capacity`."""
+        if not self._demand.parts:
+            return self._whole_nodes(capacity)
+        slots: list[Slot] = []
+        taken: list[int] = []
+        while len(slots) < self._nodes:
+            placement = place_reservation(self._state, capacity, self._demand, taken)
+            if placement is None:
+                break
+            capacity.take(self._demand, placement)
+            slots.append((self._command.demand, placement))
+            taken.append(placement.node)
+        return slots
+
+    def _whole_nodes(self, capacity: FreeCapacity) -> list[Slot]:
+        """Choose the smallest nodes that are entirely free."""
+        state, fleet = self._state, self._state.fleet
+        sizes = fleet.matrix.capacity
+        is_free = (capacity.free == sizes).all(axis=1) & sizes.any(axis=1)
+        rows = np.flatnonzero(is_free & eligible_nodes(state, self._demand))
+        rows = rows[np.lexsort((fleet.serial[rows], capacity.score[rows]))][: self._nodes]
+        slots: list[Slot] = []
+        for row in work.counted(rows.tolist(), 10):
+            node = fleet.registered[row]
+            assert node is not None, "an eligible row is not registered"
+            suppliers = dict.fromkeys(state.kinds.columns(node.capacity), row)
+            devices = tuple((number, DEVICE_UNITS) for number in range(len(node.devices)))
+            slots.append((node.capacity, Placement(row, suppliers, devices)))
+        return slots
+
+    # Elastic pools. Only a reservation that names one relies on its growth.
+
+    def _template_demand(self) -> Demand | None:
+        """Return the demand for one new node of the requested pool, if one could serve it."""
+        state, command = self._state, self._command
+        pool = state.pools.by_name.get(command.pool)
+        if pool is None or not pool.capacity or command.nodes == ALL_NODES:
+            return None
+        demand = compile_reserved(state, command, command.demand or pool.capacity)
+        assert isinstance(demand, Demand), "a node template has an unknown resource kind"
+        return demand if members_per_template(state, pool, demand) else None
+
+    def _growth(self) -> int:
+        if self._template_demand() is None:
+            return 0
+        return growth_left(self._state, self._state.pools.by_name[self._command.pool])
+
+    def _nodes_needed_from_fleet(self) -> int:
+        return max(self._nodes - self._growth(), 0)
+
+    def _await_nodes(
+        self, capacity: FreeCapacity, count: int, start_ms: int, end_ms: int
+    ) -> list[Slot]:
+        """Book providers now and nodes later, if the pool can grow for all that wait for it."""
+        state, demand = self._state, self._template_demand()
+        assert demand is not None, "the pool cannot grow"
+        pool = state.pools.by_name[self._command.pool]
+        packer = TemplatePacker(state, pool, growth_left(state, pool))
+        for reservation, other, members in missing_nodes(state):
+            overlaps = reservation.event.start_ms < end_ms and start_ms < reservation.until_ms
+            if overlaps and reservation.event.pool == pool.name:
+                packer.add(other, members, apart=True)
+        slots: list[Slot] = []
+        for _ in range(packer.add(demand, count, apart=True)):
+            suppliers = reserve_providers(state, capacity, demand)
+            if suppliers is None:
+                break
+            for column, amount in demand.provider_parts:
+                capacity.free[suppliers[column], column] -= amount
+            slots.append((demand.resources, Placement(-1, suppliers, ())))
+        return slots
+
+
+def limit_rejection() -> Rejection:
+    limit = (("limit", RESERVATIONS_MAX),)
+    return Rejection(rejections.LIMIT_REACHED, "workflow_id", "reservations", limit)
+
+
+def missing_nodes(state: State) -> list[tuple[Reservation, Demand, int]]:
+    """Return `(first reservation, demand, count)` for each group's nodes that are not placed."""
+    found: dict[tuple[int, Vector], list[Reservation]] = {}
+    for reservation_id in work.counted(sorted(state.reservations.at_risk), 5):
+        reservation = state.reservations.by_id[reservation_id]
+        resources = tuple(pair for pair in reservation.event.demand if kind_scope(pair[0]) == NODE)
+        if resources and not reservation.event.node_id:
+            found.setdefault((reservation.group_id, resources), []).append(reservation)
+    missing = []
+    for (_, resources), group in found.items():
+        demand = compile_reserved(state, group[0].event, resources)
+        assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
+        missing.append((group[0], demand, len(group)))
+    return missing

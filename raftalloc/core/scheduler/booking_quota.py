@@ -1,0 +1,56 @@
+"""Check a reservation against the quota usage that is expected during its window."""
+
+from __future__ import annotations
+
+from raftalloc.core.model.commands import Reserve
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.reservations import agent_usage_of, charged_at
+from raftalloc.core.quota import checks
+from raftalloc.core.quota.checks import Charge, booked_peak
+from raftalloc.core.scheduler.rejections import quota_rejection
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.quotas import NO_LIMIT
+from raftalloc.core.state.root import State
+
+
+def check_window_quota(
+    state: State,
+    command: Reserve,
+    parts: tuple[tuple[int, int], ...],
+    window: tuple[int, int],
+    evictable: Column,
+) -> Rejection | None:
+    """Check limits, borrowing and per-agent limits for `(column, amount)` totals.
+
+    Overlapping bookings count, and so does usage that lasts into the window, except for the
+    allocation rows in `evictable`.
+    """
+    quotas, (start_ms, end_ms) = state.quotas, window
+
+    def usage_in_window(row: int, column: int) -> int:
+        booked = booked_peak(state, row, column, start_ms, end_ms)
+        return booked + charged_at(state, row, column, start_ms, evictable)
+
+    def agent_booked(column: int) -> int:
+        kind, booked = state.kinds.names[column], state.reservations.upcoming()
+        agent_bookings = [
+            reservation.event
+            for reservation in booked
+            if reservation.event.agent_id == command.agent_id
+        ]
+        relief = agent_usage_of(state, command.agent_id, command.agent_type, column, evictable)
+        return sum(dict(booking.demand).get(kind, 0) for booking in agent_bookings) - relief
+
+    for row in quotas.chain(quotas.charged_row(command.agent_type)):
+        for column, amount in parts:
+            limit = int(quotas.limit[row, column])
+            if limit == NO_LIMIT or row in quotas.soft:
+                continue
+            usage = usage_in_window(row, column)
+            if usage + amount > limit:
+                return quota_rejection(state, row, column, amount, usage)
+    if not quotas.specs:
+        return None
+    charge = Charge(command.agent_type, command.agent_id, parts, 1, end_ms)
+    shortfall = checks.check_reservation(state, charge, usage_in_window, agent_booked)
+    return checks.to_rejection(state, shortfall) if shortfall else None

@@ -1,0 +1,83 @@
+"""Pool definitions, moved nodes and the nodes that the autoscaler manages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from raftalloc.core.model.pools import (
+    ACTIVE,
+    IDLE,
+    REMOVED,
+    REMOVING,
+    PoolEviction,
+    PoolNodeChanged,
+    PoolSet,
+)
+
+
+class Pools:
+    """Defined pools by name, in creation order. `Fleet` indexes their members.
+
+    Attributes:
+        assigned: The pool of each moved node, which overrides the attribute that it registers.
+        evictions: The latest attempt to clear each moved node.
+        managed: The stage of each ordered node, until its removal is confirmed.
+        idle: The managed nodes in stage `IDLE`. Derived.
+        by_tenant: The dedicated pools that name each quota. Derived.
+    """
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, PoolSet] = {}
+        self.assigned: dict[str, str] = {}
+        self.evictions: dict[str, PoolEviction] = {}
+        self.managed: dict[str, PoolNodeChanged] = {}
+        self.idle: dict[str, None] = {}
+        self.by_tenant: dict[str, dict[str, None]] = {}
+
+    def set(self, pool: PoolSet) -> None:
+        self._unindex(pool.name)
+        self.by_name[pool.name] = pool
+        for tenant in pool.dedicated_to:
+            self.by_tenant.setdefault(tenant, {})[pool.name] = None
+
+    def remove(self, name: str) -> None:
+        self._unindex(name)
+        del self.by_name[name]
+
+    def _unindex(self, name: str) -> None:
+        previous = self.by_name.get(name)
+        for tenant in dict.fromkeys(previous.dedicated_to if previous else ()):
+            del self.by_tenant[tenant][name]
+            if not self.by_tenant[tenant]:
+                del self.by_tenant[tenant]
+
+    def elastic(self) -> list[PoolSet]:
+        """Return the pools that have a node template."""
+        return [pool for pool in self.by_name.values() if pool.capacity]
+
+    def managed_in(self, name: str) -> list[PoolNodeChanged]:
+        """Return a pool's managed nodes, oldest order first."""
+        return [node for node in self.managed.values() if node.pool == name]
+
+    def is_retired(self, node_id: str) -> bool:
+        """Return whether a node's machine is about to be deleted."""
+        return node_id in self.managed and self.managed[node_id].stage == REMOVING
+
+    def set_stage(self, node: PoolNodeChanged) -> None:
+        self.idle.pop(node.node_id, None)
+        if node.stage == REMOVED:
+            del self.managed[node.node_id]
+            return
+        self.managed[node.node_id] = node
+        if node.stage == IDLE:
+            self.idle[node.node_id] = None
+
+    def mark_used(self, node_ids: Iterable[str]) -> None:
+        """End the cooldown of the idle nodes among these, however briefly they are used."""
+        for node_id in node_ids:
+            if node_id in self.idle:
+                self.set_stage(replace(self.managed[node_id], stage=ACTIVE, deadline_ms=0))
+
+    def is_eviction(self, preemptor: int) -> bool:
+        return any(each.eviction_id == preemptor for each in self.evictions.values())
