@@ -16,6 +16,7 @@ from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router, check_endpoint
 from raftalloc.client.rpc.transport import GrpcTransport, Transport
 from raftalloc.client.stubs.allocator import AllocatorService
+from raftalloc.client.stubs.pools import PoolsService
 from raftalloc.client.stubs.services import (
     AdminService,
     EventsService,
@@ -61,6 +62,7 @@ class Client:
         allocator: Allocate, renew, release and inspect resources.
         usage: Utilization and cost reports.
         reservations: Advance reservations.
+        pools: Resource pools.
         fleet: Nodes and providers.
         quotas: Quotas and budgets.
         throttle: Rate limits and circuit breakers.
@@ -120,6 +122,7 @@ class Client:
         self.reservations = ReservationsService(caller)
         self.fleet = FleetService(caller)
         self.quotas = QuotasService(caller)
+        self.pools = PoolsService(caller)
         self.throttle = ThrottleService(caller)
         self.queue = QueueService(caller)
         self.events = EventsService(caller, shares=transport is None)

@@ -20,6 +20,7 @@ from raftalloc.api.v1 import (
     events_pb2,
     fleet_pb2,
     options_pb2,
+    pools_pb2,
     queue_pb2,
     quotas_pb2,
     reservations_pb2,
@@ -60,6 +61,7 @@ _FILES: Final = (
     admin_pb2,
     simulation_pb2,
     throttle_pb2,
+    pools_pb2,
 )
 SERVICES: Final[Mapping[str, ServiceDescriptor]] = {
     service.full_name: service

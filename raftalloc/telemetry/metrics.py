@@ -23,6 +23,7 @@ from raftalloc.core.encoding.results import Outcomes, count_by, count_types, fil
 from raftalloc.core.model import events
 from raftalloc.core.model.adjustments import QuotaAdjusted
 from raftalloc.core.model.events import BudgetReached
+from raftalloc.core.model.pools import PoolNodeChanged
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
 from raftalloc.core.model.throttle_events import BreakerChanged, HoldExpired, RateAdapted, RateDrawn
 from raftalloc.telemetry.observers import ObserverGuard, reraise
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
     from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.records import KindUse, Outcome
+    from raftalloc.core.query.pools import PoolView
     from raftalloc.core.query.throttle import ProviderSample
 
 P = ParamSpec("P")
@@ -74,6 +76,8 @@ class GaugeSample:
     rate_limits: tuple[ProviderSample, ...] = ()
     nodes_throttled: int = 0
     reservations_at_risk: int = 0
+    reservations_unbooked: int = 0
+    pools: tuple[PoolView, ...] = ()
 
 
 # Unlabelled gauges: (name, help, `GaugeSample` field).
@@ -166,6 +170,24 @@ _UNLABELLED_GAUGES: Final = (
         "Reservations that lack a node or provider and are being retried.",
         "reservations_at_risk",
     ),
+    (
+        "raftalloc_reservations_unbooked",
+        "Occurrences and triggered reservations that could not be booked and are being retried.",
+        "reservations_unbooked",
+    ),
+)
+_POOL_KIND_GAUGES: Final = (
+    (
+        "raftalloc_pool_capacity_units",
+        "Capacity of a defined pool, in canonical units.",
+        "capacity",
+    ),
+    ("raftalloc_pool_used_units", "Capacity of a defined pool that allocations use.", "used"),
+)
+_POOL_SIZE_GAUGES: Final = (
+    ("raftalloc_pool_nodes_desired", "Desired size of an elastic pool.", "desired"),
+    ("raftalloc_pool_nodes_ready", "Nodes of an elastic pool that accept work.", "ready"),
+    ("raftalloc_pool_nodes_ordered", "Ordered nodes that have yet to register.", "ordered"),
 )
 _RATE_LIMIT_GAUGES: Final = (
     (
@@ -278,6 +300,12 @@ _EVENT_COUNTERS: Final = (
         "Changes to a provider's rate, by cause: RATE_LIMITED, RECOVERY or OPERATOR.",
         RateAdapted,
         "cause",
+    ),
+    (
+        "raftalloc_pool_node_changes",
+        "Nodes of elastic pools that reached a stage: ORDERED, ACTIVE, IDLE, REMOVING or REMOVED.",
+        PoolNodeChanged,
+        "stage",
     ),
 )
 
@@ -608,6 +636,22 @@ class _Gauges(Collector):
         for usage in sample.kinds:
             ratio.add_metric([usage.kind], usage.used / usage.capacity if usage.capacity else 0.0)
         yield ratio
+        yield from _pool_families(sample.pools)
+
+
+def _pool_families(pools: Sequence[PoolView]) -> Iterable[GaugeMetricFamily]:
+    for name, help_text, field in _POOL_KIND_GAUGES:
+        family = GaugeMetricFamily(name, help_text, labels=["pool", "kind"])
+        for pool in pools:
+            for usage in pool.kinds:
+                family.add_metric([pool.definition.name, usage.kind], float(getattr(usage, field)))
+        yield family
+    for name, help_text, field in _POOL_SIZE_GAUGES:
+        family = GaugeMetricFamily(name, help_text, labels=["pool"])
+        for pool in pools:
+            if pool.size is not None:
+                family.add_metric([pool.definition.name], getattr(pool.size, field))
+        yield family
 
 
 class _WithoutCreated(Collector):

@@ -14,6 +14,15 @@ PINNED = {
     "DrawRate": "e789a89d472c3066",
     "AcquirePermit": "6191a9a8b99daad9",
     "SettlePermit": "ff9a8f1ce4ec0913",
+    "Reserve": "cb87b52f34750976",
+    "SetPool": "2e1cca1642549c03",
+    "DeletePool": "4e074a50a10fa313",
+    "MoveNodes": "39c15f938bb4e6bf",
+    "ScalePool": "6dbfba1b215f3b4e",
+    "AbandonOrder": "22b5b48d226a20f6",
+    "ConfirmRemoval": "06ed55671601a3ae",
+    "ExtendSeries": "dd4320568679ab43",
+    "FireTrigger": "4e9d8ea88400e6fc",
 }
 
 

@@ -27,6 +27,7 @@ MADE = {
     "state": lambda: entries.encode_state(specimens.state()),
     "adjusted": lambda: entries.encode_state(specimens.adjusted_state()),
     "throttled": lambda: entries.encode_state(specimens.throttled_state()),
+    "pooled": lambda: entries.encode_state(specimens.pooled_state()),
 }
 RECORDS = {type(one).__name__: one for one in (*specimens.COMMANDS, *specimens.EVENTS)}
 
@@ -86,6 +87,17 @@ def test_the_golden_throttled_state_is_read_and_written_again():
     assert provider.limits[""].leases
     assert provider.limits["agent:a_1"].retired
     assert provider.health.percent == 50
+
+
+def test_the_golden_pooled_state_is_read_and_written_again():
+    data = (GOLDEN / "pooled.bin").read_bytes()
+    state = entries.decode_state(data)
+    assert check(state) == []
+    assert entries.encode_state(state) == data
+    assert (list(state.pools.evictions), list(state.pools.managed)) == (["n1"], ["secure-3"])
+    assert list(state.reservations.idle_since_ms) == [4]
+    assert state.templates.by_id[5].has_started
+    assert state.templates.by_id[6].unbooked == {3_600_000: "NO_CAPACITY"}
 
 
 @pytest.mark.parametrize("name", ["state-2", "adjusted-2"])

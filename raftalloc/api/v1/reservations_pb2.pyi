@@ -42,6 +42,12 @@ class Reservation(_message.Message):
         """The node was lost or removed, and no other node could replace it. `end_reason` gives the
         cause.
         """
+        STATE_RECURRING: Reservation._State.ValueType  # 5
+        """A series. Each occurrence is booked as a reservation of its own."""
+        STATE_CONDITIONAL: Reservation._State.ValueType  # 6
+        """It waits for its trigger, and holds nothing yet."""
+        STATE_TRIGGERED: Reservation._State.ValueType  # 7
+        """Its trigger has fired, but no window fits yet. It is retried until it expires."""
 
     class State(_State, metaclass=_StateEnumTypeWrapper):
         """The lifecycle state of a reservation."""
@@ -56,6 +62,12 @@ class Reservation(_message.Message):
     """The node was lost or removed, and no other node could replace it. `end_reason` gives the
     cause.
     """
+    STATE_RECURRING: Reservation.State.ValueType  # 5
+    """A series. Each occurrence is booked as a reservation of its own."""
+    STATE_CONDITIONAL: Reservation.State.ValueType  # 6
+    """It waits for its trigger, and holds nothing yet."""
+    STATE_TRIGGERED: Reservation.State.ValueType  # 7
+    """Its trigger has fired, but no window fits yet. It is retried until it expires."""
 
     @_typing.final
     class ResourcesEntry(_message.Message):
@@ -135,6 +147,12 @@ class Reservation(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     RISK_REASON_FIELD_NUMBER: _builtins.int
     RISK_NODE_ID_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    SHARED_WITH_FIELD_NUMBER: _builtins.int
+    IDLE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    TEMPLATE_ID_FIELD_NUMBER: _builtins.int
+    TEMPLATE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     state: Global___Reservation.State.ValueType
     agent_id: _builtins.str
@@ -146,19 +164,23 @@ class Reservation(_message.Message):
     start_ms: _builtins.int
     """The start of the window."""
     end_ms: _builtins.int
-    """The end of the window."""
+    """The end of the window, or 0 for a standing reservation."""
     end_reason: _builtins.str
     index: _builtins.int
     """The log index of the booking."""
     risk_reason: _builtins.str
     """Set while it is at risk, that is, it lacks a node or provider and is being retried: NODE_LOST,
-    DRAINED, NODE_REMOVED, NODE_CHANGED or OVERBOOKED.
+    DRAINED, NODE_REMOVED, NODE_CHANGED, OVERBOOKED, or AWAITING_NODE from its elastic pool.
     """
     risk_node_id: _builtins.str
     """While it is at risk, the node or provider that could no longer serve it."""
+    pool: _builtins.str
+    idle_timeout_ms: _builtins.int
+    template_id: _builtins.int
+    """The recurring or conditional reservation that booked it, or 0. That ID also stands for it."""
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The amounts by kind, in canonical units."""
+        """The amounts by kind, in canonical units: the total of all nodes once booked, otherwise per node."""
 
     @_builtins.property
     def remaining(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -171,6 +193,16 @@ class Reservation(_message.Message):
     @_builtins.property
     def devices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The GPU device numbers on the node."""
+
+    @_builtins.property
+    def shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reservation]:
+        """If it has several nodes, the part on each. Their IDs also stand for the whole reservation."""
+
+    @_builtins.property
+    def template(self) -> Global___ReservationTemplate:
+        """Set in the states RECURRING, CONDITIONAL and TRIGGERED."""
 
     def __init__(
         self,
@@ -193,14 +225,102 @@ class Reservation(_message.Message):
         index: _builtins.int = ...,
         risk_reason: _builtins.str = ...,
         risk_node_id: _builtins.str = ...,
+        pool: _builtins.str = ...,
+        shared_with: _abc.Iterable[_builtins.str] | None = ...,
+        idle_timeout_ms: _builtins.int = ...,
+        nodes: _abc.Iterable[Global___Reservation] | None = ...,
+        template_id: _builtins.int = ...,
+        template: Global___ReservationTemplate | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["template", b"template"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "id", b"id", "index", b"index", "node_id", b"node_id", "principal", b"principal", "priority", b"priority", "remaining", b"remaining", "resources", b"resources", "risk_node_id", b"risk_node_id", "risk_reason", b"risk_reason", "start_ms", b"start_ms", "state", b"state", "suppliers", b"suppliers", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "devices", b"devices", "end_ms", b"end_ms", "end_reason", b"end_reason", "id", b"id", "idle_timeout_ms", b"idle_timeout_ms", "index", b"index", "node_id", b"node_id", "nodes", b"nodes", "pool", b"pool", "principal", b"principal", "priority", b"priority", "remaining", b"remaining", "resources", b"resources", "risk_node_id", b"risk_node_id", "risk_reason", b"risk_reason", "shared_with", b"shared_with", "start_ms", b"start_ms", "state", b"state", "suppliers", b"suppliers", "template", b"template", "template_id", b"template_id", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Reservation: _TypeAlias = Reservation  # noqa: Y015
+
+@_typing.final
+class ReservationTemplate(_message.Message):
+    """The rule by which a recurring or conditional reservation books windows. See ReserveRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    ALL_NODES_FIELD_NUMBER: _builtins.int
+    CRON_FIELD_NUMBER: _builtins.int
+    TIMEZONE_FIELD_NUMBER: _builtins.int
+    ON_TRIGGER_FIELD_NUMBER: _builtins.int
+    ON_WORKFLOW_START_FIELD_NUMBER: _builtins.int
+    ON_WORKFLOW_END_FIELD_NUMBER: _builtins.int
+    EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    OCCURRENCES_FIELD_NUMBER: _builtins.int
+    duration_ms: _builtins.int
+    nodes: _builtins.int
+    all_nodes: _builtins.bool
+    cron: _builtins.str
+    timezone: _builtins.str
+    on_trigger: _builtins.str
+    on_workflow_start: _builtins.str
+    on_workflow_end: _builtins.str
+    expires_ms: _builtins.int
+    """When a conditional reservation expires unless it has been booked."""
+    @_builtins.property
+    def occurrences(self) -> _containers.RepeatedCompositeFieldContainer[Global___Occurrence]:
+        """The occurrences within the horizon, by start time, or the failed booking of a trigger."""
+
+    def __init__(
+        self,
+        *,
+        duration_ms: _builtins.int = ...,
+        nodes: _builtins.int = ...,
+        all_nodes: _builtins.bool = ...,
+        cron: _builtins.str = ...,
+        timezone: _builtins.str = ...,
+        on_trigger: _builtins.str = ...,
+        on_workflow_start: _builtins.str = ...,
+        on_workflow_end: _builtins.str = ...,
+        expires_ms: _builtins.int = ...,
+        occurrences: _abc.Iterable[Global___Occurrence] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_nodes", b"all_nodes", "cron", b"cron", "duration_ms", b"duration_ms", "expires_ms", b"expires_ms", "nodes", b"nodes", "occurrences", b"occurrences", "on_trigger", b"on_trigger", "on_workflow_end", b"on_workflow_end", "on_workflow_start", b"on_workflow_start", "timezone", b"timezone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReservationTemplate: _TypeAlias = ReservationTemplate  # noqa: Y015
+
+@_typing.final
+class Occurrence(_message.Message):
+    """One window of a recurring or conditional reservation."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_MS_FIELD_NUMBER: _builtins.int
+    RESERVATION_ID_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    start_ms: _builtins.int
+    """The start, or 0 for a triggered reservation that is not booked."""
+    reservation_id: _builtins.int
+    """The reservation that holds the window, or 0 if it could not be booked and is being retried."""
+    code: _builtins.str
+    """The rejection code, if it could not be booked."""
+    def __init__(
+        self,
+        *,
+        start_ms: _builtins.int = ...,
+        reservation_id: _builtins.int = ...,
+        code: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "reservation_id", b"reservation_id", "start_ms", b"start_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Occurrence: _TypeAlias = Occurrence  # noqa: Y015
 
 @_typing.final
 class ReserveRequest(_message.Message):
@@ -236,20 +356,68 @@ class ReserveRequest(_message.Message):
     START_MS_FIELD_NUMBER: _builtins.int
     DURATION_MS_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    ALL_NODES_FIELD_NUMBER: _builtins.int
+    EARLIEST_FIELD_NUMBER: _builtins.int
+    STANDING_FIELD_NUMBER: _builtins.int
+    SHARED_WITH_FIELD_NUMBER: _builtins.int
+    IDLE_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    CRON_FIELD_NUMBER: _builtins.int
+    TIMEZONE_FIELD_NUMBER: _builtins.int
+    ON_TRIGGER_FIELD_NUMBER: _builtins.int
+    ON_WORKFLOW_START_FIELD_NUMBER: _builtins.int
+    ON_WORKFLOW_END_FIELD_NUMBER: _builtins.int
+    EXPIRES_AFTER_MS_FIELD_NUMBER: _builtins.int
     workflow_id: _builtins.str
     """Required. The workflow that the reservation is for."""
     agent_id: _builtins.str
     agent_type: _builtins.str
-    """The quota to charge. Defaults to the type derived from `agent_id`, or to `default` without one."""
+    """The quota to charge. Defaults to the type derived from `agent_id`, then to the only entry of
+    `shared_with`, then to `default`.
+    """
     priority: _types_pb2.Priority.ValueType
     """The priority class. Defaults to MEDIUM."""
     start_ms: _builtins.int
-    """Required. The start of the window, which must be in the future."""
+    """The start of the window, which must be in the future. With `earliest`, `standing` or `cron` it
+    defaults to now. A conditional reservation has none.
+    """
     duration_ms: _builtins.int
-    """Required. The length of the window, greater than 0."""
+    """The length of the window. Required unless `standing` is set."""
+    pool: _builtins.str
+    """The fields below need rules version 2.
+
+    The pool to reserve in. An elastic pool adds nodes for the reservation if it has to.
+    """
+    nodes: _builtins.int
+    """The number of distinct nodes, at most 1,000. Defaults to 1."""
+    all_nodes: _builtins.bool
+    """Reserves on every ready node that matches and is large enough."""
+    earliest: _builtins.bool
+    """Books the first window that fits, from `start_ms` on."""
+    standing: _builtins.bool
+    """Reserves without an end. Unless `shared_with` is set, it is shared with its own agent type."""
+    idle_timeout_ms: _builtins.int
+    """If set, the reservation ends once it has been open for this long without a draw."""
+    cron: _builtins.str
+    """Makes it recurring: a schedule of five fields, as in crontab. Occurrences are booked 14 days
+    ahead, at most 32 at a time and at least the next one.
+    """
+    timezone: _builtins.str
+    """The IANA time zone of `cron`. Defaults to UTC."""
+    on_trigger: _builtins.str
+    """A name that Trigger fires."""
+    on_workflow_start: _builtins.str
+    """A workflow that gets an allocation, or already has one."""
+    on_workflow_end: _builtins.str
+    """A workflow that has had allocations, and now neither holds nor waits for any."""
+    expires_after_ms: _builtins.int
+    """The time after which a conditional reservation expires. Defaults to 7 days."""
     @_builtins.property
     def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The amounts by kind, in canonical units."""
+        """The amounts per node, by kind, in canonical units. With `nodes` or `all_nodes`, empty reserves
+        whole nodes.
+        """
 
     @_builtins.property
     def gpu_models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -262,6 +430,10 @@ class ReserveRequest(_message.Message):
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""
+
+    @_builtins.property
+    def shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The quota subtrees whose requests draw from the reservation without naming it. At most 64."""
 
     def __init__(
         self,
@@ -276,12 +448,27 @@ class ReserveRequest(_message.Message):
         start_ms: _builtins.int = ...,
         duration_ms: _builtins.int = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
+        pool: _builtins.str = ...,
+        nodes: _builtins.int = ...,
+        all_nodes: _builtins.bool = ...,
+        earliest: _builtins.bool = ...,
+        standing: _builtins.bool = ...,
+        shared_with: _abc.Iterable[_builtins.str] | None = ...,
+        idle_timeout_ms: _builtins.int = ...,
+        cron: _builtins.str = ...,
+        timezone: _builtins.str = ...,
+        on_trigger: _builtins.str = ...,
+        on_workflow_start: _builtins.str = ...,
+        on_workflow_end: _builtins.str = ...,
+        expires_after_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "idempotency", b"idempotency", "on_trigger", b"on_trigger", "on_workflow_end", b"on_workflow_end", "on_workflow_start", b"on_workflow_start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "constraints", b"constraints", "duration_ms", b"duration_ms", "gpu_models", b"gpu_models", "idempotency", b"idempotency", "priority", b"priority", "resources", b"resources", "start_ms", b"start_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "all_nodes", b"all_nodes", "condition", b"condition", "constraints", b"constraints", "cron", b"cron", "duration_ms", b"duration_ms", "earliest", b"earliest", "expires_after_ms", b"expires_after_ms", "gpu_models", b"gpu_models", "idempotency", b"idempotency", "idle_timeout_ms", b"idle_timeout_ms", "nodes", b"nodes", "on_trigger", b"on_trigger", "on_workflow_end", b"on_workflow_end", "on_workflow_start", b"on_workflow_start", "pool", b"pool", "priority", b"priority", "resources", b"resources", "shared_with", b"shared_with", "standing", b"standing", "start_ms", b"start_ms", "timezone", b"timezone", "workflow_id", b"workflow_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["on_trigger", "on_workflow_start", "on_workflow_end"]  # noqa: Y015
+    _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_condition) -> _WhichOneofReturnType_condition | None: ...
 
 Global___ReserveRequest: _TypeAlias = ReserveRequest  # noqa: Y015
 
@@ -391,7 +578,7 @@ class ListReservationsResponse(_message.Message):
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def reservations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reservation]:
-        """The booked and open reservations, in ID order."""
+        """The reservations, in ID order."""
 
     def __init__(
         self,
@@ -452,3 +639,52 @@ class CancelReservationResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CancelReservationResponse: _TypeAlias = CancelReservationResponse  # noqa: Y015
+
+@_typing.final
+class TriggerRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def idempotency(self) -> _types_pb2.Idempotency:
+        """Optional. Makes the call safe to retry."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        idempotency: _types_pb2.Idempotency | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TriggerRequest: _TypeAlias = TriggerRequest  # noqa: Y015
+
+@_typing.final
+class TriggerResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRED_COUNT_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    fired_count: _builtins.int
+    """The number of reservations that fired."""
+    index: _builtins.int
+    """The log index of the decision."""
+    def __init__(
+        self,
+        *,
+        fired_count: _builtins.int = ...,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fired_count", b"fired_count", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TriggerResponse: _TypeAlias = TriggerResponse  # noqa: Y015

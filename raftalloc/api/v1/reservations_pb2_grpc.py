@@ -55,6 +55,11 @@ class ReservationsStub(object):
                 request_serializer=raftalloc_dot_api_dot_v1_dot_reservations__pb2.CancelReservationRequest.SerializeToString,
                 response_deserializer=raftalloc_dot_api_dot_v1_dot_reservations__pb2.CancelReservationResponse.FromString,
                 _registered_method=True)
+        self.Trigger = channel.unary_unary(
+                '/raftalloc.api.v1.Reservations/Trigger',
+                request_serializer=raftalloc_dot_api_dot_v1_dot_reservations__pb2.TriggerRequest.SerializeToString,
+                response_deserializer=raftalloc_dot_api_dot_v1_dot_reservations__pb2.TriggerResponse.FromString,
+                _registered_method=True)
 
 
 class ReservationsServicer(object):
@@ -62,19 +67,19 @@ class ReservationsServicer(object):
     """
 
     def Reserve(self, request, context):
-        """Reserves guaranteed capacity for one time window. The node and providers are chosen at booking.
+        """Reserves guaranteed capacity for a time window. The nodes and providers are chosen at booking.
         While the window is open, Allocate with `reservation_id` draws from it, and undrawn capacity
         stays held. Allocations drawn from a reservation end no later than its window.
 
         Errors: INVALID_ARGUMENT if the start is in the past or the duration is 0; RESOURCE_EXHAUSTED
-        (NO_CAPACITY or QUOTA_EXCEEDED, with the quantities at the time of peak usage).
+        (NO_CAPACITY or QUOTA_EXCEEDED). If a later window fits, the number `earliest_start` is its start.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Gets a booked or open reservation.
+        """Gets a reservation that has not ended.
 
         Errors: NOT_FOUND (UNKNOWN_RESERVATION).
         """
@@ -83,16 +88,26 @@ class ReservationsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Lists booked and open reservations in ID order.
+        """Lists the reservations that have not ended, in ID order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """Cancels a reservation and ends the allocations drawn from it.
+        """Cancels a reservation and ends the allocations drawn from it. The ID of a recurring reservation
+        cancels all its occurrences.
 
         Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Trigger(self, request, context):
+        """Fires the conditional reservations that wait for a name, whoever owns them. Each fires once.
+
+        Errors: NOT_FOUND (UNKNOWN_TRIGGER) if none is waiting.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -120,6 +135,11 @@ def add_ReservationsServicer_to_server(servicer, server):
                     servicer.Cancel,
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_reservations__pb2.CancelReservationRequest.FromString,
                     response_serializer=raftalloc_dot_api_dot_v1_dot_reservations__pb2.CancelReservationResponse.SerializeToString,
+            ),
+            'Trigger': grpc.unary_unary_rpc_method_handler(
+                    servicer.Trigger,
+                    request_deserializer=raftalloc_dot_api_dot_v1_dot_reservations__pb2.TriggerRequest.FromString,
+                    response_serializer=raftalloc_dot_api_dot_v1_dot_reservations__pb2.TriggerResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -231,6 +251,33 @@ class Reservations(object):
             '/raftalloc.api.v1.Reservations/Cancel',
             raftalloc_dot_api_dot_v1_dot_reservations__pb2.CancelReservationRequest.SerializeToString,
             raftalloc_dot_api_dot_v1_dot_reservations__pb2.CancelReservationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Trigger(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftalloc.api.v1.Reservations/Trigger',
+            raftalloc_dot_api_dot_v1_dot_reservations__pb2.TriggerRequest.SerializeToString,
+            raftalloc_dot_api_dot_v1_dot_reservations__pb2.TriggerResponse.FromString,
             options,
             channel_credentials,
             insecure,

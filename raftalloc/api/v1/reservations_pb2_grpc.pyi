@@ -34,24 +34,30 @@ class ReservationsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ReservationsAsyncStub: ...
     Reserve: _grpc.UnaryUnaryMultiCallable[_reservations_pb2.ReserveRequest, _reservations_pb2.ReserveResponse]
-    """Reserves guaranteed capacity for one time window. The node and providers are chosen at booking.
+    """Reserves guaranteed capacity for a time window. The nodes and providers are chosen at booking.
     While the window is open, Allocate with `reservation_id` draws from it, and undrawn capacity
     stays held. Allocations drawn from a reservation end no later than its window.
 
     Errors: INVALID_ARGUMENT if the start is in the past or the duration is 0; RESOURCE_EXHAUSTED
-    (NO_CAPACITY or QUOTA_EXCEEDED, with the quantities at the time of peak usage).
+    (NO_CAPACITY or QUOTA_EXCEEDED). If a later window fits, the number `earliest_start` is its start.
     """
     Get: _grpc.UnaryUnaryMultiCallable[_reservations_pb2.GetReservationRequest, _reservations_pb2.GetReservationResponse]
-    """Gets a booked or open reservation.
+    """Gets a reservation that has not ended.
 
     Errors: NOT_FOUND (UNKNOWN_RESERVATION).
     """
     List: _grpc.UnaryUnaryMultiCallable[_reservations_pb2.ListReservationsRequest, _reservations_pb2.ListReservationsResponse]
-    """Lists booked and open reservations in ID order."""
+    """Lists the reservations that have not ended, in ID order."""
     Cancel: _grpc.UnaryUnaryMultiCallable[_reservations_pb2.CancelReservationRequest, _reservations_pb2.CancelReservationResponse]
-    """Cancels a reservation and ends the allocations drawn from it.
+    """Cancels a reservation and ends the allocations drawn from it. The ID of a recurring reservation
+    cancels all its occurrences.
 
     Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
+    """
+    Trigger: _grpc.UnaryUnaryMultiCallable[_reservations_pb2.TriggerRequest, _reservations_pb2.TriggerResponse]
+    """Fires the conditional reservations that wait for a name, whoever owns them. Each fires once.
+
+    Errors: NOT_FOUND (UNKNOWN_TRIGGER) if none is waiting.
     """
 
 @_typing.type_check_only
@@ -60,24 +66,30 @@ class ReservationsAsyncStub(ReservationsStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Reserve: _aio.UnaryUnaryMultiCallable[_reservations_pb2.ReserveRequest, _reservations_pb2.ReserveResponse]  # type: ignore[assignment]
-    """Reserves guaranteed capacity for one time window. The node and providers are chosen at booking.
+    """Reserves guaranteed capacity for a time window. The nodes and providers are chosen at booking.
     While the window is open, Allocate with `reservation_id` draws from it, and undrawn capacity
     stays held. Allocations drawn from a reservation end no later than its window.
 
     Errors: INVALID_ARGUMENT if the start is in the past or the duration is 0; RESOURCE_EXHAUSTED
-    (NO_CAPACITY or QUOTA_EXCEEDED, with the quantities at the time of peak usage).
+    (NO_CAPACITY or QUOTA_EXCEEDED). If a later window fits, the number `earliest_start` is its start.
     """
     Get: _aio.UnaryUnaryMultiCallable[_reservations_pb2.GetReservationRequest, _reservations_pb2.GetReservationResponse]  # type: ignore[assignment]
-    """Gets a booked or open reservation.
+    """Gets a reservation that has not ended.
 
     Errors: NOT_FOUND (UNKNOWN_RESERVATION).
     """
     List: _aio.UnaryUnaryMultiCallable[_reservations_pb2.ListReservationsRequest, _reservations_pb2.ListReservationsResponse]  # type: ignore[assignment]
-    """Lists booked and open reservations in ID order."""
+    """Lists the reservations that have not ended, in ID order."""
     Cancel: _aio.UnaryUnaryMultiCallable[_reservations_pb2.CancelReservationRequest, _reservations_pb2.CancelReservationResponse]  # type: ignore[assignment]
-    """Cancels a reservation and ends the allocations drawn from it.
+    """Cancels a reservation and ends the allocations drawn from it. The ID of a recurring reservation
+    cancels all its occurrences.
 
     Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
+    """
+    Trigger: _aio.UnaryUnaryMultiCallable[_reservations_pb2.TriggerRequest, _reservations_pb2.TriggerResponse]  # type: ignore[assignment]
+    """Fires the conditional reservations that wait for a name, whoever owns them. Each fires once.
+
+    Errors: NOT_FOUND (UNKNOWN_TRIGGER) if none is waiting.
     """
 
 class ReservationsServicer(metaclass=_abc_1.ABCMeta):
@@ -89,12 +101,12 @@ class ReservationsServicer(metaclass=_abc_1.ABCMeta):
         request: _reservations_pb2.ReserveRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_reservations_pb2.ReserveResponse, _abc.Awaitable[_reservations_pb2.ReserveResponse]]:
-        """Reserves guaranteed capacity for one time window. The node and providers are chosen at booking.
+        """Reserves guaranteed capacity for a time window. The nodes and providers are chosen at booking.
         While the window is open, Allocate with `reservation_id` draws from it, and undrawn capacity
         stays held. Allocations drawn from a reservation end no later than its window.
 
         Errors: INVALID_ARGUMENT if the start is in the past or the duration is 0; RESOURCE_EXHAUSTED
-        (NO_CAPACITY or QUOTA_EXCEEDED, with the quantities at the time of peak usage).
+        (NO_CAPACITY or QUOTA_EXCEEDED). If a later window fits, the number `earliest_start` is its start.
         """
 
     @_abc_1.abstractmethod
@@ -103,7 +115,7 @@ class ReservationsServicer(metaclass=_abc_1.ABCMeta):
         request: _reservations_pb2.GetReservationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_reservations_pb2.GetReservationResponse, _abc.Awaitable[_reservations_pb2.GetReservationResponse]]:
-        """Gets a booked or open reservation.
+        """Gets a reservation that has not ended.
 
         Errors: NOT_FOUND (UNKNOWN_RESERVATION).
         """
@@ -114,7 +126,7 @@ class ReservationsServicer(metaclass=_abc_1.ABCMeta):
         request: _reservations_pb2.ListReservationsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_reservations_pb2.ListReservationsResponse, _abc.Awaitable[_reservations_pb2.ListReservationsResponse]]:
-        """Lists booked and open reservations in ID order."""
+        """Lists the reservations that have not ended, in ID order."""
 
     @_abc_1.abstractmethod
     def Cancel(
@@ -122,9 +134,21 @@ class ReservationsServicer(metaclass=_abc_1.ABCMeta):
         request: _reservations_pb2.CancelReservationRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_reservations_pb2.CancelReservationResponse, _abc.Awaitable[_reservations_pb2.CancelReservationResponse]]:
-        """Cancels a reservation and ends the allocations drawn from it.
+        """Cancels a reservation and ends the allocations drawn from it. The ID of a recurring reservation
+        cancels all its occurrences.
 
         Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
+        """
+
+    @_abc_1.abstractmethod
+    def Trigger(
+        self,
+        request: _reservations_pb2.TriggerRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_reservations_pb2.TriggerResponse, _abc.Awaitable[_reservations_pb2.TriggerResponse]]:
+        """Fires the conditional reservations that wait for a name, whoever owns them. Each fires once.
+
+        Errors: NOT_FOUND (UNKNOWN_TRIGGER) if none is waiting.
         """
 
 def add_ReservationsServicer_to_server(servicer: ReservationsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

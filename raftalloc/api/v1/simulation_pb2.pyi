@@ -10,6 +10,7 @@ from google.protobuf.internal import containers as _containers
 from raftalloc.api.v1 import allocator_pb2 as _allocator_pb2
 from raftalloc.api.v1 import events_pb2 as _events_pb2
 from raftalloc.api.v1 import fleet_pb2 as _fleet_pb2
+from raftalloc.api.v1 import pools_pb2 as _pools_pb2
 from raftalloc.api.v1 import queue_pb2 as _queue_pb2
 from raftalloc.api.v1 import quotas_pb2 as _quotas_pb2
 from raftalloc.api.v1 import reservations_pb2 as _reservations_pb2
@@ -50,6 +51,10 @@ class WhatIfStep(_message.Message):
     RESIZE_FIELD_NUMBER: _builtins.int
     MIGRATE_FIELD_NUMBER: _builtins.int
     TERMINATE_FIELD_NUMBER: _builtins.int
+    TRIGGER_FIELD_NUMBER: _builtins.int
+    SET_POOL_FIELD_NUMBER: _builtins.int
+    DELETE_POOL_FIELD_NUMBER: _builtins.int
+    MOVE_NODES_FIELD_NUMBER: _builtins.int
     SET_QUEUE_FIELD_NUMBER: _builtins.int
     APPLY_QUOTAS_FIELD_NUMBER: _builtins.int
     MEASURE_NODE_FIELD_NUMBER: _builtins.int
@@ -103,6 +108,14 @@ class WhatIfStep(_message.Message):
     @_builtins.property
     def terminate(self) -> _allocator_pb2.TerminateRequest: ...
     @_builtins.property
+    def trigger(self) -> _reservations_pb2.TriggerRequest: ...
+    @_builtins.property
+    def set_pool(self) -> _pools_pb2.SetPoolRequest: ...
+    @_builtins.property
+    def delete_pool(self) -> _pools_pb2.DeletePoolRequest: ...
+    @_builtins.property
+    def move_nodes(self) -> _pools_pb2.MoveNodesRequest: ...
+    @_builtins.property
     def set_queue(self) -> _queue_pb2.SetQueueRequest: ...
     @_builtins.property
     def apply_quotas(self) -> _quotas_pb2.ApplyQuotasRequest: ...
@@ -133,6 +146,10 @@ class WhatIfStep(_message.Message):
         resize: _allocator_pb2.ResizeRequest | None = ...,
         migrate: _allocator_pb2.MigrateRequest | None = ...,
         terminate: _allocator_pb2.TerminateRequest | None = ...,
+        trigger: _reservations_pb2.TriggerRequest | None = ...,
+        set_pool: _pools_pb2.SetPoolRequest | None = ...,
+        delete_pool: _pools_pb2.DeletePoolRequest | None = ...,
+        move_nodes: _pools_pb2.MoveNodesRequest | None = ...,
         set_queue: _queue_pb2.SetQueueRequest | None = ...,
         apply_quotas: _quotas_pb2.ApplyQuotasRequest | None = ...,
         measure_node: _fleet_pb2.MeasureNodeRequest | None = ...,
@@ -140,11 +157,11 @@ class WhatIfStep(_message.Message):
         change_quota: Global___ChangeQuotaStep | None = ...,
         advance_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_pool", b"delete_pool", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "move_nodes", b"move_nodes", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_pool", b"set_pool", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "trigger", b"trigger", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adjust_quota", b"adjust_quota", "advance_ms", b"advance_ms", "allocate", b"allocate", "apply_quotas", b"apply_quotas", "cancel", b"cancel", "cancel_reservation", b"cancel_reservation", "change_quota", b"change_quota", "cordon", b"cordon", "delete_pool", b"delete_pool", "delete_quota", b"delete_quota", "drain", b"drain", "lose_node", b"lose_node", "measure_node", b"measure_node", "migrate", b"migrate", "move_nodes", b"move_nodes", "register_node", b"register_node", "release", b"release", "remove_node", b"remove_node", "renew", b"renew", "reserve", b"reserve", "resize", b"resize", "return_node", b"return_node", "set_pool", b"set_pool", "set_queue", b"set_queue", "set_quota", b"set_quota", "terminate", b"terminate", "trigger", b"trigger", "uncordon", b"uncordon", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["allocate", "renew", "release", "cancel", "reserve", "cancel_reservation", "register_node", "cordon", "uncordon", "drain", "remove_node", "lose_node", "return_node", "set_quota", "delete_quota", "resize", "migrate", "terminate", "set_queue", "apply_quotas", "measure_node", "adjust_quota", "change_quota", "advance_ms"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["allocate", "renew", "release", "cancel", "reserve", "cancel_reservation", "register_node", "cordon", "uncordon", "drain", "remove_node", "lose_node", "return_node", "set_quota", "delete_quota", "resize", "migrate", "terminate", "trigger", "set_pool", "delete_pool", "move_nodes", "set_queue", "apply_quotas", "measure_node", "adjust_quota", "change_quota", "advance_ms"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -250,6 +267,7 @@ class WhatIfOutcome(_message.Message):
     WHY_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     EVENTS_COUNT_FIELD_NUMBER: _builtins.int
+    MOVED_FIELD_NUMBER: _builtins.int
     subject: _builtins.int
     """The ID of the object created or changed, if any."""
     at_ms: _builtins.int
@@ -272,6 +290,10 @@ class WhatIfOutcome(_message.Message):
     def events(self) -> _containers.RepeatedCompositeFieldContainer[_events_pb2.Event]:
         """The events that the step caused, at most 100."""
 
+    @_builtins.property
+    def moved(self) -> _pools_pb2.MoveNodesResponse:
+        """The result of a `move_nodes` step."""
+
     def __init__(
         self,
         *,
@@ -282,10 +304,11 @@ class WhatIfOutcome(_message.Message):
         why: _allocator_pb2.ExplainResponse | None = ...,
         events: _abc.Iterable[_events_pb2.Event] | None = ...,
         events_count: _builtins.int = ...,
+        moved: _pools_pb2.MoveNodesResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "rejected", b"rejected", "why", b"why"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "moved", b"moved", "rejected", b"rejected", "why", b"why"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "at_ms", b"at_ms", "events", b"events", "events_count", b"events_count", "rejected", b"rejected", "subject", b"subject", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "at_ms", b"at_ms", "events", b"events", "events_count", b"events_count", "moved", b"moved", "rejected", b"rejected", "subject", b"subject", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

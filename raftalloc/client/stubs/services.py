@@ -151,11 +151,11 @@ class ReservationsService(Service):
     async def reserve(
         self, request: reservations_pb2.ReserveRequest, *, timeout: float | None = None
     ) -> reservations_pb2.ReserveResponse:
-        """Reserve resources for one time window.
+        """Reserve resources for a time window, or define a recurring or conditional reservation.
 
         Raises:
-            Rejected: The reservation does not fit. `numbers` describes the busiest point in the
-                window.
+            Rejected: The reservation does not fit. If a later window does, `numbers` has its start
+                as `earliest_start`.
         """
         return await self._caller.write(
             self._method("Reserve"), request, reservations_pb2.ReserveResponse, timeout=timeout
@@ -188,7 +188,7 @@ class ReservationsService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> reservations_pb2.ListReservationsResponse:
-        """List booked and open reservations in ID order."""
+        """List the reservations that have not ended, in ID order."""
         return await self._read(
             "List",
             request or reservations_pb2.ListReservationsRequest(),
@@ -206,6 +206,14 @@ class ReservationsService(Service):
             request,
             reservations_pb2.CancelReservationResponse,
             timeout=timeout,
+        )
+
+    async def trigger(
+        self, request: reservations_pb2.TriggerRequest, *, timeout: float | None = None
+    ) -> reservations_pb2.TriggerResponse:
+        """Fire the conditional reservations that wait for a name."""
+        return await self._caller.write(
+            self._method("Trigger"), request, reservations_pb2.TriggerResponse, timeout=timeout
         )
 
 

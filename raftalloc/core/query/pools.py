@@ -61,11 +61,6 @@ def pools(state: State, name: str = "") -> list[PoolView]:
     return [_view(state, each, sizes.get(each)) for each in names]
 
 
-def pool_usage(state: State) -> dict[str, tuple[KindUse, ...]]:
-    """Return the usage of each defined pool."""
-    return {name: usage_by_kind(state, _rows(state, name)) for name in state.pools.by_name}
-
-
 def misplaced(state: State, node_ids: tuple[str, ...]) -> list[Misplaced]:
     """Return the allocations that these nodes' and providers' pools exclude."""
     found, get = [], state.allocations.get

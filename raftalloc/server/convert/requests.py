@@ -44,10 +44,11 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from raftalloc.api.v1 import fleet_pb2, queue_pb2, quotas_pb2, reservations_pb2
+    from raftalloc.api.v1 import fleet_pb2, queue_pb2, quotas_pb2
 
 CONSTRAINTS_MAX: Final = 16
 CONSTRAINT_VALUES_MAX: Final = 64
+QUOTA_NAMES_MAX: Final = 64
 MODELS_MAX: Final = 16
 ATTRIBUTES_MAX: Final = 64
 LEASE_TTL_MS_MIN: Final = 100
@@ -137,9 +138,9 @@ def parse_allocate(
     count = validation.int_in_range("count", request.count, 0, commands.COUNT_MAX) or 1
     agent_id = validation.required_name("agent_id", request.agent_id)
     agent_type = validation.optional_name("agent_type", request.agent_type)
-    demand, models = _parse_demand(request.resources, request.gpu_models)
+    demand, models = parse_demand(request.resources, request.gpu_models)
     terms = placement.parse_placement_spec(
-        request.terms, _parse_demand, count=count, gang=request.gang
+        request.terms, parse_demand, count=count, gang=request.gang
     )
     if not isinstance(default_policy, int):
         if not (request.policy or terms.scorers):
@@ -158,13 +159,13 @@ def parse_allocate(
         priority=parse_priority(request.priority),
         demand=demand,
         gpu_models=models,
-        constraints=_parse_constraints(request.constraints),
+        constraints=parse_constraints(request.constraints),
         count=count,
         gang=request.gang,
         duration_ms=validation.duration_ms("duration_ms", request.duration_ms),
         lease_ttl_ms=validation.duration_ms("lease_ttl_ms", request.lease_ttl_ms, LEASE_TTL_MS_MIN),
         wait_ms=wait_ms,
-        policy=_parse_policy(request.policy, default_policy),
+        policy=parse_policy(request.policy, default_policy),
         reservation_id=validation.optional_id("reservation_id", request.reservation_id),
         protected=request.non_preemptible,
         terms=terms,
@@ -203,7 +204,7 @@ def parse_renew(request: allocator_pb2.RenewRequest) -> commands.Renew:
 
 def parse_resize(request: allocator_pb2.ResizeRequest) -> commands.Resize:
     reject_unknown_fields(request)
-    demand, _ = _parse_demand(request.resources, ())
+    demand, _ = parse_demand(request.resources, ())
     return commands.Resize(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
         token=parse_fencing_token(request.fencing_token),
@@ -243,29 +244,6 @@ def parse_cancel(request: allocator_pb2.CancelRequest) -> commands.Cancel:
     return commands.Cancel(
         request_id=validation.required_id("request_id", request.request_id),
         agent_id=validation.required_name("agent_id", request.agent_id),
-    )
-
-
-def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
-    reject_unknown_fields(request)
-    workflow_id = validation.required_name("workflow_id", request.workflow_id)
-    agent_id = validation.optional_name("agent_id", request.agent_id)
-    agent_type = validation.optional_name("agent_type", request.agent_type)
-    if request.start_ms == 0:
-        raise InvalidRequest("start_ms", "is required", "use a time in the future")
-    if request.duration_ms == 0:
-        raise InvalidRequest("duration_ms", "is required", "use a positive duration")
-    demand, models = _parse_demand(request.resources, request.gpu_models)
-    return commands.Reserve(
-        agent_id=agent_id,
-        agent_type=agent_type or infer_agent_type(agent_id) or DEFAULT_QUOTA,
-        workflow_id=workflow_id,
-        priority=parse_priority(request.priority),
-        demand=demand,
-        start_ms=validation.time_ms("start_ms", request.start_ms),
-        duration_ms=validation.duration_ms("duration_ms", request.duration_ms),
-        gpu_models=models,
-        constraints=_parse_constraints(request.constraints),
     )
 
 
@@ -390,7 +368,7 @@ def _parse_optional_int(
     return validation.int_in_range(field, getattr(request, field), low, high)
 
 
-def _parse_demand(
+def parse_demand(
     resources: Mapping[str, int], models: Sequence[str]
 ) -> tuple[Vector, tuple[str, ...]]:
     """Return the requested amounts and the acceptable GPU models."""
@@ -407,6 +385,12 @@ def _parse_demand(
         problem = "is set, but the request has no gpu"
         raise InvalidRequest("gpu_models", problem, "request gpu or omit gpu_models")
     return demand, _parse_names("gpu_models", models)
+
+
+def parse_quota_names(field: str, names: Sequence[str]) -> tuple[str, ...]:
+    """Return the distinct names, sorted."""
+    validation.max_items(field, names, QUOTA_NAMES_MAX)
+    return tuple(sorted(frozenset(_parse_names(field, names))))
 
 
 def _parse_names(field: str, values: Iterable[str]) -> tuple[str, ...]:
@@ -427,7 +411,7 @@ def parse_priority(value: int) -> int:
     return value
 
 
-def _parse_policy(value: int, default: int) -> int:
+def parse_policy(value: int, default: int) -> int:
     """Validate a policy. The API and the core use the same numbers, except for 0 (unset)."""
     if value == types_pb2.POLICY_UNSPECIFIED:
         return default
@@ -444,7 +428,7 @@ def parse_fencing_token(value: int) -> int:
     return value
 
 
-def _parse_constraints(values: Sequence[types_pb2.Constraint]) -> tuple[commands.Constraint, ...]:
+def parse_constraints(values: Sequence[types_pb2.Constraint]) -> tuple[commands.Constraint, ...]:
     validation.max_items("constraints", values, CONSTRAINTS_MAX)
     parsed = tuple(
         _parse_constraint(f"constraints[{row}]", value) for row, value in enumerate(values)

@@ -9,7 +9,6 @@ from raftalloc.api.v1 import (
     allocator_pb2,
     fleet_pb2,
     queue_pb2,
-    reservations_pb2,
     types_pb2,
     usage_pb2,
 )
@@ -48,7 +47,7 @@ _VERDICTS: Final = {
     records.MUST_WAIT: allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT,
     records.NEVER_FITS: allocator_pb2.ExplainResponse.VERDICT_NEVER_FITS,
 }
-_PRIORITIES: Final = {value: types_pb2.Priority.ValueType(value) for value in range(5)}
+PRIORITIES: Final = {value: types_pb2.Priority.ValueType(value) for value in range(5)}
 _BLOCKER_MESSAGES: Final = {
     "ELSEWHERE": "{subject} is the source node or the only allowed destination",
     "NOT_MIGRATABLE": "allocation {subject} cannot be migrated in its current state",
@@ -68,7 +67,7 @@ def allocation_to_proto(record: records.Allocation) -> types_pb2.Allocation:
         agent_type=record.agent_type,
         workflow_id=record.workflow_id,
         principal=record.principal,
-        priority=_PRIORITIES[record.priority],
+        priority=PRIORITIES[record.priority],
         resources=dict(record.demand),
         node_id=record.node_id,
         suppliers=suppliers_by_kind(record.demand, record.suppliers),
@@ -108,7 +107,7 @@ def pending_to_proto(record: records.PendingRequestView) -> types_pb2.Allocation
         agent_type=record.agent_type,
         workflow_id=record.workflow_id,
         principal=record.principal,
-        priority=_PRIORITIES[record.priority],
+        priority=PRIORITIES[record.priority],
         resources=dict(record.demand),
         lease_ttl_ms=record.lease_ttl_ms,
         reservation_id=record.reservation_id,
@@ -154,7 +153,7 @@ def ended_to_proto(allocation_id: int, record: FinishedRequest) -> types_pb2.All
     message.agent_type = source.agent_type
     message.workflow_id = source.workflow_id
     message.principal = source.principal
-    message.priority = _PRIORITIES[source.priority]
+    message.priority = PRIORITIES[source.priority]
     message.resources.update(dict(source.demand))
     message.lease_ttl_ms = source.lease_ttl_ms
     message.reservation_id = source.reservation_id
@@ -187,7 +186,7 @@ def ended_member_to_proto(
         agent_type=command.agent_type,
         workflow_id=command.workflow_id,
         principal=principal,
-        priority=_PRIORITIES[command.priority],
+        priority=PRIORITIES[command.priority],
         resources=dict(command.demand),
         # Members of one grant have consecutive ids and fencing tokens.
         fencing_token=outcome.token + allocation_id - outcome.subject,
@@ -231,27 +230,16 @@ def node_to_proto(record: records.Node) -> fleet_pb2.Node:
     )
 
 
-def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reservation:
-    work.spend(25)
-    state = reservations_pb2.Reservation
-    return reservations_pb2.Reservation(
-        id=record.reservation_id,
-        state=state.STATE_OPEN if record.open else state.STATE_BOOKED,
-        agent_id=record.agent_id,
-        agent_type=record.agent_type,
-        workflow_id=record.workflow_id,
-        principal=record.principal,
-        priority=_PRIORITIES[record.priority],
-        resources=dict(record.demand),
-        remaining=dict(record.remaining),
-        risk_reason=record.risk_reason,
-        risk_node_id=record.risk_node_id,
-        node_id=record.node_id,
-        suppliers=suppliers_by_kind(record.demand, record.suppliers),
-        devices=device_numbers(record.devices),
-        start_ms=record.start_ms,
-        end_ms=record.end_ms,
-        index=record.index,
+def kind_use_to_proto(use: records.KindUse) -> usage_pb2.KindUtilization:
+    return usage_pb2.KindUtilization(
+        kind=use.kind,
+        capacity=use.capacity,
+        used=use.used,
+        reserved=use.held,
+        available=use.available,
+        scale=unit_scale(use.kind),
+        measured=use.measured,
+        measured_capacity=use.measured_capacity,
     )
 
 
@@ -259,19 +247,7 @@ def utilization_to_proto(
     record: records.Utilization, index: int, at_ms: int
 ) -> usage_pb2.UtilizationResponse:
     return usage_pb2.UtilizationResponse(
-        kinds=[
-            usage_pb2.KindUtilization(
-                kind=use.kind,
-                capacity=use.capacity,
-                used=use.used,
-                reserved=use.held,
-                available=use.available,
-                scale=unit_scale(use.kind),
-                measured=use.measured,
-                measured_capacity=use.measured_capacity,
-            )
-            for use in record.kinds
-        ],
+        kinds=map(kind_use_to_proto, record.kinds),
         active_allocations=record.allocations_live,
         waiting_requests=record.requests_waiting,
         nodes_ready=record.nodes_ready,
@@ -291,6 +267,7 @@ def explanation_to_proto(record: records.Explanation, index: int) -> allocator_p
         feasible_count=record.feasible,
         chosen_node_id=record.chosen,
         imposed_end_ms=record.imposed_end_ms,
+        reservation_id=record.reservation_id,
         position=record.position,
         index=index,
         alternative=record.alternative,

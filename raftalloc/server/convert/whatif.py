@@ -17,6 +17,7 @@ from raftalloc.server import validation
 from raftalloc.server.convert import quotas as convert_quotas
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.quotas import check_targets, parse_adjustments, parse_apply_quotas
+from raftalloc.server.convert.reservations import parse_reserve
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS
 
 if TYPE_CHECKING:
@@ -158,6 +159,7 @@ _CUSTOM_STEPS: Final[Mapping[str, Callable[[Any, State], commands.Command]]] = {
     "terminate": lambda given, _: requests.parse_terminate(given),
     "release": lambda given, state: requests.parse_release(_with_holder_defaults(given, state)),
     "cancel": _cancel,
+    "reserve": lambda given, _: parse_reserve(given),
     "register_node": lambda given, _: requests.parse_register_node(given),
     "adjust_quota": _adjust_quota,
     "change_quota": _change_quota,

@@ -14,16 +14,23 @@ from google.protobuf.message import Message
 from raftalloc.api.v1 import (
     allocator_pb2,
     fleet_pb2,
+    pools_pb2,
     queue_pb2,
     quotas_pb2,
     reservations_pb2,
     throttle_pb2,
 )
 from raftalloc.core.model import commands
-from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query import views
 from raftalloc.server import validation
-from raftalloc.server.convert import quotas, requests, responses, throttle_requests
+from raftalloc.server.convert import (
+    pools,
+    quotas,
+    requests,
+    reservations,
+    responses,
+    throttle_requests,
+)
 from raftalloc.server.convert.throttle_responses import set_limit_response
 
 if TYPE_CHECKING:
@@ -62,33 +69,6 @@ def _cancel_response(
     _request: allocator_pb2.CancelRequest, outcome: Outcome, _state: State
 ) -> allocator_pb2.CancelResponse:
     return allocator_pb2.CancelResponse(index=outcome.index, cancelled_count=outcome.count)
-
-
-def _reserve_response(
-    request: reservations_pb2.ReserveRequest, outcome: Outcome, state: State
-) -> reservations_pb2.ReserveResponse:
-    found = reservation_views.reservation(state, outcome.subject)
-    if found is not None:
-        return reservations_pb2.ReserveResponse(reservation=responses.reservation_to_proto(found))
-    # This is a retry, and the reservation has ended since the first attempt.
-    ended = reservations_pb2.Reservation(
-        id=outcome.subject,
-        state=reservations_pb2.Reservation.STATE_ENDED,
-        workflow_id=request.workflow_id,
-        agent_id=request.agent_id,
-        resources=request.resources,
-        start_ms=request.start_ms,
-        end_ms=request.start_ms + request.duration_ms,
-        index=outcome.index,
-    )
-    return reservations_pb2.ReserveResponse(reservation=ended)
-
-
-def _cancel_reservation(
-    request: reservations_pb2.CancelReservationRequest,
-) -> commands.CancelReservation:
-    requests.reject_unknown_fields(request)
-    return commands.CancelReservation(validation.required_id("id", request.id))
 
 
 def _cordon(request: fleet_pb2.CordonRequest) -> commands.Cordon:
@@ -166,8 +146,16 @@ def _set_queue_response(
 _ROWS: Final = (
     WriteRpc(allocator_pb2.ReleaseRequest, requests.parse_release, _release_response),
     WriteRpc(allocator_pb2.CancelRequest, requests.parse_cancel, _cancel_response),
-    WriteRpc(reservations_pb2.ReserveRequest, requests.parse_reserve, _reserve_response),
-    WriteRpc(reservations_pb2.CancelReservationRequest, _cancel_reservation),
+    WriteRpc(reservations_pb2.CancelReservationRequest, reservations.parse_cancel),
+    WriteRpc(
+        reservations_pb2.TriggerRequest, reservations.parse_trigger, reservations.trigger_response
+    ),
+    WriteRpc(pools_pb2.SetPoolRequest, pools.parse_set_pool, pools.set_pool_response),
+    WriteRpc(pools_pb2.DeletePoolRequest, pools.parse_delete_pool),
+    WriteRpc(pools_pb2.MoveNodesRequest, pools.parse_move_nodes, pools.move_nodes_response),
+    WriteRpc(pools_pb2.ScalePoolRequest, pools.parse_scale_pool, pools.scale_pool_response),
+    WriteRpc(pools_pb2.AbandonOrderRequest, pools.parse_abandon_order),
+    WriteRpc(pools_pb2.ConfirmRemovalRequest, pools.parse_confirm_removal),
     WriteRpc(fleet_pb2.CordonRequest, _cordon),
     WriteRpc(fleet_pb2.UncordonRequest, _uncordon, _uncordon_response),
     WriteRpc(fleet_pb2.DrainRequest, requests.parse_drain, _drain_response),

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
 from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.query import reservations as reservation_views
+from raftalloc.core.query import reservations as views
+from raftalloc.core.quota.agent_types import match_agent_type
+from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.server import validation
-from raftalloc.server.convert import requests, responses
+from raftalloc.server.convert import requests, reservations
 from raftalloc.server.status import rejection_to_error
+from raftalloc.service import series
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
@@ -22,32 +27,55 @@ class ReservationsServicer:
     """See protos/raftalloc/api/v1/reservations.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(self, *, engine: Engine, writer: Writer) -> None:
-        self._engine = engine
+        self._engine, self._writer = engine, writer
         writer.add_handlers(self, "Reservations")
+
+    async def Reserve(
+        self, request: reservations_pb2.ReserveRequest, call: Call
+    ) -> reservations_pb2.ReserveResponse:
+        """Book a reservation, or define a template."""
+        command = reservations.parse_reserve(request)
+        command = match_agent_type(self._engine.state, command, request.agent_type)
+        outcome = await self._writer.execute(command, request.idempotency, call)
+        if command.cron:
+            await self._book_first_occurrences(outcome.subject, call)
+        return reservations.reserve_response(request, outcome, self._engine.state)
+
+    async def _book_first_occurrences(self, reservation_id: int, call: Call) -> None:
+        """Let the response list them. If this fails, the leader's ticker books them."""
+        state = self._engine.state
+        template = state.templates.by_id.get(reservation_id)
+        if template and (extension := series.extension(state, template, state.now_ms)):
+            with suppress(Unavailable, OutcomeUnknown):
+                await self._writer.submit([CommandEnvelope(extension)], call)
 
     async def Get(
         self, request: reservations_pb2.GetReservationRequest, call: Call
     ) -> reservations_pb2.GetReservationResponse:
-        """Return a booked or open reservation."""
+        """Return a reservation that has not ended."""
         requests.reject_unknown_fields(request)
         reservation_id = validation.required_id("id", request.id)
-        found = reservation_views.reservation(self._engine.state, reservation_id)
+        found = reservations.find(self._engine.state, reservation_id)
         if found is None:
             raise rejection_to_error(
                 Rejection(rejections.UNKNOWN_RESERVATION, "id", str(reservation_id))
             )
-        return reservations_pb2.GetReservationResponse(
-            reservation=responses.reservation_to_proto(found)
-        )
+        return reservations_pb2.GetReservationResponse(reservation=found)
 
     async def List(
         self, request: reservations_pb2.ListReservationsRequest, call: Call
     ) -> reservations_pb2.ListReservationsResponse:
-        """List booked and open reservations."""
+        """List reservations and templates."""
         requests.reject_unknown_fields(request)
+        state = self._engine.state
         workflow_id = validation.optional_name("workflow_id", request.workflow_id)
-        found = reservation_views.reservations(self._engine.state, workflow_id=workflow_id)
+        found = [
+            *map(
+                reservations.reservation_to_proto,
+                views.reservations(state, workflow_id=workflow_id),
+            ),
+            *map(reservations.template_to_proto, views.templates(state, workflow_id=workflow_id)),
+        ]
         return reservations_pb2.ListReservationsResponse(
-            reservations=[responses.reservation_to_proto(record) for record in found],
-            index=self._engine.index,
+            reservations=sorted(found, key=lambda each: each.id), index=self._engine.index
         )

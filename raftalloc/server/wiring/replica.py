@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.events import NODE_STATE_NAMES
 from raftalloc.core.query import views
+from raftalloc.core.query.pools import pools as pool_views
+from raftalloc.core.query.reservations import count_at_risk, count_unbooked
 from raftalloc.core.query.throttle import sample_providers
 from raftalloc.errors import RaftallocError, ReplicaFailed
 from raftalloc.server.auth import Roles
@@ -22,6 +24,7 @@ from raftalloc.server.servicers.allocator import AllocatorServicer
 from raftalloc.server.servicers.events import EventsServicer
 from raftalloc.server.servicers.fleet import FleetServicer
 from raftalloc.server.servicers.historical import HistoricalReads
+from raftalloc.server.servicers.pools import PoolsServicer
 from raftalloc.server.servicers.queue import QueueServicer
 from raftalloc.server.servicers.quotas import QuotasServicer
 from raftalloc.server.servicers.reservations import ReservationsServicer
@@ -158,7 +161,9 @@ class RunningReplica:
             divergence_index=0 if diverged is None else diverged.index,
             agreed_index=self._digests.agreed_index,
             differing=len(self._digests.diverged_peers),
-            reservations_at_risk=len(state.reservations.at_risk),
+            reservations_at_risk=count_at_risk(state),
+            reservations_unbooked=count_unbooked(state),
+            pools=tuple(each for each in pool_views(state) if each.definition.version),
             nodes_throttled=len(fleet.throttled),
             rate_limits=sample_providers(state),
             quotas_over=len(state.quotas.overruns),
@@ -288,6 +293,7 @@ def _build_servicers(
         ),
         "Usage": UsageServicer(engine=engine, clock=components.clock, historical=historical),
         "Reservations": ReservationsServicer(engine=engine, writer=writer),
+        "Pools": PoolsServicer(engine=engine, writer=writer),
         "Fleet": FleetServicer(
             engine=engine,
             writer=writer,

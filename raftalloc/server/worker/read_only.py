@@ -15,6 +15,7 @@ from raftalloc.server.convert import requests
 from raftalloc.server.rpc import Call, build_historical_rpc_table
 from raftalloc.server.servicers.allocator import AllocatorServicer
 from raftalloc.server.servicers.fleet import FleetServicer
+from raftalloc.server.servicers.pools import PoolsServicer
 from raftalloc.server.servicers.queue import QueueServicer
 from raftalloc.server.servicers.quotas import QuotasServicer
 from raftalloc.server.servicers.reservations import ReservationsServicer
@@ -99,6 +100,7 @@ def _build_servicers(view: ReadOnlyState, default_policy: DefaultPolicy) -> Mapp
         ),
         "Usage": UsageServicer(engine=engine, clock=cast("ClusterClock", view)),
         "Reservations": ReservationsServicer(engine=engine, writer=writer),
+        "Pools": PoolsServicer(engine=engine, writer=writer),
         "Fleet": FleetServicer(
             engine=engine, writer=writer, ticker=cast("Ticker", view), heartbeat_timeout_ms=0
         ),

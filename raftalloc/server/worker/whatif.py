@@ -15,6 +15,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import explain, requests, responses, whatif
 from raftalloc.server.convert.events import event_to_proto
+from raftalloc.server.convert.pools import move_nodes_response
 from raftalloc.server.convert.responses import allocate_response
 from raftalloc.server.status import rejection_to_proto
 from raftalloc.service.fsm.engine import affected_ids
@@ -87,7 +88,13 @@ class _Simulation:
                 field = f"steps[{row}]"
                 return self._record_events(self._fork.advance(_parse_advance_ms(step)))
             envelope = self._converter.to_envelope(step, self._fork.state)
-            return self._command_outcome(envelope, self._fork.submit(envelope))
+            result = self._fork.submit(envelope)
+            message = self._command_outcome(envelope, result)
+            if name == "move_nodes" and result.outcome and not result.outcome.rejection:
+                message.moved.CopyFrom(
+                    move_nodes_response(step.move_nodes, result.outcome, self._fork.state)
+                )
+            return message
         except InvalidRequest as error:
             raise InvalidRequest(f"{field}.{error.field}", error.problem, error.remedy) from error
         except TooMuch as error:

@@ -32,6 +32,7 @@ from raftalloc.core.model.events import (
     NodeUnthrottled,
     Resized,
 )
+from raftalloc.core.model.pools import NodeMoved, PoolNodeChanged
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -178,6 +179,8 @@ _NODE_EVENTS: Final = (
     NodeRegistered,
     NodeStateChanged,
     NodeRemoved,
+    NodeMoved,
+    PoolNodeChanged,
     NodeMeasured,
     NodeThrottled,
     NodeUnthrottled,

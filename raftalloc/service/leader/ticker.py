@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine
 from raftalloc.core.model.commands import CommandEnvelope, MarkLost, MarkReturned, Tick
+from raftalloc.core.model.reservation_templates import ExtendSeries
 from raftalloc.core.query import views
 from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, ReplicaFailed, Unavailable
+from raftalloc.service import series
 from raftalloc.service.leader.heartbeats import HeartbeatTracker, LoadReports
 from raftalloc.telemetry.logs import get_logger
 
@@ -31,6 +33,8 @@ IDLE_SECONDS: Final = 1.0
 """Fallback polling interval on a follower. An election win normally calls `wake`."""
 TICK_MS_MAX: Final = 1000
 """Maximum interval between entries while leases exist, so a cold start can measure the outage."""
+SERIES_SCAN_SECONDS: Final = 5.0
+"""Minimum interval between looks for new occurrences, of which many are booked in advance."""
 FLEET_SCANS_PER_TIMEOUT: Final = 10
 MARKS_MAX: Final = 1000
 """Maximum number of nodes marked lost or returned in one entry."""
@@ -38,7 +42,7 @@ _NO_REPORTS: Final[Mapping[str, Mapping[str, int]]] = {}
 
 
 class Ticker:
-    """Proposes `TakeLead` each term, then ticks, node liveness changes and load reports."""
+    """Proposes `TakeLead` each term, then ticks, occurrences, liveness changes and load reports."""
 
     def __init__(
         self,
@@ -65,6 +69,7 @@ class Ticker:
         self._reports = LoadReports()
         self._tracked_term = 0
         self._fleet_scanned_at = 0.0
+        self._series_scanned_at = 0.0
         self._paused_seconds_at_scan = 0.0
         self._was_scan_skipped = False
         self._unsubscribe: Callable[[], None] = _noop
@@ -194,6 +199,7 @@ class Ticker:
         commands = [
             *self._due_ticks(),
             *self._scan_fleet(),
+            *self._scan_series(),
             *self._reports.pop_due(self._clock.monotonic()),
         ]
         size = self._proposer.commands_max
@@ -214,6 +220,13 @@ class Ticker:
             return []
         stale = machine.needs_clock_ticks(state) and now_ms - state.now_ms >= TICK_MS_MAX
         return [Tick()] if due_ms <= now_ms or stale else []
+
+    def _scan_series(self) -> list[ExtendSeries]:
+        state, now = self._engine.state, self._clock.monotonic()
+        if not state.templates.by_id or now - self._series_scanned_at < SERIES_SCAN_SECONDS:
+            return []
+        self._series_scanned_at = now
+        return series.due_extensions(state, self._cluster_clock.now_ms())
 
     def _scan_fleet(self) -> list[MarkLost | MarkReturned]:
         """Return node liveness changes. The scan is O(nodes), so it is rate-limited."""

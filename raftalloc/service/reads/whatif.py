@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
+from raftalloc.service import series
 
 if TYPE_CHECKING:
     from raftalloc.core.model.events import EventRecord
@@ -60,18 +61,21 @@ class Fork:
     def submit(self, envelope: CommandEnvelope) -> StepResult:
         """Apply one command at the current time. Raises `TooMuch`."""
         applied = self._apply(envelope)
-        return self._build_result(applied.outcomes[0], self._timestamp_events(applied))
+        events = self._timestamp_events(applied) + self._extend_series()
+        return self._build_result(applied.outcomes[0], events)
 
     def advance(self, duration_ms: int) -> StepResult:
         """Advance the clock, firing each timer at its deadline. Raises `TooMuch`."""
         until_ms = self.now_ms + duration_ms
         events: list[tuple[int, int, EventRecord]] = []
         while True:
-            due_ms = machine.next_due_ms(self.state)
+            times = machine.next_due_ms(self.state), series.next_due_ms(self.state, self.now_ms)
+            due_ms = min(filter(None, times), default=0)
             if not due_ms or due_ms > until_ms:
                 break
             self.now_ms = max(self.now_ms, due_ms)
             events += self._timestamp_events(self._apply(CommandEnvelope(Tick())))
+            events += self._extend_series()
         self.now_ms = until_ms
         events += self._timestamp_events(self._apply(CommandEnvelope(Tick())))
         return self._build_result(None, events)
@@ -85,6 +89,14 @@ class Fork:
         return self._build_result(
             None, self._timestamp_events(self._apply(CommandEnvelope(Tick())))
         )
+
+    def _extend_series(self) -> list[tuple[int, int, EventRecord]]:
+        """Book the occurrences that the leader would."""
+        return [
+            event
+            for command in series.due_extensions(self.state, self.now_ms)
+            for event in self._timestamp_events(self._apply(CommandEnvelope(command)))
+        ]
 
     def _apply(self, envelope: CommandEnvelope) -> machine.ApplyResult:
         """Apply a command after a round trip through the entry codec, as on a replica."""

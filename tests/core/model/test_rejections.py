@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 
 from raftalloc.core.decide import admin, idempotency, reservations
-from raftalloc.core.model import commands, rejections, throttle
+from raftalloc.core.model import commands, pools, rejections, throttle
 from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin, ReturnBudget
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.rejections import CODES, Rejection, describe, suggest_remedy
+from raftalloc.core.model.reservation_templates import FireTrigger
 from raftalloc.core.scheduler import admission
 from raftalloc.core.state import queue
 from tests.core.support.choices import SeededDice
@@ -366,8 +367,32 @@ def test_throttle_full_names_the_cap(talk, check_wording, name, monkeypatch):
     check_wording(name, refused.rejection)
 
 
+SECURE = pools.SetPool("secure", dedicated_to=("audit",))
+MOVE = pools.MoveNodes(("n2",), "secure")
+ELASTIC = pools.SetPool("burst", capacity=(("cpu", 1),), min_nodes=1, max_nodes=1, startup_ms=1000)
+POOL_CASES = {
+    "UNKNOWN_POOL": [MOVE],
+    "UNKNOWN_POOL without a template": [SECURE, pools.ScalePool("secure")],
+    "POOL_EXISTS": [SECURE, SECURE],
+    "POOL_CHANGED": [SECURE, pools.SetPool("secure", version=1)],
+    "POOL_IN_USE": [SECURE, MOVE, pools.DeletePool("secure")],
+    "POOL_IN_USE by orders": [ELASTIC, pools.ScalePool("burst"), pools.DeletePool("burst")],
+    "POOL_DEDICATED": [SECURE, MOVE, allocate(memory=8192)],
+    "UNKNOWN_TRIGGER": [FireTrigger("breach")],
+    "UNSATISFIABLE nodes": [reserve(start_ms=9000, duration_ms=1, nodes=3)],
+    "NO_CAPACITY nodes": [reserve(start_ms=5000, duration_ms=1, nodes=2)],
+}
+
+
+@pytest.mark.parametrize("name", POOL_CASES)
+def test_pool_and_reservation_rejections(talk, check_wording, name):
+    refused = talk.ask(1000, RULES_2, *POOL_CASES[name])
+    assert refused.rejection.code == name.split()[0]
+    check_wording(name, refused.rejection)
+
+
 def test_every_code_is_shown_here():
-    shown = {name.split()[0] for name in (*CASES, *LATER, *THROTTLE_CAPS)}
+    shown = {name.split()[0] for name in (*CASES, *LATER, *THROTTLE_CAPS, *POOL_CASES)}
     assert shown | {"LIMIT_REACHED", "KEYS_EXHAUSTED"} == set(CODES)
 
 

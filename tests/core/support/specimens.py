@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from raftalloc.core.codec.entries import Block, encode_entry, encode_events, next_chain
 from raftalloc.core.machine import apply
-from raftalloc.core.model import commands, events, throttle, throttle_events
+from raftalloc.core.model import commands, events, pools, throttle, throttle_events
+from raftalloc.core.model import reservation_templates as templates
 from raftalloc.core.model.adjustments import (
     FLEET,
     LIMIT,
@@ -103,6 +104,9 @@ CALLER = throttle.Caller("llm", "a_1", "a", 3, 7)
 FEEDBACK = throttle.Feedback(1, 2, 3, 4000, "insufficient_quota")
 COSTS = [(("requests", n), ("tokens", 100 * n)) for n in range(1, 6)]
 
+CPU = (("cpu", 4000),)
+POOL = ("burst", 41, commands.SPREAD, ("team",), CPU, ("A100",), (("zone", "eu"),), 1, 8, 600_000, 300_000)  # fmt: skip
+
 COMMANDS: tuple[Command, ...] = (
     commands.Allocate(
         "agent_7", "agent", "audit", commands.HIGH, DEMAND, ("A100", "T4"), CONSTRAINTS, 3, gang=True,
@@ -155,6 +159,18 @@ COMMANDS: tuple[Command, ...] = (
     throttle.DrawRate(CALLER, "h", 2, *COSTS[:4], True, FEEDBACK, True, throttle.PROBE_FAILED),
     throttle.AcquirePermit(CALLER, "p", COSTS[0], True, 60_000),
     throttle.SettlePermit("llm", "p", True, COSTS[1], FEEDBACK),
+    commands.Reserve(
+        "a_1", "a", "w", 3, CPU, 5_000, 60_000, ("A100",), CONSTRAINTS, "burst", 2, True, ("team",), 30_000,
+        "0 9 * * *", "Europe/Berlin", "etl", templates.ON_WORKFLOW_END, 86_400_000,
+    ),
+    pools.SetPool(*POOL),
+    pools.DeletePool("burst"),
+    pools.MoveNodes(("n1", "n2"), "burst", pools.PREEMPT, 60_000),
+    pools.ScalePool("burst"),
+    pools.AbandonOrder("burst-7"),
+    pools.ConfirmRemoval("burst-7"),
+    templates.ExtendSeries(9, (60_000, 120_000)),
+    templates.FireTrigger("breach"),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -261,6 +277,21 @@ EVENTS: tuple[Event, ...] = (
     events.ReservationChecked(9, 31_000),
     events.NodeContactChanged("n1", True),
     events.Terminated(7, "alice", "stuck", "a_1", "w", "n1"),
+    pools.PoolSet(*POOL),
+    pools.PoolDeleted("burst"),
+    pools.NodeMoved("n1", "burst", "shared"),
+    pools.PoolEviction("n1", 12, True, 90_000, 31_000),
+    pools.PoolNodeChanged("burst-7", "burst", 7, pools.REMOVING, 31_000, "TIMED_OUT"),
+    events.ReservationDefined(
+        9, "a_1", "a", "w", "local", 3, CPU, 5_000, 60_000, ("A100",), CONSTRAINTS, "burst", 2, ("team",), 30_000,
+        "0 9 * * *", "Europe/Berlin", "etl", templates.ON_WORKFLOW_END, 86_400_000,
+    ),
+    events.ReservationMade(
+        11, "a_1", "a", "w", "local", 3, CPU, "n1", ("n1",), (), 5_000, 0, (), (), "burst", 10, ("team",), 30_000, 9,
+    ),
+    templates.SeriesExtended(9, 120_000),
+    templates.ReservationTriggered(9, "alice", "a_1", "w"),
+    templates.ReservationNotBooked(9, 120_000, "NO_CAPACITY", "a_1", "w"),
 )  # fmt: skip
 
 
@@ -334,11 +365,35 @@ def throttled_state() -> State:
         throttle.DeleteRateLimit("llm", "agent:a_1"),
         throttle.SettlePermit("llm", "p", True, COSTS[1], FEEDBACK),
     )
+    return _run(script)
+
+
+def _run(script) -> State:
     made = State.genesis()
     for index, command in enumerate(script, 1):
         result = apply(made, Entry(1_000 + index, "r1", (CommandEnvelope(command),)), index)
         assert result.outcomes[0].rejection is None, command
     return made
+
+
+def pooled_state() -> State:
+    """A rules 2 state with an eviction, an order, a series, a trigger and an idle reservation."""
+    window = {"cpu": 1000, "start_ms": 0, "duration_ms": 60_000}
+    script = (
+        commands.SwitchRules(2),
+        node("n1", cpu=8000),
+        allocate("guest", cpu=1000),
+        pools.SetPool(
+            "secure", dedicated_to=("a",), capacity=CPU, min_nodes=2, max_nodes=2, startup_ms=60_000
+        ),
+        pools.MoveNodes(("n1",), "secure", pools.DRAIN),
+        pools.ScalePool("secure"),
+        reserve(**window, shared_with=("a",), idle_ms=30_000),
+        reserve(**window, trigger="w", trigger_on=templates.ON_WORKFLOW_END, wait_ms=60_000),
+        reserve(**window | {"cpu": 8000}, cron="0 * * * *", timezone="UTC"),
+        templates.ExtendSeries(6, (3_600_000,)),
+    )
+    return _run(script)
 
 
 def adjusted_state() -> State:

@@ -11,6 +11,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.request_cache import RequestCache
+from raftalloc.server.convert.reservations import parse_reserve
 
 Constraint = types_pb2.Constraint
 
@@ -259,7 +260,7 @@ def unknown_field(message):
         (requests.parse_renew, allocator_pb2.RenewRequest()),
         (requests.parse_release, allocator_pb2.ReleaseRequest()),
         (requests.parse_cancel, allocator_pb2.CancelRequest()),
-        (requests.parse_reserve, reservations_pb2.ReserveRequest()),
+        (parse_reserve, reservations_pb2.ReserveRequest()),
         (requests.parse_register_node, fleet_pb2.RegisterNodeRequest()),
         (requests.parse_drain, fleet_pb2.DrainRequest()),
         (requests.parse_set_quota, quotas_pb2.SetQuotaRequest()),
@@ -366,9 +367,9 @@ def reservation(**fields) -> reservations_pb2.ReserveRequest:
 
 
 def test_a_reservation_is_charged_to_the_agents_type_or_the_default_quota():
-    assert requests.parse_reserve(reservation()).agent_type == "default"
-    assert requests.parse_reserve(reservation(agent_id="a_1")).agent_type == "a"
-    assert requests.parse_reserve(reservation(agent_id="a_1", agent_type="t")).agent_type == "t"
+    assert parse_reserve(reservation()).agent_type == "default"
+    assert parse_reserve(reservation(agent_id="a_1")).agent_type == "a"
+    assert parse_reserve(reservation(agent_id="a_1", agent_type="t")).agent_type == "t"
 
 
 @pytest.mark.parametrize(
@@ -383,7 +384,7 @@ def test_a_reservation_is_charged_to_the_agents_type_or_the_default_quota():
     ],
 )
 def test_half_a_reservation_is_refused(fields, field: str):
-    assert refused(requests.parse_reserve, reservation(**fields)).field == field
+    assert refused(parse_reserve, reservation(**fields)).field == field
 
 
 def node(**fields) -> fleet_pb2.RegisterNodeRequest:

@@ -1,0 +1,234 @@
+"""Convert the requests and responses of the Reservations service."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import reservations_pb2
+from raftalloc.core import work
+from raftalloc.core.model import commands
+from raftalloc.core.model.calendars import DAY_MS
+from raftalloc.core.model.quantities import NODE, Vector, kind_scope
+from raftalloc.core.model.reservation_templates import (
+    ON_NAME,
+    ON_WORKFLOW_END,
+    ON_WORKFLOW_START,
+    FireTrigger,
+)
+from raftalloc.core.query import reservations as views
+from raftalloc.errors import InvalidRequest
+from raftalloc.server import validation
+from raftalloc.server.convert import requests, responses
+from raftalloc.server.convert.requests import DEFAULT_QUOTA, infer_agent_type
+from raftalloc.service import cron
+
+if TYPE_CHECKING:
+    from raftalloc.core.model import records
+    from raftalloc.core.state.root import State
+
+NODES_MAX: Final = 1_000
+EXPIRY_DEFAULT_MS: Final = 7 * DAY_MS
+_CONDITIONS: Final = {
+    "on_trigger": ON_NAME,
+    "on_workflow_start": ON_WORKFLOW_START,
+    "on_workflow_end": ON_WORKFLOW_END,
+}
+_CONFLICTS: Final = (
+    ("nodes", "all_nodes"),
+    ("duration_ms", "standing"),
+    ("standing", "cron"),
+    ("earliest", "cron"),
+    *(
+        (field, condition)
+        for field in ("cron", "start_ms", "earliest")
+        for condition in _CONDITIONS
+    ),
+)
+_Reservation: Final = reservations_pb2.Reservation
+
+
+def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
+    requests.reject_unknown_fields(request)
+    workflow_id = validation.required_name("workflow_id", request.workflow_id)
+    agent_id = validation.optional_name("agent_id", request.agent_id)
+    agent_type = validation.optional_name("agent_type", request.agent_type)
+    agent_type = agent_type or infer_agent_type(agent_id)
+    condition = request.WhichOneof("condition") or ""
+    _check_combination(request, condition)
+    demand, models = _parse_resources(request)
+    shared_with = requests.parse_quota_names("shared_with", request.shared_with)
+    if request.standing and agent_type and not shared_with:
+        shared_with = (agent_type,)
+    duration_ms = validation.duration_ms("duration_ms", request.duration_ms)
+    wait_ms = validation.duration_ms("expires_after_ms", request.expires_after_ms)
+    nodes = validation.int_in_range("nodes", request.nodes or 1, 1, NODES_MAX)
+    return commands.Reserve(
+        agent_id=agent_id,
+        agent_type=agent_type or (shared_with[0] if len(shared_with) == 1 else DEFAULT_QUOTA),
+        workflow_id=workflow_id,
+        priority=requests.parse_priority(request.priority),
+        demand=demand,
+        start_ms=validation.time_ms("start_ms", request.start_ms),
+        duration_ms=duration_ms,
+        gpu_models=models,
+        constraints=requests.parse_constraints(request.constraints),
+        pool=validation.optional_name("pool", request.pool),
+        nodes=commands.ALL_NODES if request.all_nodes else nodes,
+        earliest=request.earliest,
+        shared_with=shared_with,
+        idle_ms=validation.duration_ms("idle_timeout_ms", request.idle_timeout_ms),
+        cron=_parse_cron(request.cron, duration_ms) if request.cron else "",
+        timezone=cron.parse_zone(request.timezone or "UTC") if request.cron else "",
+        trigger=condition and validation.required_name(condition, getattr(request, condition)),
+        trigger_on=_CONDITIONS.get(condition, ON_NAME),
+        wait_ms=(wait_ms or EXPIRY_DEFAULT_MS) if condition else 0,
+    )
+
+
+def _check_combination(request: reservations_pb2.ReserveRequest, condition: str) -> None:
+    for field, other in _CONFLICTS:
+        if getattr(request, field) and getattr(request, other):
+            raise InvalidRequest(field, f"cannot be combined with {other}", "omit one of them")
+    if not (request.start_ms or request.earliest or request.standing or request.cron or condition):
+        raise InvalidRequest("start_ms", "is required", "use a time in the future")
+    if not (request.duration_ms or request.standing):
+        raise InvalidRequest("duration_ms", "is required", "use a positive duration")
+    if request.timezone and not request.cron:
+        raise InvalidRequest("timezone", "is set, but cron is not", "give a schedule, or omit it")
+    if request.expires_after_ms and not condition:
+        problem = "is set, but the reservation has no trigger"
+        raise InvalidRequest("expires_after_ms", problem, "give a trigger, or omit it")
+
+
+def _parse_resources(request: reservations_pb2.ReserveRequest) -> tuple[Vector, tuple[str, ...]]:
+    """Return the amounts per node, which are empty for whole nodes, and the GPU models."""
+    if (request.nodes or request.all_nodes) and not (request.resources or request.gpu_models):
+        return (), ()
+    demand, models = requests.parse_demand(request.resources, request.gpu_models)
+    has_node_kind = any(kind_scope(kind) == NODE for kind, _ in demand)
+    if (request.nodes > 1 or request.all_nodes) and not has_node_kind:
+        problem = "is set, but all requested resources are cluster-wide"
+        raise InvalidRequest("nodes", problem, "add a node resource such as cpu, or omit it")
+    return demand, models
+
+
+def _parse_cron(text: str, duration_ms: int) -> str:
+    schedule = cron.parse_schedule(text)
+    gap_ms = cron.shortest_gap_ms(schedule)
+    if gap_ms < duration_ms:
+        problem = (
+            f"{schedule!r} fires {gap_ms // 60_000} minutes apart, so its windows would overlap"
+        )
+        raise InvalidRequest("cron", problem, "use a shorter duration or a less frequent schedule")
+    return schedule
+
+
+def parse_cancel(request: reservations_pb2.CancelReservationRequest) -> commands.CancelReservation:
+    requests.reject_unknown_fields(request)
+    return commands.CancelReservation(validation.required_id("id", request.id))
+
+
+def parse_trigger(request: reservations_pb2.TriggerRequest) -> FireTrigger:
+    requests.reject_unknown_fields(request)
+    return FireTrigger(validation.required_name("name", request.name))
+
+
+def trigger_response(
+    _request: reservations_pb2.TriggerRequest, outcome: records.Outcome, _state: State
+) -> reservations_pb2.TriggerResponse:
+    return reservations_pb2.TriggerResponse(fired_count=outcome.count, index=outcome.index)
+
+
+def find(state: State, reservation_id: int) -> reservations_pb2.Reservation | None:
+    """Return the template or reservation that an ID stands for, or None."""
+    if template := views.template(state, reservation_id):
+        return template_to_proto(template)
+    found = views.reservation(state, reservation_id)
+    return reservation_to_proto(found) if found else None
+
+
+def reserve_response(
+    request: reservations_pb2.ReserveRequest, outcome: records.Outcome, state: State
+) -> reservations_pb2.ReserveResponse:
+    found = find(state, outcome.subject)
+    if found is None:  # This is a retry, and the reservation has ended since the first attempt.
+        is_fixed = request.start_ms and request.duration_ms and not request.earliest
+        found = _Reservation(
+            id=outcome.subject,
+            state=_Reservation.STATE_ENDED,
+            workflow_id=request.workflow_id,
+            agent_id=request.agent_id,
+            resources=request.resources,
+            start_ms=request.start_ms,
+            end_ms=request.start_ms + request.duration_ms if is_fixed else 0,
+            index=outcome.index,
+        )
+    return reservations_pb2.ReserveResponse(reservation=found)
+
+
+def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reservation:
+    work.spend(25)
+    return _Reservation(
+        id=record.reservation_id,
+        state=_Reservation.STATE_OPEN if record.open else _Reservation.STATE_BOOKED,
+        agent_id=record.agent_id,
+        agent_type=record.agent_type,
+        workflow_id=record.workflow_id,
+        principal=record.principal,
+        priority=responses.PRIORITIES[record.priority],
+        resources=dict(record.demand),
+        remaining=dict(record.remaining),
+        risk_reason=record.risk_reason,
+        risk_node_id=record.risk_node_id,
+        node_id=record.node_id,
+        suppliers=None
+        if record.nodes
+        else responses.suppliers_by_kind(record.demand, record.suppliers),
+        devices=responses.device_numbers(record.devices),
+        start_ms=record.start_ms,
+        end_ms=record.end_ms,
+        index=record.index,
+        pool=record.pool,
+        shared_with=record.shared_with,
+        idle_timeout_ms=record.idle_ms,
+        nodes=map(reservation_to_proto, record.nodes),
+        template_id=record.template_id,
+    )
+
+
+def template_to_proto(view: views.TemplateView) -> reservations_pb2.Reservation:
+    work.spend(50 + 5 * len(view.occurrences))
+    defined = view.definition
+    template = reservations_pb2.ReservationTemplate(
+        duration_ms=defined.duration_ms,
+        nodes=max(defined.nodes, 0),
+        all_nodes=defined.nodes == commands.ALL_NODES,
+        cron=defined.cron,
+        timezone=defined.timezone,
+        expires_ms=defined.expires_ms,
+        occurrences=[
+            reservations_pb2.Occurrence(
+                start_ms=each.start_ms, reservation_id=each.reservation_id, code=each.code
+            )
+            for each in view.occurrences
+        ],
+    )
+    for field, trigger_on in _CONDITIONS.items():
+        if trigger_on == defined.trigger_on:
+            setattr(template, field, defined.trigger)
+    state = _Reservation.STATE_TRIGGERED if view.is_triggered else _Reservation.STATE_CONDITIONAL
+    return _Reservation(
+        id=defined.reservation_id,
+        state=_Reservation.STATE_RECURRING if defined.cron else state,
+        agent_id=defined.agent_id,
+        agent_type=defined.agent_type,
+        workflow_id=defined.workflow_id,
+        principal=defined.principal,
+        priority=responses.PRIORITIES[defined.priority],
+        resources=dict(defined.demand),
+        index=view.index,
+        pool=defined.pool,
+        shared_with=defined.shared_with,
+        idle_timeout_ms=defined.idle_ms,
+        template=template,
+    )

@@ -1,0 +1,47 @@
+"""The Pools service: shared, dedicated and elastic pools."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1 import pools_pb2
+from raftalloc.core.model import rejections
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.query import pools as views
+from raftalloc.server import validation
+from raftalloc.server.convert import pools, requests
+from raftalloc.server.status import rejection_to_error
+
+if TYPE_CHECKING:
+    from raftalloc.server.rpc import Call
+    from raftalloc.server.servicers.writer import Writer
+    from raftalloc.service.fsm.engine import Engine
+
+
+class PoolsServicer:
+    """See protos/raftalloc/api/v1/pools.proto. The writes are defined in `WRITE_RPCS`."""
+
+    def __init__(self, *, engine: Engine, writer: Writer) -> None:
+        self._engine = engine
+        writer.add_handlers(self, "Pools")
+
+    async def GetPool(
+        self, request: pools_pb2.GetPoolRequest, call: Call
+    ) -> pools_pb2.GetPoolResponse:
+        """Return a pool with its members."""
+        requests.reject_unknown_fields(request)
+        name, state = validation.required_name("name", request.name), self._engine.state
+        found = views.pools(state, name)
+        if not found:
+            raise rejection_to_error(Rejection(rejections.UNKNOWN_POOL, "name", name))
+        return pools.get_pool_response(found[0], state)
+
+    async def ListPools(
+        self, request: pools_pb2.ListPoolsRequest, call: Call
+    ) -> pools_pb2.ListPoolsResponse:
+        """List all pools."""
+        requests.reject_unknown_fields(request)
+        found = views.pools(self._engine.state)
+        return pools_pb2.ListPoolsResponse(
+            pools=[pools.pool_to_proto(view) for view in found], index=self._engine.index
+        )
