@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import (
@@ -149,9 +148,9 @@ class FleetMixin(ManagerBase):
         plan = await rebalance.plan(self.client, max_moves=max_moves)
         if not apply:
             return plan
-        plan = replace(plan, applied=tuple(await rebalance.apply(self.client, plan.moves)))
+        plan = plan.with_results(await rebalance.apply(self.client, plan.moves))
         for result in plan.rejected:
             _log.warning(
                 "allocation %d was not moved: %s", result.move.allocation_id, result.refused
             )
-        return replace(plan, after=plan.after + sum(each.move.gain for each in plan.rejected))
+        return plan

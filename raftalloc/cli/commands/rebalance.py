@@ -10,7 +10,7 @@ import typer
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.migrate import DEFAULT_DEADLINE
 from raftalloc.cli.connection import Connection, cluster_command
-from raftalloc.client.handles.rebalance import MOVES_MAX, MoveResult, Plan, apply, plan
+from raftalloc.client.handles.rebalance import MOVES_MAX, Plan, apply, plan
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
@@ -39,23 +39,23 @@ def rebalance(
     """
     grace_ms = arguments.parse_duration(deadline, field="deadline")
 
-    async def call(client: Client) -> tuple[Plan, list[MoveResult]]:
+    async def call(client: Client) -> Plan:
         proposed = await plan(client, max_moves=max_moves)
-        results = await apply(client, proposed.moves, grace_ms=grace_ms) if carry_out else []
-        return proposed, results
+        if not carry_out:
+            return proposed
+        return proposed.with_results(await apply(client, proposed.moves, grace_ms=grace_ms))
 
-    proposed, results = connection.call(call)
+    proposed = connection.call(call)
     if connection.as_json:
-        applied = [asdict(result) for result in results] if carry_out else None
-        output.show_json({**asdict(proposed), "applied": applied})
+        output.show_json(asdict(proposed))
         return
-    _print_plan(proposed, results)
+    _print_plan(proposed)
 
 
-def _print_plan(proposed: Plan, results: list[MoveResult]) -> None:
+def _print_plan(proposed: Plan) -> None:
     outcomes = {
         result.move.allocation_id: result.refused or f"migrating to {result.replacement_id}"
-        for result in results
+        for result in proposed.applied or ()
     }
     rows = [
         (
@@ -76,7 +76,10 @@ def _print_plan(proposed: Plan, results: list[MoveResult]) -> None:
         proposed.before / _MILLIONTHS_PER_PERCENT,
         proposed.after / _MILLIONTHS_PER_PERCENT,
     )
-    message = f"{output.pluralize(len(rows), 'move')}: imbalance {before:.2f} % before, {after:.2f} % after"
+    moves = output.pluralize(len(rows), "move")
+    if proposed.rejected:
+        moves += f", {len(proposed.rejected)} rejected"
+    message = f"{moves}: imbalance {before:.2f} % before, {after:.2f} % after"
     if not rows:
         message = f"no move would improve the balance: imbalance {before:.2f} %"
     output.print_line(message, note=f"at index {proposed.index}")

@@ -13,7 +13,7 @@ Throttled nodes are never targets.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, simulation_pb2, types_pb2
@@ -78,6 +78,11 @@ class Plan:
     def rejected(self) -> tuple[MoveResult, ...]:
         """The moves that the cluster rejected when the plan was applied."""
         return tuple(result for result in self.applied or () if result.refused)
+
+    def with_results(self, results: Sequence[MoveResult]) -> Plan:
+        """Return the plan as applied, whose `after` excludes the gains of rejected moves."""
+        lost_gain = sum(result.move.gain for result in results if result.refused)
+        return replace(self, applied=tuple(results), after=self.after + lost_gain)
 
 
 @dataclass(frozen=True, slots=True)

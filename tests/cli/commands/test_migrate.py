@@ -96,7 +96,11 @@ def test_a_plan_to_rebalance_is_shown_tried_first_and_applied_only_when_asked(gr
     group.answer("Migrate", Rejected("NO_CAPACITY", "no room by now"))
     shown = raftalloc("rebalance", "--apply", "--deadline", "1m")
     assert "no room by now" in shown.stdout
+    assert "1 rejected: imbalance 50.00 % before, 50.00 % after" in shown.stdout
     assert group.only("Migrate").grace_ms == 60_000
+    plan = json.loads(raftalloc("rebalance", "--apply", "--json").stdout)
+    assert plan["after"] == plan["before"]
+    assert "no room by now" in plan["applied"][0]["refused"]
 
 
 @pytest.mark.parametrize(("state", "count"), [("READY", 2), ("READY", 0), ("CORDONED", 2)])
