@@ -51,6 +51,10 @@ def expand(
         return [*words, *arguments[end:]]
     if verbs := subcommands(name):
         return [name, *_expand_verb(rest, verbs), *options, *arguments[end:]]
+    if name == "run" and end < len(arguments):
+        rest.append(
+            "--"
+        )  # The parser drops the first, and `run` must see where its command starts.
     return [name, *options, *rest, *arguments[end:]]
 
 

@@ -6,12 +6,10 @@ import asyncio
 import errno
 import math
 import os
-import re
 import shutil
 import signal
 from contextlib import aclosing, suppress
 from dataclasses import replace
-from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -43,7 +41,6 @@ _MOVE_POLL_S: Final = 0.5
 _WAIT_NOTICE_S: Final = 1.0
 _EXIT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 _OTHER_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGTSTP)
-_RESOURCE: Final = re.compile(r"[\w.-]+=")
 _EXAMPLE: Final = "for example: raftalloc run cpu=2 -- python train.py"
 
 
@@ -72,8 +69,9 @@ def run(
     Exits with the command's exit code, 128+N if signal N ended it, 126 if it
     cannot be run, and 127 if it is not found.
     """
-    resources = list(takewhile(_RESOURCE.match, words))
-    command = words[len(resources) :]
+    if "--" not in words:  # The command's options would have been taken for those of `run`.
+        raise InvalidRequest("COMMAND", "must follow --", _EXAMPLE)
+    resources, command = words[: words.index("--")], words[words.index("--") + 1 :]
     if not (resources and command):
         raise InvalidRequest("COMMAND" if resources else "KIND=AMOUNT", "is missing", _EXAMPLE)
     if options.count > 1:

@@ -64,6 +64,10 @@ def start(cluster, manager):
         ("cpu=1 -- no-such-program", 127, "command not found"),
         ("cpu=1 -- ./", 126, "Permission denied"),
         ("cpu=1", 2, "COMMAND"),
+        ("cpu=1 --", 2, "COMMAND"),
+        ("cpu=1 true -p low", 2, "must follow --"),
+        ("cpu=1 true -p low -- file", 2, "true"),
+        ("cpu=1 -- gpu=1 true", 127, "command not found"),
         ("-- true", 2, "KIND=AMOUNT"),
         ("cpu=1 --count 2 -- true", 2, "--count"),
         ("cpu=1 -- true -o json --help", 1, "raftalloc agent"),
@@ -92,6 +96,15 @@ class TestProcess:
         assert process.stdout.readline() == "here\n"
         process.send_signal(signal.SIGUSR1)
         assert process.wait() == 128 + signal.SIGUSR1
+
+    def test_a_grant_to_a_killed_waiter_expires(self, start, manager):
+        with manager.acquire(cpu=4, agent_id="holder"):
+            process = start("cpu=4 --wait 10m --lease 1s", "true")
+            manager.run(until_waiting(manager.asynchronous, "cli"))
+            process.kill()
+            process.wait()
+        manager.acquire(cpu=4, agent_id="next", wait=PATIENCE_S).release()
+        assert manager.allocations_of("cli", keep_alive=False) == []
 
     def test_preemption_terminates_and_then_kills(self, start, manager):
         process = start("cpu=4 -p low", STUBBORN)
