@@ -34,7 +34,7 @@ def read_table(
     table = Table(path, header.columns, header.separator, _find_decimal_mark(header, sample))
     rows = _split_rows(table, header, chain(sample, lines))
     data = (row for row in rows if _is_data(row, header))
-    return header.schema, table, _without_totals(data, header.schema)
+    return header.schema, table, _check_last(_without_totals(data, header.schema), header.schema)
 
 
 def _find_decimal_mark(header: Header, sample: Sequence[str]) -> str:
@@ -97,8 +97,7 @@ def _without_totals(rows: Iterable[Row], schema: Schema) -> Iterator[Row]:
     total = subtotal = 0
     for row in rows:
         label = row.text(schema.required[0]) or next(filter(None, row.cells))
-        digits = row.text(schema.numeric[0])
-        amount = int(digits) if digits.isdecimal() and len(digits) < 20 else 0
+        amount = _whole_number(row, schema.numeric[0])
         if _TOTAL.search(label):
             adds_up = amount > 0 and amount in (total, subtotal)
             if adds_up or (_TOTAL.fullmatch(label) and not label.islower()):
@@ -108,3 +107,21 @@ def _without_totals(rows: Iterable[Row], schema: Schema) -> Iterator[Row]:
             row.note("is named like a total but was read as data")
         total, subtotal = total + amount, subtotal + amount
         yield row
+
+
+def _check_last(rows: Iterable[Row], schema: Schema) -> Iterator[Row]:
+    """Warn if the last row adds up the others. A total's label can be any text in any language."""
+    columns = schema.numeric[:2]
+    sums, count, last = [0] * len(columns), 0, None
+    for last in rows:
+        count += 1
+        for index, column in enumerate(columns):
+            sums[index] += _whole_number(last, column)
+        yield last
+    if last and count > 2 and all(sums) and sums == [2 * _whole_number(last, c) for c in columns]:
+        last.note("is the sum of the rows above but was read as data; delete it if it is a total")
+
+
+def _whole_number(row: Row, column: str) -> int:
+    digits = row.text(column)
+    return int(digits) if digits.isdecimal() and len(digits) < 20 else 0

@@ -6,13 +6,17 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final
 
+from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.replay.traces import sacct, swf, task_csv
 from raftalloc.replay.traces.csv_reader import read_table
+from raftalloc.replay.traces.rows import MILLISECONDS_MAX
 from raftalloc.replay.traces.tasks import Task
 from raftalloc.replay.traces.text_file import Warn, log_warning, open_lines
 
 _SAMPLE_LINES: Final = 1000
 """Enough to get past the comments at the start of an SWF file."""
+_SERIAL_DATES_MS: Final = range(40_179_000, 51_136_000)
+"""A spreadsheet's day numbers for the years 2010 to 2039, if they are read as seconds."""
 
 
 def read_trace(path: str, *, limit: int | None = None, warn: Warn = log_warning) -> Iterator[Task]:
@@ -29,5 +33,19 @@ def read_trace(path: str, *, limit: int | None = None, warn: Warn = log_warning)
             if schema != task_csv.SCHEMA:
                 sacct.check_columns(table, warn)
                 rows, parse = sacct.without_steps(rows), sacct.parse_task
-        yield from islice(filter(None, map(parse, rows)), limit)
+        first_ms, last_ms = MILLISECONDS_MAX, 0
+        for task in islice(filter(None, map(parse, rows)), limit):
+            first_ms, last_ms = min(first_ms, task.submit_ms), max(last_ms, task.submit_ms)
+            yield task
     table.report(warn)
+    if (
+        first_ms in _SERIAL_DATES_MS
+        and last_ms in _SERIAL_DATES_MS
+        and parse is task_csv.parse_task
+    ):
+        warn(
+            f"{path}: submit_time_s was read as seconds, but looks like spreadsheet day numbers; "
+            "if it holds dates, format them as 2026-12-01 09:00:00"
+        )
+    elif last_ms - first_ms > DURATION_MS_MAX:
+        warn(f"{path}: submit times span more than ten years; check for mixed dates and offsets")

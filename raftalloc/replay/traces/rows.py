@@ -20,6 +20,8 @@ from raftalloc.values.times import exact_ms, is_relative_time, to_epoch_ms
 MILLISECONDS_MAX: Final = 1 << 50
 """Upper bound on trace times: beyond any real trace, yet safe from int64 overflow."""
 _PLAIN_SECONDS: Final = re.compile(r"([0-9]{1,12})(?:\.([0-9]{1,3}))?")
+_DATE: Final = re.compile(r"-.*-|/.*/|^[0-9]+\.[0-9]{1,2}\.[0-9]|\b[12][0-9]{3},? [0-9]+:")
+"""Includes forms that are not accepted, so that their error is about a time."""
 _MISSING: Final = frozenset(("-", "na", "n/a", "#n/a", "nan", "null", "none", "\\n"))
 
 
@@ -156,7 +158,7 @@ class Row:
     def time_ms(self, column: str) -> int:
         """Parse a timestamp, or seconds from any origin."""
         cell = self.text(column)
-        if any(cell.count(separator) > 1 for separator in "-/"):
+        if _DATE.search(cell):
             return self.timestamp_ms(column)
         offset_ms = self.milliseconds(column)
         if offset_ms is None:

@@ -87,8 +87,10 @@ def _parse_gpu(row: Row) -> tuple[int, tuple[str, ...]]:
         raise row.error(
             "gpu_spec", f"too many models ({len(models)})", f"list at most {MODELS_MAX}"
         )
-    if devices == 1 and share < DEVICE_UNITS:
-        return share, models
+    if share < DEVICE_UNITS:
+        if devices == 1:
+            return share, models
+        row.note("gpu_milli was ignored, because several GPUs are always whole")
     return devices * DEVICE_UNITS, models
 
 

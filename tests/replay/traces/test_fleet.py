@@ -6,6 +6,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.replay.traces.fleet import NodeSpec, read_fleet
 
 HEADER = "node_id,cpu_milli,memory_mib,num_gpu,gpu_model"
+CLEAN = f"{HEADER}\nn1,8000,4096,1,L4\n"
 
 
 def test_a_file_gives_its_nodes_in_order(trace_file):
@@ -13,6 +14,22 @@ def test_a_file_gives_its_nodes_in_order(trace_file):
     assert read_fleet(trace_file(*rows, header=HEADER)) == [
         NodeSpec("n2", (("cpu", 64000), ("gpu", 2000), ("memory", 262144)), ("P100", "P100")),
         NodeSpec("n1", (("cpu", 16000), ("memory", 65536))),
+    ]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        CLEAN.replace(",", ";"),
+        CLEAN.replace(",", "\t"),
+        CLEAN.replace(HEADER, "Node ID,CPU (milli),Memory (MiB),Num GPU,GPU Model"),
+        f"\ufeffOur fleet\n\n{CLEAN}Total,8000,4096,1,\n",
+    ],
+)
+def test_variants_equal_the_clean_file(tmp_path, text):
+    (tmp_path / "nodes.csv").write_text(text, encoding="utf-8")
+    assert read_fleet(str(tmp_path / "nodes.csv")) == [
+        NodeSpec("n1", (("cpu", 8000), ("gpu", 1000), ("memory", 4096)), ("L4",))
     ]
 
 

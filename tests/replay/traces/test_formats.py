@@ -47,6 +47,19 @@ def test_variants_equal_the_clean_file(read, content, warning):
     assert warning in warnings if warning else not warnings
 
 
+@pytest.mark.parametrize(
+    ("content", "warning"),
+    [
+        (CLEAN + "Razem,1,97,3500,1280,4,1,\n", "line 4: is the sum of the rows above"),
+        (HEADER + "a,46447.375,5,1,1,1,0,\nb,46448,5,1,1,1,0,\n", "spreadsheet day numbers"),
+        (CLEAN.replace("1.125", "2027-03-01 09:00"), "mixed dates and offsets"),
+        (HEADER.replace("gpu_spec", "gpu_milli") + "a,0,5,1,1,1,2,500\n", "gpu_milli was ignored"),
+    ],
+)
+def test_likely_misreads_get_a_warning(read, content, warning):
+    assert warning in read(content)[1]
+
+
 def test_a_job_may_be_called_sum(read):
     assert [task.job_id for task in read(CLEAN.replace("etl", "sum"))[0]] == ["café", "sum"]
 
@@ -55,6 +68,8 @@ def test_a_job_may_be_called_sum(read):
     ("content", "cause"),
     [
         (EUROPEAN.replace("7,25", "7"), "1,125 is ambiguous"),
+        (CLEAN.replace("1.125", "01.03.2027 09:00:00"), "not a valid time"),
+        (CLEAN.replace("1.125", "1 Mar 2027 09:00"), "not a valid time"),
         (CLEAN.replace("L4", '"L4'), "line 2.*never closed"),
         (gzip.compress(CLEAN.encode(), mtime=0)[:-9], "damaged gzip"),
         ("JobID|JobName|AllocCPUS|State\n", "export with sacct"),
