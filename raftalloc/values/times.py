@@ -185,6 +185,8 @@ def _parse_absolute(text: str) -> datetime:
         elif name.lower() == "local":
             zone = None
     text = re.sub(r"(?<=[ T])(?=[0-9]:)", "0", text.replace("/", "-"))
+    if re.match(r"[0-9]{4}-?[0-9]{2}-?[0-9]{2} ?[+-]", text):
+        raise ValueError("fromisoformat would read an offset after a date as the time of day")
     moment = datetime.fromisoformat(re.sub(r" (?=[+-])", "", text))
     return moment if moment.tzinfo else moment.replace(tzinfo=zone)
 
