@@ -95,7 +95,9 @@ class Client:
             InvalidRequest: An address or timeout is invalid, or both or neither of `endpoints` and
                 `transport` were given.
         """
-        if isinstance(endpoints, str) or bool(endpoints) == (transport is not None):
+        if isinstance(endpoints, str):
+            raise InvalidRequest("endpoints", "must be a list, not str", f"use [{endpoints!r:.80}]")
+        if bool(endpoints) == (transport is not None):
             raise InvalidRequest(
                 "endpoints",
                 "specify either a list of addresses or a transport, not both",

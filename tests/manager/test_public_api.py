@@ -179,7 +179,7 @@ def test_a_manager_goes_to_one_place() -> None:
 
 
 def test_an_address_alone_is_no_list_of_them(run: Run) -> None:
-    with pytest.raises(InvalidRequest, match="endpoints: specify either a list of addresses"):
+    with pytest.raises(InvalidRequest, match="endpoints: must be a list, not str"):
         run(ResourceManager(endpoints="127.0.0.1:7001").initialize())
 
 
