@@ -31,7 +31,7 @@ from raftalloc.config.document import flatten, suggest
 from raftalloc.config.options import NAME_PATTERN, ORDERS, SECTIONS, WEIGHT_MAX, Address
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword
-from raftalloc.values.rates import parse_rate
+from raftalloc.values.rates import PER, parse_rate
 
 if TYPE_CHECKING:
     from raftalloc.config.source import Source
@@ -119,12 +119,11 @@ def _address(value: object) -> str:
 
 def _rate(value: object) -> str:
     """Accept a rate, or a number of requests per minute."""
-    text = f"{value}/min" if str(value).isdecimal() else str(value)
+    text = str(value) if PER.search(str(value)) else f"{value}/min"
     try:
-        parse_rate(text, field="")
+        return str(parse_rate(text, field=""))
     except InvalidRequest as error:
         raise _Invalid(error.problem, error.remedy) from None
-    return text
 
 
 def _labels(table: dict[str, Any]) -> dict[str, str]:
@@ -139,14 +138,17 @@ def _labels(table: dict[str, Any]) -> dict[str, str]:
 # In YAML, a section whose entries are all commented out is null.
 _NULL_IS_EMPTY: Final = BeforeValidator(lambda value: {} if value is None else value)
 _WITHOUT_PERCENT: Final = BeforeValidator(
-    lambda value: value.removesuffix("%") if isinstance(value, str) else value
+    lambda value: value.removesuffix("%").strip() if isinstance(value, str) else value
+)
+_NOT_BOOLEAN: Final = BeforeValidator(
+    lambda value: str(value).lower() if isinstance(value, bool) else value
 )
 Settings = Annotated[dict[str, Any], _NULL_IS_EMPTY]
 NamedSettings = Annotated[dict[str, Settings], _NULL_IS_EMPTY]
 Name = Annotated[str, PlainValidator(_name)]
 HostPort = Annotated[str, PlainValidator(_address)]
 Labels = Annotated[Settings, AfterValidator(_labels)]
-Percent = Annotated[int, Field(ge=0, le=100), _WITHOUT_PERCENT]
+Percent = Annotated[int, Field(ge=0, le=100), _NOT_BOOLEAN, _WITHOUT_PERCENT]
 
 
 class Table(BaseModel):

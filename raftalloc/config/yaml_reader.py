@@ -84,6 +84,9 @@ class _Builder:
             key = key_node.value
             if not isinstance(key, str):
                 raise self.error(key_node, "the key is not a name", "write `key: value`")
+            if self._lacks_colon(key_node, value_node):
+                remedy = 'put a space after each colon, and quote numbers with a comma, as in "0,5"'
+                raise self.error(key_node, f"{key!r:.60} is read as a key without a value", remedy)
             if key in values:
                 raise self.error(key_node, f"{key!r:.60} is set twice", "set each key once")
             self.lines[*path, key] = key_node.start_mark.line + 1
@@ -95,6 +98,13 @@ class _Builder:
                 raise self.error(node, "`<<` needs a mapping", "write `<<: *name`")
             values = defaults | values
         return values
+
+    def _lacks_colon(self, key: yaml.Node, value: yaml.Node) -> bool:
+        """YAML reads `{a:1}` as the key "a:1", and `{a: 0,5}` as a: 0 and the key "5"."""
+        between = self._text[key.end_mark.index : value.start_mark.index]
+        return (
+            value.value == "" and value.end_mark.index >= key.end_mark.index and ":" not in between
+        )
 
 
 def _parse_scalar(text: str) -> object:

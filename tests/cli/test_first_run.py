@@ -174,3 +174,76 @@ def test_the_agent_command_previews_its_registration(cli):
     node = json.loads(cli("agent --show --json -a zone=a --capacity disk=2").stdout)
     assert (node["capacity"]["disk"], node["attributes"]["zone"]) == (2048, "a")
     assert "--disk-path" in cli("agent --disk-path missing", Exit.USAGE).stderr
+
+
+def test_a_policy_file_limits_registered_apis_and_says_what_it_does_not_reach(cli):
+    cli("node register llm --provider api_quota.new=900 api_quota.tuned=900")
+    cli("limit set tuned requests=7/min")
+    Path("p.yaml").write_text(
+        "policies: {quotas: {burst_allowance: 1.5}, throttling: {api_rate_limit: 50}}"
+    )
+    warnings = cli("admin apply-config p.yaml").stderr
+    assert "policies.quotas was applied only to the quotas in this file (0)" in warnings
+    assert "providers registered later" in warnings
+    assert "50/min" in cli("limit show new").stdout
+    assert "7/min" in cli("limit show tuned").stdout
+    Path("p.yaml").write_text("")
+    assert "p.yaml has no queue settings" in cli("admin apply-config p.yaml").stderr
+
+
+def test_a_full_node_names_its_holders(cli):
+    cli("node register box cpu=2")
+    cli("submit cpu=2 --agent forgotten")
+    assert "forgotten (2, no lease)" in cli("submit cpu=1", Exit.FAILURE).stderr
+
+
+def test_ordinary_spellings_are_granted(cli):
+    cli("node register box cpu=64 memory=64Gi --gpu L4:1 -a zone=eu -a speed=2.55")
+    cli("node register llm --provider api_quota.openai=900")
+    for words, resources in (
+        ("CPU=500m,memory=512Mi", {"cpu": 500, "memory": 512}),
+        ("memory=0.1 gpu=0 --duration 01:30:00 --timeout 5s", {"memory": 103}),
+        ("api_quota.OpenAI=600/hour --duration PT1H", {"api_quota.openai": 10_000}),
+        ("gpu=1 --gpu-model l4 --policy best-fit", {"gpu": 1000}),
+        ("cpu=1 -c zone==eu -c 'zone in (eu,us)' -c 'speed>2.5'", {"cpu": 1000}),
+    ):
+        (granted,) = json.loads(cli(f"submit {words} --json").stdout)["granted"]["allocations"]
+        assert {kind: int(amount) for kind, amount in granted["resources"].items()} == resources
+    assert len(cli("events read --type granted").stdout.splitlines()) == 5
+    for kind, meant in (("mem", "memory"), ("cpus", "cpu")):
+        assert f"did you mean {meant}?" in cli(f"submit {kind}=4", Exit.USAGE).stderr
+
+
+@pytest.mark.parametrize(
+    ("clean", "variant"),
+    [
+        ('"90m"', '"1h30m"'),
+        ("cpu = 0.25, memory = 2", 'cpu = "250m", memory = "2Gi"'),
+        ('"disk.ssd"', "disk.ssd"),
+        ("[quotas", "\ufeff[quotas"),
+    ],
+)
+def test_a_variant_of_a_quota_file_changes_nothing(cli, clean, variant):
+    text = '[quotas.a]\ngrace_period = "90m"\nlimits = {cpu = 0.25, memory = 2, "disk.ssd" = 9}\n'
+    Path("q.toml").write_text(text)
+    cli("quota apply q.toml --yes")
+    Path("q.toml").write_text(text.replace(clean, variant), encoding="utf-8")
+    assert "no changes" in cli("quota diff q.toml").stdout
+
+
+@pytest.mark.slow
+def test_variants_of_a_rates_file_cost_the_same(cli):
+    cli("node register box cpu=4 disk.ssd=9 -a class=big")
+    cli("submit cpu=4 disk.ssd=9")
+    cli("submit cpu=1", Exit.FAILURE)
+    refused = json.loads(cli("events read --type Refused --json").stdout)
+    report = f"usage report --by agent-type --since '24h ago' --until {refused['at_ms']} --json"
+    clean = '[rates]\ncpu = {big = 100000}\n"disk.ssd" = 300000\n'
+    costs = []
+    for text in (clean, clean.replace('"', ""), clean.upper(), "\ufeff" + clean):
+        Path("rates.toml").write_text(text, encoding="utf-8")
+        result = cli(f"{report} --rates rates.toml")
+        assert not result.stderr
+        costs.append(json.loads(result.stdout)["costs"])
+    assert costs[0]
+    assert costs == [costs[0]] * 4

@@ -26,6 +26,10 @@ INVALID = {
     "quotes.toml": ("a = “x”\n", "LEFT DOUBLE QUOTATION MARK"),
     "key.yaml": ("a:\n  risk\u200b: 1\n", ":2: .*ZERO WIDTH SPACE"),
     "space.yaml": ("a:\n  b:\u00a01\n  c: 2\n", ":2: .*NO-BREAK SPACE"),
+    "colon.yaml": ("a: {b:1}\n", ":1: 'b:1' is read as a key without a value"),
+    "comma.yaml": ("a:\n  b: {c: 5,000}\n", ":2: '000' is read as a key.*quote numbers"),
+    "fence.yaml": ("```yaml\na: 1\n```\n", ":1: is a Markdown code fence"),
+    "fence.toml": ("a = 1\n```\n", ":2: is a Markdown code fence"),
     "tab.yaml": ("a:\n\tb: 1\n", ":2: .*not tabs"),
     "twice.yaml": ("a: 1\na: 2\n", ":2: 'a' is set twice"),
     "tag.yaml": ("a: !env HOME\n", "not supported"),
@@ -69,3 +73,8 @@ def test_ambiguous_yaml_scalars_stay_text(tmp_path):
 def test_own_keys_override_merged_ones(tmp_path):
     document = read(tmp_path / "f.yaml", "a: &a {x: 1, y: 1}\nb: {y: 2, <<: *a}")
     assert document.values["b"] == {"x": 1, "y": 2}
+
+
+def test_flow_mappings_may_have_empty_values(tmp_path):
+    document = read(tmp_path / "f.yaml", "e: &e ''\na: {b: , c: '', d: *e, f: {}}")
+    assert document.values["a"] == {"b": None, "c": "", "d": "", "f": {}}

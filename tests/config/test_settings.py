@@ -114,13 +114,15 @@ def test_every_key_takes_effect_on_a_cluster(run, monkeypatch):
         assert done.returncode == 0, done.stderr
         return done.stdout + done.stderr
 
-    cli(f"up --detach --replicas 1 --any-ports --config {split_files()}")
+    started = cli(f"up --detach --replicas 1 --any-ports --config {split_files()}")
     try:
+        assert "apply-config" not in started
         run(scenario())
         monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
         # Typer may import pydantic for its own use, so check for the schema.
         assert "raftalloc.config.schema" not in cli("quota list")
         cli("admin apply-config limits.yaml")
+        assert "admin apply-config main.yaml" in cli("up --detach --config main.yaml")
         cli("quota update audit gpu=none memory=12")
         assert "removed: limit api_quota=50, limit cpu=6" in cli("quota set audit memory=1")
     finally:
@@ -183,6 +185,7 @@ def test_a_new_leader_does_not_restore_a_removed_node(run, tmp_path):
         ("Policies:", ":1: Policies: unknown key; did you mean policies?"),
         ("policies:\n throttling:\n  enabld: true", ":3: policies.throttling.enabld: unknown key"),
         ("policies:\n throttling:\n  cpu_threshold: 0.8", ":3: policies.throttling.cpu_threshold"),
+        ("policies:\n throttling:\n  cpu_threshold: true", ":3: policies.throttling.cpu_threshold"),
         ("policies:\n throttling:\n  api_rate_limit: lots", ":3: policies.throttling.api_rate"),
         ("policies:\n quotas:\n  burst_allowance: 0.5", ":3: policies.quotas.burst_allowance"),
         ("queue: {order: fifo}\npolicies: {scheduling: {algorithm: priority}}", "contradicts"),
@@ -215,6 +218,13 @@ def test_an_error_names_the_included_file_and_line(text, message):
 def test_spellings_of_a_quota_are_equivalent(text):
     (node,) = build_request(load_quota_file(Path(write(text, "quotas")))).nodes
     assert (node.limits, node.allowance.soft) == ({"memory": 2048, "disk.ssd": 5120}, True)
+
+
+@pytest.mark.parametrize("rate", ["2000", "2,000", "2k", "2000.0", "2000 per minute"])
+def test_spellings_of_throttling_are_equivalent(rate):
+    text = f"policies:\n throttling:\n  cpu_threshold: 80 %\n  api_rate_limit: {rate}"
+    config = load_config(write(text), {}, embedded=True)
+    assert (config.api_rate_limit, config.queue.cpu_threshold) == ("2000/min", 80)
 
 
 def test_an_unknown_parent_is_reported_with_its_line():

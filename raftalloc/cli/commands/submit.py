@@ -16,6 +16,8 @@ from raftalloc.cli.commands.explain import describe_imposed_end, show_explanatio
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
+from raftalloc.client.handles.holders import name_holders
+from raftalloc.client.model.results import Refusal
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -68,6 +70,9 @@ def submit(
 
     async def call(client: Client) -> allocator_pb2.AllocateResponse:
         result = await client.allocator.allocate(request)
+        if result.rejected.code == "NO_CAPACITY":
+            refusal = await name_holders(client, Refusal.of(result.rejected))
+            result.rejected.message = refusal.message
         queued = queued_part(result)
         if follow and queued is not None:
             if not connection.as_json:

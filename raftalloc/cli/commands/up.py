@@ -86,6 +86,8 @@ def up(
         raise GroupError(
             f"already running in {directory}: {', '.join(running)}; run `raftalloc down`, or add --detach"
         )
+    if config is not None:
+        _note_unapplied_settings(cluster, config)
     asyncio.run(
         _run_detached(cluster, as_json=as_json, register=register)
         if detach
@@ -138,6 +140,18 @@ def _find_or_create_cluster(
             " use another --directory"
         )
     return cluster
+
+
+def _note_unapplied_settings(cluster: LocalCluster, file: Path) -> None:
+    """A file's settings apply only at the first election, so a restart ignores edits to them."""
+    if not any(Path(cluster.config.data_directory(name)).exists() for name in cluster.replica_ids):
+        return
+    settings = load_config(file, {}, embedded=True)
+    if settings.queue_keys or settings.quotas or settings.nodes:
+        note = f"to apply changes to them, run `raftalloc admin apply-config {file}`"
+        output.print_line(
+            "the cluster keeps its queue settings, quotas and nodes", note=note, error=True
+        )
 
 
 def _generate_with_settings(

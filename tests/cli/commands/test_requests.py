@@ -98,6 +98,7 @@ def test_submit_says_that_nothing_ends_it_where_nothing_does(end, group, raftall
 def test_submit_exits_with_1_and_the_reason_when_it_is_refused(group, raftalloc):
     refused = types_pb2.Rejection(code="NO_CAPACITY", message="no room", remedy="wait")
     group.answer("Allocate", allocator_pb2.AllocateResponse(rejected=refused))
+    group.answer("List", allocator_pb2.ListResponse())
     shown = raftalloc("submit", "cpu=4")
     assert shown.exit_code == Exit.FAILURE
     assert "no room" in shown.stderr
