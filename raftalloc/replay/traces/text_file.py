@@ -6,6 +6,7 @@ import codecs
 import gzip
 import io
 import logging
+import unicodedata
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -71,4 +72,5 @@ def _read_lines(path: str, readline: Callable[[int], str], warn: Warn) -> Iterat
                 warn(f"{path} is not UTF-8; it was read as Windows-1252")
                 warned = True
         # Concatenated files have a byte order mark at the start of each part.
-        yield line.lstrip("\ufeff")
+        line = line.lstrip("\ufeff")
+        yield unicodedata.normalize("NFC", line)  # macOS may store accents as separate characters.

@@ -22,6 +22,7 @@ VARIANTS = {
     "model commas": (CLEAN.replace("L4|H100", '"L4, H100"'), ""),
     "units": (CLEAN.replace("1024", "1Gi").replace(",90,", ",00:01:30,"), ""),
     "gzip and BOM": (gzip.compress(CLEAN.encode("utf-8-sig")), ""),
+    "separate accents": (CLEAN.replace("é", "e\u0301"), ""),
     "UTF-16": (CLEAN.encode("utf-16"), ""),
     "Windows-1252": (CLEAN.encode("cp1252"), "Windows-1252"),
     "total": (CLEAN + "Total,1,97,3500,1280,4,1,\n", "line 4: skipped a total"),
