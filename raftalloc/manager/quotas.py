@@ -33,7 +33,7 @@ class QuotaMixin(ManagerBase):
         agent_type: str,
         resources: Mapping[str, Amount],
         *,
-        parent: str | None = None,
+        parent: str = "",
         weight: Amount = 0,
         **rules: Any,
     ) -> QuotaUsage:
@@ -75,8 +75,8 @@ class QuotaMixin(ManagerBase):
         if not parse_caps(resources, field="resources"):
             parse_limits(resources)  # Reports errors under the argument's own name.
         changes = {"limits": resources, **rules}
-        if parent is not None:
-            changes["parent"] = check_name(parent, field="parent", optional=True)
+        if parent := check_name(parent, field="parent", optional=True):
+            changes["parent"] = parent
         changes |= {"weight": weight} if parse_weight(weight) else {}
         node, known = await quotas.prepare_update(self.client.quotas, name, changes)
         before = node_from_usage(known, name)

@@ -69,9 +69,7 @@ def test_new_limits_do_not_escape_the_parents(session, settings):
         await manager.set_quota("a", {}, parent="team")
         assert (await manager.set_quota("a", {"cpu": 4}, **settings)).parent == "team"
         assert (await manager.set_quota("new", {}, **settings)).parent == "root"
-        for root in ("root", ""):
-            await manager.set_quota("a", {}, parent="team")
-            assert (await manager.set_quota("a", {}, parent=root, **settings)).parent == "root"
+        assert (await manager.set_quota("a", {}, parent="root", **settings)).parent == "root"
 
     session(scenario)
 
