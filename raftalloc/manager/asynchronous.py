@@ -45,8 +45,7 @@ class ResourceManager(
       memory and disk, otherwise 1/1000. Protobuf messages count in canonical units.
     - One GB is 1024 MiB.
     - A duration is a number of seconds, a `timedelta`, or a string such as "30m" or "24h".
-    - A timestamp is a `datetime` or an ISO 8601 string. Without a zone, a `datetime` is local time
-      and a string is UTC.
+    - A timestamp is a `datetime` or an ISO 8601 string, with a time zone in either case.
 
     In addition to the errors it lists, a method that contacts the cluster can raise:
 

@@ -44,7 +44,7 @@ class QuotaMixin(ManagerBase):
             resources: Limits by resource kind, replacing all current limits. An omitted kind is
                 unlimited, and 0 forbids the kind. For `api_quota` and `query_capacity`, a value such
                 as "10000/day" caps use in that period, and preempts allocations at the cap.
-            parent: Parent quota, or "root". By default it is unchanged, or the root for a new quota.
+            parent: Parent quota. Defaults to the root, with a warning if that moves the quota.
             weight: Fair-share weight, such as 2 or 0.5. 0 keeps the current weight (initially 1).
             **rules: The settings below. Each is replaced as a whole; omitted ones are unchanged.
 
@@ -74,9 +74,11 @@ class QuotaMixin(ManagerBase):
         name = check_name(agent_type, field="agent_type")
         if not parse_caps(resources, field="resources"):
             parse_limits(resources)  # Reports errors under the argument's own name.
-        changes = {"limits": resources, **rules}
-        if parent := check_name(parent, field="parent", optional=True):
-            changes["parent"] = parent
+        changes = {
+            "limits": resources,
+            "parent": check_name(parent, field="parent", optional=True),
+            **rules,
+        }
         changes |= {"weight": weight} if parse_weight(weight) else {}
         node, known = await quotas.prepare_update(self.client.quotas, name, changes)
         before = node_from_usage(known, name)
@@ -87,6 +89,12 @@ class QuotaMixin(ManagerBase):
                 agent_type=name, parent=node.parent, limits=node.limits, weight=node.weight
             )
             response = await self.client.quotas.set_quota(request)
+        if not parent and before.parent not in ("", "root"):
+            _log.warning(
+                "quota %s moved from %s to root; to keep its parent, pass parent= or use update_quota",
+                name,
+                before.parent,
+            )
         await self._warn_about_subtypes(node)
         return QuotaUsage(response.quota)
 

@@ -62,24 +62,13 @@ def test_concurrent_updates_lose_nothing(session):
     session(scenario)
 
 
-@pytest.mark.parametrize("settings", [{}, {"enforcement": "strict"}])
-def test_new_limits_do_not_escape_the_parents(session, settings):
-    async def scenario(manager):
-        await manager.set_quota("team", {"cpu": 1})
-        await manager.set_quota("a", {}, parent="team")
-        assert (await manager.set_quota("a", {"cpu": 4}, **settings)).parent == "team"
-        assert (await manager.set_quota("new", {}, **settings)).parent == "root"
-        assert (await manager.set_quota("a", {}, parent="root", **settings)).parent == "root"
-
-    session(scenario)
-
-
 def test_surprising_changes_are_logged(session, caplog):
     async def scenario(manager):
         await manager.set_quota("team", {"disk": 1, "disk.ssd": 1})
         await manager.set_quota("a", {}, parent="team")
         assert "quota " not in caplog.text
         await manager.set_quota("a", {"disk": 1})
+        assert "quota a moved from team to root" in caplog.text
         assert "the limit on disk does not cover disk.ssd" in caplog.text
 
     session(scenario)
