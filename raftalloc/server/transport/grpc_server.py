@@ -6,6 +6,7 @@ Connections are capped so that clients cannot exhaust the replica's file descrip
 
 from __future__ import annotations
 
+import asyncio
 import resource
 from contextlib import aclosing
 from functools import lru_cache
@@ -263,4 +264,8 @@ async def _abort(context: _Context, call: Call, error: Exception) -> None:
     status = error_to_status(error)
     trailing = dict(_trailing(call))
     trailing.update(status.trailing)
-    await context.abort(status.code, status.text, tuple(trailing.items()))
+    try:
+        await context.abort(status.code, status.text, tuple(trailing.items()))
+    except grpc.aio.InternalError as failure:
+        # The call has already ended, usually at its deadline. gRPC logs anything but a cancellation as a bug.
+        raise asyncio.CancelledError from failure
