@@ -78,9 +78,10 @@ def test_an_error_after_a_pause_reaches_the_caller_and_opens_the_gate(gate, run)
     run(scenario())
 
 
-def test_a_half_applied_entry_is_invisible_and_decides_the_same(run):
+def test_a_half_applied_entry_is_invisible_and_decides_the_same(gate, run):
     async def scenario():
-        replica, reference = await Replica().open(), await Replica().open()
+        # The small budget forces a pause even if an earlier test has loaded the fast path.
+        replica, reference = await Replica(gate=gate).open(), await Replica().open()
         engine, entry = replica.engine, entry_of(node(cpu=400), ask(count=400))
         applying = engine.gate.call(engine.apply, 3, entry)
         assert (engine.index, replica.decided) == (0, [])

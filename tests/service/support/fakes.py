@@ -10,6 +10,7 @@ from raftalloc.core.model.commands import Allocate, Command, CommandEnvelope, En
 from raftalloc.errors import NoLeader, NotLeader
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
+from raftalloc.service.fsm.gate import Gate
 from raftalloc.service.leader.proposer import Proposer
 from tests.storage.memory_store import MemoryStore
 
@@ -174,6 +175,7 @@ class Replica:
         snapshot_entries: int = 1_000_000,
         cluster_id: str = CLUSTER,
         retention: Retention | None = None,
+        gate: Gate | None = None,
         **limits: int,
     ) -> None:
         self.store = store or MemoryStore()
@@ -188,6 +190,7 @@ class Replica:
             snapshot_entries=snapshot_entries,
             on_fatal=self.fatal.append,
             retention=retention,
+            gate=gate,
         )
         self.engine.subscribe(self.decided.append)
         self.cluster_clock = ClusterClock(self.clock)
