@@ -76,6 +76,9 @@ def test_nobody_has_to_wait_for_it(run: Run, embedded: Make) -> None:
             await manager.migrate(held.id, to="n2", deadline="10m")
             await until(lambda: held.node_id == "n2")
             await held.renew()
+            with pytest.raises(Rejected, match="replaces is still active"):
+                await held.resize({"cpu": 2})
+            await held.finish_move()
             await held.resize({"cpu": 2})
             assert held.allocated_resources == {"cpu": 2}
 

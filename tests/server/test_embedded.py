@@ -279,7 +279,7 @@ def test_quotas_are_set_charged_listed_and_deleted(tmp_path: Path, run: Run):
             own = quotas_pb2.Allowance(
                 nominal={"cpu": 500}, borrowing_limits={"cpu": 600}, soft=False
             )
-            node = quotas_pb2.QuotaNode(name="a", allowance=own, version=0)
+            node = quotas_pb2.QuotaNode(name="a", allowance=own, version=usage.quota.version)
             root = quotas_pb2.QuotaNode(
                 name="root", allowance=quotas_pb2.Allowance(nominal={"cpu": 2_000})
             )

@@ -116,13 +116,15 @@ def test_a_reservation_does_not_bypass_the_cap():
     assert len(granted(talk, HOUR, [draw] * 11)) == 10
 
 
-def test_a_migration_needs_budget_for_both_allocations():
+def test_a_migration_commits_its_budget_once():
     talk = capped()
     talk.ask(1, node("n1", cpu=100), node("n2", cpu=100))
     first, second, *_ = granted(talk, 1, [allocate(cpu=1, api_quota=RATE, duration_ms=HOUR)] * 9)
     assert talk.ask(2, commands.Migrate(first.subject, grace_ms=1000)).rejection is None
-    assert code_of(talk.ask(2, commands.Migrate(second.subject))) == "BUDGET_EXCEEDED"
-    assert talk.ask(1002, commands.Migrate(second.subject)).rejection is None
+    assert len(granted(talk, 2, [ONE_HOUR] * 2)) == 1
+    assert talk.ask(2, commands.Migrate(second.subject, grace_ms=1000)).rejection is None
+    # The replacements take over the commitments when the originals end.
+    assert code_of(talk.ask(1002, ONE_HOUR)) == "BUDGET_EXCEEDED"
 
 
 def test_delegated_use_is_counted_once():
