@@ -302,7 +302,7 @@ def _unpack_pools(state: State, packed: Sequence[Any], strings: Sequence[str]) -
         state.pools.set(pool)
         state.fleet.set_dedicated(pool.name, is_dedicated=bool(pool.dedicated_to))
     for eviction in _unpack_records(PoolEviction, evictions, strings):
-        state.pools.evictions[eviction.node_id] = eviction
+        state.pools.set_eviction(eviction)
     for node in _unpack_records(PoolNodeChanged, managed, strings):
         state.pools.set_stage(node)
     state.pools.assigned = {str(node_id): str(pool) for node_id, pool in assigned}

@@ -83,7 +83,8 @@ def register_node(state: State, command: RegisterNode) -> Decision:
             return Rejection(rejections.WRONG_SCOPE, f"capacity.{kind}", kind)
     row = state.fleet.row(command.node_id)
     existing = state.fleet.registered[row] if row >= 0 else None
-    if existing is not None and existing.provider != command.provider:
+    is_ordered_node = command.provider and command.node_id in state.pools.managed
+    if is_ordered_node or (existing is not None and existing.provider != command.provider):
         return Rejection(rejections.WRONG_SCOPE, "provider", command.node_id)
     if existing is None and state.fleet.node_count + state.fleet.provider_count >= ROWS_MAX:
         return Rejection(rejections.LIMIT_REACHED, "node_id", "nodes", (("limit", ROWS_MAX),))

@@ -6,13 +6,16 @@ from collections.abc import Generator
 from dataclasses import replace
 from typing import Final
 
+import numpy as np
+
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import build_ended_event
 from raftalloc.core.decide.migration import evacuate
+from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.events import DRAINED, MIGRATED, Event
 from raftalloc.core.model.pools import KEEP, POOL_ATTRIBUTE, PREEMPT, PoolEviction
 from raftalloc.core.model.saved_request import decode_saved_request
-from raftalloc.core.preemption.eligibility import Gangs, is_preemptible
+from raftalloc.core.preemption.eligibility import Gangs, column, is_row_preemptible, is_running
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
 from raftalloc.core.scheduler.from_reservation import is_left_behind
 from raftalloc.core.state.root import State
@@ -44,15 +47,19 @@ def _is_misplaced(state: State, row: int, supplier: int) -> bool:
     saved = decode_saved_request(text(get(row, "wish")))
     on_pool = tuple(each for each in saved.constraints if each.key == POOL_ATTRIBUTE)
     is_elsewhere = saved.terms.pool not in ("", fleet.pool(supplier))
-    return is_elsewhere or not fleet.constraint_mask(on_pool)[supplier]
+    return is_elsewhere or not satisfies(fleet.attributes(supplier), on_pool)
+
+
+def cancel(state: State, node_id: str) -> Events:
+    """End a node's eviction, if it has one, and spare its victims."""
+    if eviction := state.pools.evictions.get(node_id):
+        for allocation_id in state.allocations.victim_ids(eviction.eviction_id):
+            yield build_spared_event(state, allocation_id)
+        yield replace(eviction, retry_ms=0)
 
 
 def start(state: State, node_id: str, running: int, timeout_ms: int) -> Events:
-    """Replace any earlier eviction of a node with the one that a move asks for."""
-    if earlier := state.pools.evictions.get(node_id):
-        for allocation_id in state.allocations.victim_ids(earlier.eviction_id):
-            yield build_spared_event(state, allocation_id)
-        yield replace(earlier, retry_ms=0)
+    """Start the eviction that a move asks for, if the node has anything to evict."""
     if running != KEEP and misplaced_ids(state, state.fleet.row(node_id)):
         deadline_ms = state.now_ms + timeout_ms if timeout_ms else 0
         eviction = PoolEviction(node_id, state.next_id, running == PREEMPT, deadline_ms, 0)
@@ -82,13 +89,38 @@ def _with_retry(state: State, eviction: PoolEviction) -> PoolEviction:
 
 
 def _attempt(state: State, eviction: PoolEviction) -> Events:
-    """Notify the victims, and migrate the allocations that are not preempted."""
+    """Notify or spare the victims, and migrate the allocations that are not preempted."""
     supplier = state.fleet.row(eviction.node_id)
     ids = misplaced_ids(state, supplier)
-    if eviction.preempts and ids:
-        preemptible = is_preemptible(state, any_age=True)
-        victims = [row for row in map(state.allocations.row, ids) if preemptible[row]]
-        deadline_ms = state.now_ms + state.queue.settings.grace_ms
-        for row in Gangs(state).with_stranded(victims):
-            yield build_preempting_event(state, row, eviction.eviction_id, deadline_ms)
+    if eviction.preempts:
+        yield from _update_victims(state, eviction, ids)
     yield from evacuate(state, supplier, ids, eviction.deadline_ms)
+
+
+def _update_victims(state: State, eviction: PoolEviction, misplaced: list[int]) -> Events:
+    """Make the victims exactly the preemptible misplaced allocations and the gangs they break."""
+    allocations = state.allocations
+    notified = dict.fromkeys(map(allocations.row, allocations.victim_ids(eviction.eviction_id)))
+    rows = work.counted(map(allocations.row, misplaced), 5)
+    victims = [row for row in rows if row in notified or is_row_preemptible(state, row)]
+    victims = _with_broken_gangs(state, victims, list(notified))
+    deadline_ms = state.now_ms + state.queue.settings.grace_ms
+    deadline_ms = min(deadline_ms, eviction.deadline_ms or deadline_ms)
+    for row in victims:
+        if row in notified:
+            del notified[row]
+        else:
+            yield build_preempting_event(state, row, eviction.eviction_id, deadline_ms)
+    for row in notified:
+        yield build_spared_event(state, allocations.get(row, "id"))
+
+
+def _with_broken_gangs(state: State, victims: list[int], notified: list[int]) -> list[int]:
+    saved = dict.fromkeys(state.allocations.get(row, "wish") for row in victims)
+    gangs = [each for each in saved if decode_saved_request(state.strings.text(each)).gang_size]
+    if not gangs:
+        return victims
+    among = is_running(state)
+    work.spend(100 + len(among) // 100)
+    among[notified] = True
+    return Gangs(state, among & np.isin(column(state, "wish"), gangs)).with_stranded(victims)

@@ -270,7 +270,7 @@ def _check_allocation(state: State, row: int) -> Rejection | None:
 
 
 def _check_target(state: State, row: int, to: str) -> Rejection | None:
-    """Reject an allocation without a node, or an unknown, identical or unready target."""
+    """Reject an allocation without a node, or an unknown, identical, unready or closed target."""
     allocation_id, target = str(state.allocations.get(row, "id")), state.fleet.row(to)
     if state.allocations.get(row, "node") < 0:
         return Rejection(rejections.NOT_MIGRATABLE, "allocation_id", allocation_id)
@@ -282,6 +282,8 @@ def _check_target(state: State, row: int, to: str) -> Rejection | None:
         return Rejection(rejections.NOT_MIGRATABLE, "to", allocation_id)
     if state.fleet.states[target] != READY:
         return Rejection(rejections.NODE_STATE, "to", to)
+    if not state.may_use(state.strings.text(state.allocations.get(row, "agent_type")), target):
+        return Rejection(rejections.POOL_DEDICATED, "pool", state.fleet.pool(target))
     return None
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import fields, replace
+from itertools import accumulate
 
 from raftalloc.core import work
 from raftalloc.core.decide import evictions
@@ -14,6 +15,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Event
 from raftalloc.core.model.pools import (
     CREATE,
+    MOVED,
     POOLS_MAX,
     REMOVED,
     DeletePool,
@@ -27,22 +29,27 @@ from raftalloc.core.model.pools import (
 from raftalloc.core.model.quota_spec import ANY_VERSION
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.pools import growth_left
+from raftalloc.core.scheduler.pool_nodes import template_serves
 from raftalloc.core.state.root import State
 
 
 def set_pool(state: State, command: SetPool) -> Decision:
     """Create or replace a pool. Running work stays; other tenants' reservations move out."""
     existing = state.pools.by_name.get(command.name)
+    pool = PoolSet(**{field.name: getattr(command, field.name) for field in fields(command)})
     rejection = _check_change(state, command, existing)
+    if rejection is None and existing is not None:
+        rejection = _check_promised_nodes(state, existing, pool)
     if rejection is not None:
         return rejection
     rejection = yield from define_kinds(state, (kind for kind, _ in command.capacity), "template")
     if rejection is not None:
         return rejection
-    pool = PoolSet(**{field.name: getattr(command, field.name) for field in fields(command)})
     if existing is None or existing != replace(pool, version=existing.version):
         yield replace(pool, version=state.index)
-        for node_id in sorted(state.fleet.ids[row] for row in state.fleet.members(pool.name)):
+        node_ids = sorted(state.fleet.ids[row] for row in state.fleet.members(pool.name))
+        for node_id in work.counted(node_ids, 5):
             yield from check_supplier(state, node_id)
     return Outcome(DONE)
 
@@ -60,6 +67,26 @@ def _check_change(state: State, command: SetPool, existing: PoolSet | None) -> R
         numbers = (("given", command.version), ("version", existing.version))
         return Rejection(rejections.POOL_CHANGED, "version", command.name, numbers)
     return None if command.capacity else _check_no_managed_nodes(state, command.name)
+
+
+def _check_promised_nodes(state: State, old: PoolSet, new: PoolSet) -> Rejection | None:
+    """Reject a template or maximum that leaves out reservations which wait for the pool to grow."""
+    at_risk = map(state.reservations.by_id.__getitem__, state.reservations.at_risk)
+    waiting = [
+        each
+        for each in work.counted(at_risk if old.capacity else (), 20)
+        if not each.event.node_id and template_serves(state, old, each)
+    ]
+    if not waiting:
+        return None
+    edges = [(each.event.start_ms, +1) for each in waiting]
+    edges += [(each.until_ms, -1) for each in waiting]
+    at_once = max(accumulate(change for _, change in sorted(edges)))
+    nodes = min(old.max_nodes - growth_left(state, old) + at_once, old.max_nodes)
+    if new.max_nodes >= nodes and all(template_serves(state, new, each) for each in waiting):
+        return None
+    numbers = (("reservations", len(waiting)), ("nodes", nodes))
+    return Rejection(rejections.POOL_IN_USE, "max_nodes", old.name, numbers)
 
 
 def _check_no_managed_nodes(state: State, name: str) -> Rejection | None:
@@ -95,11 +122,12 @@ def move_nodes(state: State, command: MoveNodes) -> Decision:
     if rejection is not None:
         return rejection
     for node_id in node_ids:
+        yield from evictions.cancel(state, node_id)
         yield from _relabel(state, node_id, command.pool)
     # Reservations go first: they have first call on capacity, and their draws follow them.
-    for node_id in node_ids:
+    for node_id in work.counted(node_ids, 5):
         yield from check_supplier(state, node_id)
-    for node_id in node_ids:
+    for node_id in work.counted(node_ids, 5):
         yield from evictions.start(state, node_id, command.running, command.timeout_ms)
     return Outcome(DONE, count=len(node_ids))
 
@@ -119,9 +147,11 @@ def _relabel(state: State, node_id: str, pool: str) -> Iterator[Event]:
     row = state.fleet.row(node_id)
     registered, previous = state.fleet.registered[row], state.fleet.pool(row)
     assert registered is not None, "a known node is not registered"
-    if pool == previous:
+    managed = state.pools.managed.get(node_id)
+    if pool == (managed.pool if managed else state.pools.assigned.get(node_id)):
         return
-    if managed := state.pools.managed.get(node_id):
-        yield replace(managed, stage=REMOVED, deadline_ms=0, reason="MOVED")
+    if managed:
+        yield replace(managed, stage=REMOVED, deadline_ms=0, reason=MOVED)
     yield NodeMoved(node_id, pool, previous)
-    yield replace(registered, attributes=with_pool(registered.attributes, pool))
+    if pool != previous:
+        yield replace(registered, attributes=with_pool(registered.attributes, pool))

@@ -19,10 +19,14 @@ from raftalloc.core.model.commands import RemoveNode
 from raftalloc.core.model.events import AWAITING_NODE, DRAINING, NodeStateChanged
 from raftalloc.core.model.pools import (
     ACTIVE,
+    FAILED,
     IDLE,
+    LOST,
+    MISMATCHED,
     ORDERED,
     REMOVED,
     REMOVING,
+    TIMED_OUT,
     AbandonOrder,
     ConfirmRemoval,
     PoolNodeChanged,
@@ -32,7 +36,8 @@ from raftalloc.core.model.pools import (
 )
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.scheduler.pool_sizes import PoolSize, compute_pool_sizes, is_in_use
+from raftalloc.core.scheduler.pool_nodes import is_in_use, matches_template
+from raftalloc.core.scheduler.pool_sizes import PoolSize, compute_pool_sizes
 from raftalloc.core.state.root import State
 
 
@@ -41,7 +46,7 @@ def scale_pool(state: State, command: ScalePool) -> Decision:
     pool = state.pools.by_name.get(command.name)
     if pool is None or not pool.capacity:
         return Rejection(rejections.UNKNOWN_POOL, "template" if pool else "name", command.name)
-    changes = plan_scaling(state, pool, compute_pool_sizes(state)[pool.name])
+    changes = plan_scaling(state, pool, compute_pool_sizes(state, [pool.name])[pool.name])
     yield from changes
     retired = [each.node_id for each in changes if each.stage == REMOVING]
     retired = [node_id for node_id in retired if state.fleet.row(node_id) >= 0]
@@ -57,36 +62,52 @@ def plan_scaling(state: State, pool: PoolSet, size: PoolSize) -> list[PoolNodeCh
     """Return the changes of stage that are due."""
     changes = list(_review_nodes(state, pool, size))
     count = min(size.desired - size.ready - size.ordered, pool.max_nodes - size.total)
-    first_id = state.next_id
-    while any(_is_taken(state, pool, first_id + offset) for offset in range(count)):
-        first_id += 1
+    first_id = end_id = state.next_id
+    while end_id - first_id < count:  # Find consecutive IDs whose names no node has taken.
+        work.spend(2)
+        end_id += 1
+        if state.fleet.row(ordered_node_id(pool.name, end_id - 1)) >= 0:
+            first_id = end_id
     deadline_ms = state.now_ms + pool.startup_ms
     return changes + [
         PoolNodeChanged(ordered_node_id(pool.name, each), pool.name, each, ORDERED, deadline_ms)
-        for each in range(first_id, first_id + count)
+        for each in work.counted(range(first_id, end_id), 2)
     ]
-
-
-def _is_taken(state: State, pool: PoolSet, order_id: int) -> bool:
-    return state.fleet.row(ordered_node_id(pool.name, order_id)) >= 0
 
 
 def _review_nodes(state: State, pool: PoolSet, size: PoolSize) -> Iterator[PoolNodeChanged]:
     """Abandon late orders, start and stop cooldowns, and retire nodes, newest first."""
-    fleet, surplus = state.fleet, 0 if size.needed else size.ready - size.desired
+    surplus, cooled_ms = size.ready - size.desired, state.now_ms + pool.cooldown_ms
     for node in work.counted(state.pools.managed_in(pool.name)[::-1], 10):
-        row, is_due = fleet.row(node.node_id), node.deadline_ms <= state.now_ms
+        row, is_due = state.fleet.row(node.node_id), node.deadline_ms <= state.now_ms
         if node.stage == ORDERED and is_due:
-            yield _retire(node, "TIMED_OUT")
-        elif node.stage == ACTIVE and not is_in_use(state, pool, row):
-            yield replace(node, stage=IDLE, deadline_ms=state.now_ms + pool.cooldown_ms)
-        elif node.stage == IDLE and is_in_use(state, pool, row):
-            yield replace(node, stage=ACTIVE, deadline_ms=0)
-        elif node.stage == IDLE and is_due and fleet.is_lost(row):
-            yield _retire(node, "LOST")
-        elif node.stage == IDLE and is_due and fleet.is_ready[row] and surplus > 0:
-            surplus -= 1
-            yield _retire(node, IDLE)
+            yield _retire(node, TIMED_OUT)
+        elif node.stage not in (ACTIVE, IDLE):
+            continue
+        elif is_in_use(state, pool, row):
+            if node.stage == IDLE:
+                yield replace(node, stage=ACTIVE, deadline_ms=0)
+        elif node.stage == ACTIVE or node.deadline_ms > cooled_ms:
+            yield replace(node, stage=IDLE, deadline_ms=cooled_ms)
+        elif is_due and (reason := _removal_reason(state, pool, size, row, surplus)):
+            surplus -= reason != LOST
+            yield _retire(node, reason)
+
+
+def _removal_reason(state: State, pool: PoolSet, size: PoolSize, row: int, surplus: int) -> str:
+    """Return why a node whose cooldown is over should go, or an empty string."""
+    fleet = state.fleet
+    if fleet.is_lost(row):
+        return LOST
+    if not fleet.is_ready[row]:
+        return ""  # An operator has cordoned or drained it.
+    if state.reservations.on_supplier(fleet.ids[row]):
+        # Its reservations need another node later, so the pool must be able to grow back.
+        return IDLE if surplus > 0 and not size.needed and size.total <= pool.max_nodes else ""
+    # While orders are outstanding, a gang may be waiting for them with this node.
+    if size.needed and not size.ordered and not matches_template(state, pool, row):
+        return MISMATCHED
+    return IDLE if surplus > 0 else ""
 
 
 def _retire(node: PoolNodeChanged, reason: str) -> PoolNodeChanged:
@@ -98,7 +119,7 @@ def abandon_order(state: State, command: AbandonOrder) -> Decision:
     node = state.pools.managed.get(command.node_id)
     if node is None or node.stage != ORDERED:
         return Outcome(DONE)
-    yield _retire(node, "FAILED")
+    yield _retire(node, FAILED)
     return Outcome(DONE, count=1)
 
 

@@ -232,7 +232,7 @@ def _apply_fleet_or_quota_event(
                 pools.on_provider_changed(state)
             state.fleet.remove(row)
             state.pools.assigned.pop(event.node_id, None)
-            state.pools.evictions.pop(event.node_id, None)
+            state.pools.end_eviction(event.node_id)
         case NodeThrottled() | NodeUnthrottled():
             row = state.fleet.row(event.node_id)
             state.fleet.set_throttled(row, event if isinstance(event, NodeThrottled) else None)

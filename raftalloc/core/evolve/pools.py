@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from dataclasses import replace
 from typing import assert_never
 
+from raftalloc.core import work
 from raftalloc.core.evolve import reservations
 from raftalloc.core.model.pools import (
     NodeMoved,
@@ -24,8 +27,10 @@ def apply_pool_event(state: State, event: PoolEvent) -> None:
             pools.set(event)
             state.fleet.set_dedicated(event.name, is_dedicated=bool(event.dedicated_to))
             _retry_placements(state)
-            for row in state.fleet.members(event.name):
-                reservations.on_supplier_ready(state, row)
+            reservations.check_at_risk(state)
+            _review_evictions(
+                state, (state.fleet.ids[row] for row in state.fleet.members(event.name))
+            )
         case PoolDeleted():
             pools.remove(event.name)
             state.fleet.set_dedicated(event.name, is_dedicated=False)
@@ -35,10 +40,9 @@ def apply_pool_event(state: State, event: PoolEvent) -> None:
         case PoolEviction():
             state.next_id = max(state.next_id, event.eviction_id + 1)
             if event.retry_ms:
-                pools.evictions[event.node_id] = event
-                state.deadlines.push(event.retry_ms, deadlines.POOL_EVICTION, event.node_id)
+                _schedule(state, event)
             else:
-                pools.evictions.pop(event.node_id, None)
+                pools.end_eviction(event.node_id)
         case PoolNodeChanged():
             state.next_id = max(state.next_id, event.order_id + 1)
             pools.set_stage(event)
@@ -51,12 +55,27 @@ def on_tenants_changed(state: State) -> None:
     if state.pools.by_tenant:
         _retry_placements(state)
         reservations.check_all(state)
+        _review_evictions(state, list(state.pools.evictions))
 
 
 def on_provider_changed(state: State) -> None:
     """Retry all requests: a provider that enters or leaves a pool changes the choice of others."""
     if state.pools.by_name:
         _retry_placements(state)
+        reservations.check_at_risk(state)
+
+
+def _schedule(state: State, eviction: PoolEviction) -> None:
+    state.pools.set_eviction(eviction)
+    state.deadlines.push(eviction.retry_ms, deadlines.POOL_EVICTION, eviction.node_id)
+
+
+def _review_evictions(state: State, node_ids: Iterable[str]) -> None:
+    """Retry these nodes' evictions at once, since their victims may now be allowed to stay."""
+    for node_id in work.counted(node_ids, 1):
+        eviction = state.pools.evictions.get(node_id)
+        if eviction is not None and eviction.retry_ms != deadlines.IMMEDIATELY:
+            _schedule(state, replace(eviction, retry_ms=deadlines.IMMEDIATELY))
 
 
 def _retry_placements(state: State) -> None:

@@ -190,6 +190,12 @@ def check_all(state: State) -> None:
             _check_now(state, reservation)
 
 
+def check_at_risk(state: State) -> None:
+    """Retry every reservation at risk after a change to what pools offer."""
+    for reservation_id in work.counted(state.reservations.at_risk, 2):
+        _check_now(state, state.reservations.by_id[reservation_id])
+
+
 def on_victim_spared(state: State, rows: Iterable[int]) -> None:
     """Check the reservations that may have counted on a preemption on these fleet rows."""
     for row in rows if state.rules_version >= RULES_2 else ():

@@ -29,7 +29,14 @@ ACTIVE: Final = "ACTIVE"
 IDLE: Final = "IDLE"
 REMOVING: Final = "REMOVING"
 REMOVED: Final = "REMOVED"
-"""The states of a node that the autoscaler manages."""
+"""The stages of a node that the autoscaler manages."""
+
+LOST: Final = "LOST"
+MISMATCHED: Final = "MISMATCHED"
+TIMED_OUT: Final = "TIMED_OUT"
+FAILED: Final = "FAILED"
+MOVED: Final = "MOVED"
+"""Reasons for its removal, besides `IDLE` and `events.NODE_REMOVED`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +188,8 @@ class PoolNodeChanged:
         order_id: The ID of its order, which ends its name.
         stage: `ORDERED`, `ACTIVE`, `IDLE`, `REMOVING` (its machine must be deleted) or `REMOVED`.
         deadline_ms: Time when an order is abandoned, or an idle node may be removed.
-        reason: Why it is removed: `IDLE`, `LOST`, `TIMED_OUT`, `FAILED`, `NODE_REMOVED` or `MOVED`.
+        reason: Why it is removed: `IDLE`, `LOST`, `TIMED_OUT`, `FAILED`, `NODE_REMOVED`, `MOVED`, or
+            `MISMATCHED` if it falls short of the template and the waiting work cannot use it.
     """
 
     node_id: str

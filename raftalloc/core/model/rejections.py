@@ -849,6 +849,11 @@ SPECS: Final = (
                 "pool {subject} still has {nodes} nodes that the autoscaler ordered",
                 "set its minimum and maximum to 0, and let `raftalloc autoscale` remove them",
             ),
+            Variant(
+                "max_nodes",
+                "{reservations} reservations are waiting for new nodes of pool {subject}",
+                "keep a template that fits them and a maximum of at least {nodes}, or cancel them",
+            ),
         ),
     ),
     RejectionSpec(

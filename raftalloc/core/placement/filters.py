@@ -15,7 +15,7 @@ from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import fits_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity
-from raftalloc.core.placement.pools import members_on_future_nodes, usable_providers
+from raftalloc.core.placement.pools import members_after_scaling, usable_providers
 from raftalloc.core.placement.pressure import throttling_applies
 from raftalloc.core.placement.topology import eligible_nodes, topology_filters
 from raftalloc.core.state.fleet import Mask
@@ -85,8 +85,9 @@ def max_members_when_empty(state: State, demand: Demand) -> int:
         for column, amount in demand.provider_parts
     ]
     if demand.node_parts:
-        members = members_when_empty(state, demand, np.flatnonzero(matching_nodes(state, demand)))
-        counts.append(sum(members.tolist()) + members_on_future_nodes(state, demand))
+        rows = np.flatnonzero(matching_nodes(state, demand))
+        members = members_when_empty(state, demand, rows)
+        counts.append(members_after_scaling(state, demand, rows, members))
     if len(state.feasibility_cache) >= CACHE_MAX:
         state.feasibility_cache.clear()
     state.feasibility_cache[key] = min(counts)

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.constraints import satisfies
-from raftalloc.core.model.events import Queued
-from raftalloc.core.model.pools import POOL_ATTRIBUTE, PoolSet
+from raftalloc.core.model.pools import POOL_ATTRIBUTE, REMOVING, PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.state.root import State
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import CACHE_MAX, State
+
+_MEMBERS_MAX: Final = 1 << 32
+"""Caps the members per node, so that their sum over all pools cannot overflow."""
 
 
 def usable_providers(state: State, demand: Demand, column: int) -> Sequence[int]:
@@ -35,57 +44,131 @@ def ready_providers(state: State, demand: Demand, column: int) -> list[int]:
     return [row for row in usable_providers(state, demand, column) if state.fleet.is_ready[row]]
 
 
-def is_in_allowed_pool(state: State, queued: Queued, row: int) -> bool:
-    """Return whether a row's pool is open to a request and, for a node, is the one it names."""
-    is_named = queued.terms.pool in ("", state.fleet.pool(row)) or not state.fleet.is_node[row]
-    return is_named and state.may_use(queued.agent_type, row)
-
-
 def template_attributes(pool: PoolSet) -> dict[str, str]:
     return {**dict(pool.attributes), POOL_ATTRIBUTE: pool.name}
 
 
+class NodeTemplates:
+    """The templates of all elastic pools, oldest first, as arrays of shape `(pools,)`.
+
+    Attributes:
+        capacity: A new node's amount of each kind column.
+        growth: The number of nodes that each pool lacks of its maximum.
+        orders_max: The same, if all of its ordered nodes were gone.
+        is_ordered: A `(rows,)` mask of those nodes.
+    """
+
+    def __init__(self, state: State) -> None:
+        self._fleet, self.pools = state.fleet, state.pools.elastic()
+        self.indexes = {pool.name: index for index, pool in enumerate(self.pools)}
+        self.attributes = [template_attributes(pool) for pool in self.pools]
+        self.capacity: dict[int, Column] = {}
+        self.growth = np.zeros(len(self.pools), np.int64)
+        self.orders_max = self.growth.copy()
+        self.is_ordered = np.zeros(len(state.fleet.is_node), np.bool_)
+        rows = map(state.fleet.row, work.counted(state.pools.managed, 1))
+        self.is_ordered[[row for row in rows if row >= 0]] = True
+        for index, pool in enumerate(work.counted(self.pools, 10)):
+            for column, amount in state.kinds.columns(pool.capacity).items():
+                if column not in self.capacity:
+                    self.capacity[column] = np.zeros(len(self.pools), np.int64)
+                self.capacity[column][index] = amount
+            nodes = pool_nodes(state, pool.name)
+            growth = pool.max_nodes - len(nodes)
+            self.growth[index] = max(growth, 0)
+            self.orders_max[index] = max(growth + np.count_nonzero(self.is_ordered[nodes]), 0)
+        self._is_shared = np.array([not pool.dedicated_to for pool in self.pools], np.bool_)
+        self._matching: dict[tuple[tuple[Constraint, ...], str, tuple[str, ...]], Mask] = {}
+        self._devices: dict[tuple[str, ...], Column] = {}
+
+    def matching(self, demand: Demand) -> Mask:
+        """Select the pools whose new nodes would be eligible, whatever their size."""
+        key = demand.constraints, demand.spec.pool, demand.admitted
+        if key not in self._matching:
+            if len(self._matching) >= CACHE_MAX:
+                self._matching.clear()
+            work.spend(10 + len(demand.admitted) // 10)
+            mask = self._is_shared.copy()
+            mask[[self.indexes[name] for name in demand.admitted if name in self.indexes]] = True
+            if demand.spec.pool:
+                mask &= np.arange(len(mask)) == self.indexes.get(demand.spec.pool, -1)
+            for index in work.counted(np.flatnonzero(mask).tolist() if key[0] else (), 3):
+                mask[index] = satisfies(self.attributes[index], demand.constraints)
+            self._matching[key] = mask
+        return self._matching[key]
+
+    def members_per_node(self, demand: Demand) -> Column:
+        """Count the members that a new node of each pool could hold."""
+        work.spend(10 + len(self.pools) // 100)
+        if not demand.node_parts or any(kind not in self.capacity for kind, _ in demand.node_parts):
+            return np.zeros(len(self.pools), np.int64)
+        members = np.where(self.matching(demand), _MEMBERS_MAX, 0)
+        for column, amount in demand.node_parts:
+            members = np.minimum(members, self.capacity[column] // amount)
+        if not demand.gpu:
+            return members
+        devices = self._count_devices(demand.models)
+        if demand.gpu < DEVICE_UNITS:
+            return np.minimum(members, devices * (DEVICE_UNITS // demand.gpu))
+        return np.minimum(members, devices // (demand.gpu // DEVICE_UNITS))
+
+    def _count_devices(self, models: tuple[str, ...]) -> Column:
+        if models not in self._devices:
+            if len(self._devices) >= CACHE_MAX:
+                self._devices.clear()
+            counts = [
+                sum(self._fleet.is_model_among(model, models) for model in pool.devices)
+                for pool in work.counted(self.pools, 10)
+            ]
+            self._devices[models] = np.array(counts, np.int64)
+        return self._devices[models]
+
+
+def node_templates(state: State) -> NodeTemplates:
+    """Return the templates, which are cached until the fleet or a pool changes."""
+    templates: NodeTemplates | None = state.feasibility_cache.get(NodeTemplates)
+    if templates is None:
+        templates = state.feasibility_cache[NodeTemplates] = NodeTemplates(state)
+    return templates
+
+
 def matching_templates(state: State, demand: Demand) -> list[PoolSet]:
     """Return the elastic pools that could add a node which is eligible, whatever its size."""
-    pools = state.pools.elastic()
-    return [pool for pool in pools if _matches(pool, demand) and growth_left(state, pool)]
-
-
-def _matches(pool: PoolSet, demand: Demand) -> bool:
-    is_open = not pool.dedicated_to or pool.name in demand.admitted
-    return is_open and satisfies(template_attributes(pool), demand.constraints_and_pool)
+    templates = node_templates(state)
+    indexes = np.flatnonzero(templates.matching(demand) & (templates.orders_max > 0))
+    return [templates.pools[index] for index in work.counted(indexes.tolist(), 5)]
 
 
 def members_per_template(state: State, pool: PoolSet, demand: Demand) -> int:
     """Count the members that a new node of an elastic pool could hold."""
-    if not (demand.node_parts and _matches(pool, demand)):
-        return 0
-    capacity = state.kinds.columns(pool.capacity)
-    members = min(capacity.get(column, 0) // amount for column, amount in demand.node_parts)
-    if not demand.gpu:
-        return members
-    devices = sum(state.fleet.is_model_among(model, demand.models) for model in pool.devices)
-    if demand.gpu < DEVICE_UNITS:
-        return min(members, devices * (DEVICE_UNITS // demand.gpu))
-    return min(members, devices // (demand.gpu // DEVICE_UNITS))
+    templates = node_templates(state)
+    return templates.members_per_node(demand).item(templates.indexes[pool.name])
+
+
+def members_after_scaling(state: State, demand: Demand, rows: Column, members: Column) -> int:
+    """Count the members that fit on nodes `rows`, which hold `members`, and on future ones.
+
+    The pools either keep their ordered nodes or replace them, whichever holds more.
+    """
+    templates = node_templates(state)
+    per_node = templates.members_per_node(demand)
+    grown = sum(members.tolist()) + int(per_node @ templates.growth)
+    if not state.pools.managed:
+        return grown
+    kept = members[~templates.is_ordered[rows]]
+    return max(grown, sum(kept.tolist()) + int(per_node @ templates.orders_max))
 
 
 def pool_nodes(state: State, name: str) -> list[int]:
     """Return the rows of a pool's nodes, in registration order."""
     fleet = state.fleet
+    work.spend(1 + len(fleet.members(name)) // 4)
     rows = (row for row in fleet.members(name) if fleet.is_node[row])
     return sorted(rows, key=fleet.serials.__getitem__)
 
 
 def growth_left(state: State, pool: PoolSet) -> int:
-    """Return how many more nodes an elastic pool may have."""
-    return max(pool.max_nodes - len(pool_nodes(state, pool.name)), 0)
-
-
-def members_on_future_nodes(state: State, demand: Demand) -> int:
-    """Count the members that fit on the nodes that elastic pools may still add."""
-    return sum(
-        members * growth_left(state, pool)
-        for pool in state.pools.elastic()
-        if (members := members_per_template(state, pool, demand))
-    )
+    """Return how many more nodes an elastic pool may have once its retired ones are gone."""
+    managed = work.counted(state.pools.managed_in(pool.name), 1)
+    retired = sum(each.stage == REMOVING and state.fleet.row(each.node_id) >= 0 for each in managed)
+    return max(pool.max_nodes - len(pool_nodes(state, pool.name)) + retired, 0)

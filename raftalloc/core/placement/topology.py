@@ -21,6 +21,7 @@ from raftalloc.core.model.placement_spec import (
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.label_counts import count_by_node, rows_with_label
+from raftalloc.core.placement.pools import node_templates
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
@@ -69,11 +70,13 @@ def eligible_nodes(state: State, demand: Demand) -> Mask:
 
 
 def unknown_attributes(state: State, spec: PlacementSpec) -> tuple[str, ...]:
-    """Return the attributes that a hard rule requires but no node has."""
+    """Return the attributes that a hard rule requires but no node or node template has."""
     keys = [rule.key for rule in spec.spread if not rule.soft]
     keys += [rule.key for rule in spec.affinity if not (rule.soft or rule.anti)]
     named = (key for key in dict.fromkeys(keys) if key)
-    return tuple(key for key in named if state.fleet.domains(key).max(initial=-1) < 0)
+    absent = [key for key in named if state.fleet.domains(key).max(initial=-1) < 0]
+    templates = node_templates(state).attributes if absent else []
+    return tuple(key for key in absent if not any(key in each for each in templates))
 
 
 def lacks_affinity_target(state: State, spec: PlacementSpec) -> bool:

@@ -40,6 +40,11 @@ def is_preemptible(state: State, *, any_age: bool = False) -> Mask:
     return mask
 
 
+def is_row_preemptible(state: State, row: int) -> bool:
+    """Return one element of `is_preemptible`, at any age, for a live allocation."""
+    return not any(state.allocations.get(row, name) for name in ("preempt_ms", *_EXEMPTING_COLUMNS))
+
+
 def preemptible_rows(state: State) -> Column:
     """Return the preemptible allocation rows in victim order."""
     return in_victim_order(state, np.flatnonzero(is_preemptible(state)))

@@ -188,7 +188,7 @@ def explain_queued(
         blockers += [
             Blocker(AWAITING_NODE, pool.name, "", 1, growth_left(state, pool))
             for pool in matching_templates(state, demand)
-            if members_per_template(state, pool, demand)
+            if members_per_template(state, pool, demand) and growth_left(state, pool)
         ]
     verdict = MUST_WAIT if impossible is None else NEVER_FITS
     return Explanation(

@@ -56,8 +56,7 @@ def pools(state: State, name: str = "") -> list[PoolView]:
     """Return all pools sorted by name, or the one named if it exists."""
     names = sorted({**state.pools.by_name, **dict.fromkeys(state.fleet.pool_names())})
     names = [each for each in names if name in ("", each)]
-    has_elastic = any(pool.name in names for pool in state.pools.elastic())
-    sizes = compute_pool_sizes(state) if has_elastic else {}
+    sizes = compute_pool_sizes(state, names)
     return [_view(state, each, sizes.get(each)) for each in names]
 
 
@@ -79,12 +78,13 @@ def misplaced(state: State, node_ids: tuple[str, ...]) -> list[Misplaced]:
 
 
 def _rows(state: State, name: str) -> list[int]:
+    work.spend(len(state.fleet.members(name)))
     return sorted(state.fleet.members(name), key=state.fleet.serials.__getitem__)
 
 
 def _view(state: State, name: str, size: PoolSize | None) -> PoolView:
     fleet, rows = state.fleet, _rows(state, name)
-    work.spend(100 + len(rows))
+    work.spend(100)
     definition = state.pools.by_name.get(name, PoolSet(name, 0))
     return PoolView(
         definition,

@@ -18,7 +18,7 @@ Rules 1 plan neither quota nor holds.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, islice
 
@@ -30,13 +30,16 @@ from raftalloc.core.model.commands import CRITICAL, NO_BACKFILL
 from raftalloc.core.model.events import Event, Promised, PromiseDropped, Queued, Unpromised
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement import timeline
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import Placement
-from raftalloc.core.placement.pools import is_in_allowed_pool
+from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.pressure import is_throttled_everywhere
+from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import ordering, overdue
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
+    compile_request,
     end_time_ms,
     known_options,
     options_within_quota,
@@ -309,6 +312,15 @@ def _is_claim_in_progress(state: State, request_id: int) -> bool:
     )
 
 
+def _may_supply(state: State, queued: Queued, row: int, kinds: Iterable[str]) -> bool:
+    """Return whether a ready row's pool, attributes and taints admit a request."""
+    demand = compile_request(state, queued)
+    assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
+    if state.fleet.is_node[row]:
+        return bool(eligible_nodes(state, demand)[row])
+    return all(row in usable_providers(state, demand, state.kinds.column(kind)) for kind in kinds)
+
+
 def _is_feasible(state: State, planned: PlannedStart) -> bool:
     """Return whether a plan's rows still accept its request and will have capacity for it."""
     event = planned.event
@@ -320,7 +332,7 @@ def _is_feasible(state: State, planned: PlannedStart) -> bool:
             return False
         if row in state.fleet.throttled and queued.priority < CRITICAL:
             return False
-        if state.rules_version >= RULES_2 and not is_in_allowed_pool(state, queued, row):
+        if state.rules_version >= RULES_2 and not _may_supply(state, queued, row, amounts):
             return False
         if planned.is_hold:  # What it waits for is in use, so only the row's size can rule it out.
             sizes = state.fleet.matrix.capacity[row]

@@ -39,19 +39,19 @@ class QuotaForecast:
 
     def shortfalls(self, charge: Charge, others: Sequence[Charge]) -> list[Shortfall]:
         """Return the rules that `charge` would violate in addition to `others`."""
-        return [rule for rule in self._rules(charge, others) if rule.free < rule.requested]
+        return [rule for rule in self.rules(charge, others) if rule.free < rule.requested]
 
     def conflict(
         self, planned: Charge, others: Sequence[Charge], new: Sequence[Charge]
     ) -> Shortfall | None:
         """Return a rule under which `new` takes headroom that `planned` needs, as it was before."""
-        without, with_new = self._rules(planned, others), self._rules(planned, [*others, *new])
+        without, with_new = self.rules(planned, others), self.rules(planned, [*others, *new])
         for before, after in zip(without, with_new, strict=True):
             if after.free < min(after.requested, before.free):
                 return before
         return None
 
-    def _rules(self, charge: Charge, others: Sequence[Charge]) -> Iterator[Shortfall]:
+    def rules(self, charge: Charge, others: Sequence[Charge]) -> Iterator[Shortfall]:
         """Yield the headroom under every hard rule that applies to a charge, violated or not."""
         quotas = self._state.quotas
         chain = list(quotas.chain(quotas.charged_row(charge.agent_type)))

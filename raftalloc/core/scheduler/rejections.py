@@ -117,8 +117,8 @@ def _check_pool_and_taints(state: State, demand: Demand) -> Rejection | None:
     candidates = fleet.is_node & fleet.constraint_mask(demand.constraints_and_pool)
     candidates &= fleet.access_mask(demand.admitted)
     numbers = (("nodes_matching", int(candidates.sum())),)
-    is_elastic = any(each.name == pool and each.max_nodes for each in state.pools.elastic())
-    if pool and not is_elastic and not pool_nodes(state, pool):
+    can_grow = pool in state.pools.by_name and state.pools.by_name[pool].max_nodes > 0
+    if pool and not can_grow and not pool_nodes(state, pool):
         return Rejection(rejections.UNSATISFIABLE, "pool", pool, numbers)
     if candidates.any():
         return Rejection(rejections.UNSATISFIABLE, "tolerations", "", numbers)

@@ -12,14 +12,15 @@ a time.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.core import work
 from raftalloc.core.encoding.fields import select_strings
-from raftalloc.core.model.commands import Constraint
+from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import LOST, READY, NodeRegistered, NodeThrottled
@@ -116,10 +117,17 @@ class Fleet:
             if len(self._constraint_masks) >= _MASKS_MAX:
                 self._constraint_masks.clear()
             mask = np.zeros(len(self.is_node), np.bool_)
-            for row in self._rows.values():
+            for row in work.counted(self._rows_to_match(constraints), 2):
                 mask[row] = self._satisfies(row, constraints)
             self._constraint_masks[constraints] = mask
         return mask
+
+    def _rows_to_match(self, constraints: tuple[Constraint, ...]) -> Iterable[int]:
+        """Return the members of the pools that the constraints name, or else all rows."""
+        for each in constraints:
+            if (each.key, each.operator) == (POOL_ATTRIBUTE, IN) and all(each.values):
+                return [row for pool in each.values for row in self.members(pool)]
+        return self._rows.values()
 
     def model_mask(self, models: tuple[str, ...]) -> Mask:
         """Return a (rows, devices) mask of the GPUs of these models, or of any if empty."""
@@ -162,10 +170,12 @@ class Fleet:
         if mask is None:
             if len(self._access_masks) >= _MASKS_MAX:
                 self._access_masks.clear()
-            mask = self._access_masks[admitted] = np.ones(len(self.is_node), np.bool_)
-            for pool in self._dedicated:
-                if pool not in admitted:
-                    mask[list(self.members(pool))] = False
+            mask = self.access_mask(()).copy() if admitted else np.ones(len(self.is_node), np.bool_)
+            pools = admitted or self._dedicated
+            rows = [row for pool in pools for row in self.members(pool)]
+            work.spend(10 + (len(pools) + len(rows)) // 10)
+            mask[rows] = bool(admitted)
+            self._access_masks[admitted] = mask
         return mask
 
     def pool(self, row: int) -> str:
@@ -460,6 +470,7 @@ class Fleet:
         self._eligible_masks.clear()
         self._taint_counts.clear()
         self._domains.clear()
+        work.spend(2 * len(self._constraint_masks))
         for constraints, mask in self._constraint_masks.items():
             mask[row] = bool(self.ids[row]) and self._satisfies(row, constraints)
         for models, model_mask in self._model_masks.items():

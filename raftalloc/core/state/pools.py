@@ -34,6 +34,8 @@ class Pools:
         self.managed: dict[str, PoolNodeChanged] = {}
         self.idle: dict[str, None] = {}
         self.by_tenant: dict[str, dict[str, None]] = {}
+        self._managed_by_pool: dict[str, dict[str, None]] = {}
+        self._eviction_ids: dict[int, None] = {}
 
     def set(self, pool: PoolSet) -> None:
         self._unindex(pool.name)
@@ -44,6 +46,7 @@ class Pools:
     def remove(self, name: str) -> None:
         self._unindex(name)
         del self.by_name[name]
+        self._managed_by_pool.pop(name, None)
 
     def _unindex(self, name: str) -> None:
         previous = self.by_name.get(name)
@@ -58,7 +61,7 @@ class Pools:
 
     def managed_in(self, name: str) -> list[PoolNodeChanged]:
         """Return a pool's managed nodes, oldest order first."""
-        return [node for node in self.managed.values() if node.pool == name]
+        return [self.managed[node_id] for node_id in self._managed_by_pool.get(name, ())]
 
     def is_retired(self, node_id: str) -> bool:
         """Return whether a node's machine is about to be deleted."""
@@ -68,8 +71,10 @@ class Pools:
         self.idle.pop(node.node_id, None)
         if node.stage == REMOVED:
             del self.managed[node.node_id]
+            del self._managed_by_pool[node.pool][node.node_id]
             return
         self.managed[node.node_id] = node
+        self._managed_by_pool.setdefault(node.pool, {})[node.node_id] = None
         if node.stage == IDLE:
             self.idle[node.node_id] = None
 
@@ -79,5 +84,13 @@ class Pools:
             if node_id in self.idle:
                 self.set_stage(replace(self.managed[node_id], stage=ACTIVE, deadline_ms=0))
 
+    def set_eviction(self, eviction: PoolEviction) -> None:
+        self.evictions[eviction.node_id] = eviction
+        self._eviction_ids[eviction.eviction_id] = None
+
+    def end_eviction(self, node_id: str) -> None:
+        if eviction := self.evictions.pop(node_id, None):
+            del self._eviction_ids[eviction.eviction_id]
+
     def is_eviction(self, preemptor: int) -> bool:
-        return any(each.eviction_id == preemptor for each in self.evictions.values())
+        return preemptor in self._eviction_ids

@@ -160,14 +160,15 @@ class State:
         by_tenant = self.pools.by_tenant
         if not by_tenant:
             return ()
-        names = self.tenant_names(agent_type)
-        return tuple(sorted({pool: None for name in names for pool in by_tenant.get(name, ())}))
+        pools = [pool for name in self.tenant_names(agent_type) for pool in by_tenant.get(name, ())]
+        return tuple(sorted(dict.fromkeys(pools)))
 
     def may_use(self, agent_type: str, row: int) -> bool:
         """Return whether the pool of a fleet row is open to an agent type."""
-        return not self.pools.by_tenant or bool(
-            self.fleet.access_mask(self.admitted_pools(agent_type))[row]
-        )
+        pool = self.pools.by_name.get(self.fleet.pool(row))
+        if pool is None or not pool.dedicated_to:
+            return True
+        return any(name in pool.dedicated_to for name in self.tenant_names(agent_type))
 
     def shares_reservation(self, agent_type: str) -> bool:
         """Return whether an agent type's requests may draw from an open reservation unasked."""

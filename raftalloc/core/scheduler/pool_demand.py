@@ -1,0 +1,246 @@
+"""Select the pending members for which elastic pools should grow.
+
+Only members that quotas and providers allow count, in the order of priority and arrival. A request
+with alternatives counts with the first one for which some pool has room. An elastic gang counts with
+its minimum, because it starts as soon as that many members fit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import COUNT_MAX, IN, Constraint
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.placement_spec import (
+    GANG_STRICT_PACK,
+    GANG_STRICT_SPREAD,
+    Affinity,
+    PlacementSpec,
+    Spread,
+)
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.filters import feasible_nodes
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.gang import members_per_node
+from raftalloc.core.placement.label_counts import rows_with_label
+from raftalloc.core.placement.pools import node_templates, ready_providers
+from raftalloc.core.placement.topology import eligible_nodes, topology_filters
+from raftalloc.core.quota import checks
+from raftalloc.core.scheduler.feasibility import (
+    build_charge,
+    end_time_ms,
+    options_within_quota,
+    required_members,
+)
+from raftalloc.core.scheduler.planned_quota import QuotaForecast, bounded_quotas
+from raftalloc.core.scheduler.pool_nodes import NodeCensus
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import State
+
+_COUNT: Final = -1
+"""The column under which quota rules count allocations."""
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """Identical members that are packed together.
+
+    Attributes:
+        pools: Indexes of the node templates that could serve them, oldest pool first.
+        gang_size: Members that must start together.
+        apart: Whether each member needs its own node.
+        together: Members that must share a node.
+        one_per_pool: Whether each needs its own topology domain, of which a template has one.
+    """
+
+    demand: Demand
+    members: int
+    pools: Column
+    gang_size: int = 1
+    apart: bool = False
+    together: int = 1
+    one_per_pool: bool = False
+
+    def room(self, state: State, nodes: Column) -> Column:
+        """Return the members that each of its pools could hold on this many empty nodes."""
+        per_node = node_templates(state).members_per_node(self.demand)[self.pools]
+        per_node = np.minimum(per_node, 1 if self.apart else COUNT_MAX)
+        room: Column = per_node // self.together * self.together * nodes
+        return np.minimum(room, 1) if self.one_per_pool else room
+
+    def startable(self, room: int) -> int:
+        """Return how many members could start if at most `room` did."""
+        return min(self.members, room) // self.gang_size * self.gang_size
+
+
+class PendingDemand:
+    """Walks the queue, and sets aside quota and provider capacity for each batch that it yields."""
+
+    def __init__(self, state: State, census: NodeCensus) -> None:
+        self._state, self._census, self._templates = state, census, node_templates(state)
+        self._forecast = QuotaForecast(state, state.now_ms)
+        self._charged = Counter[tuple[int, int, str]]()  # By quota row, column and agent or "".
+        self._supplied = Counter[tuple[int, int]]()  # By provider row and column.
+
+    def batches(self) -> Iterator[Batch]:
+        queue = self._state.queue
+        buckets = work.counted(queue.buckets.by_key.values(), 2)
+        heads = [queue.requests[bucket.head] for bucket in buckets]
+        heads.sort(key=lambda head: (-head.queued.priority, head.queued.request_id))
+        for head in work.counted(heads, 100 + len(self._templates.pools) // 20):
+            ids = work.counted(queue.buckets.at(head.slot).requests, 1)
+            members = sum(queue.requests[each].remaining for each in ids)
+            for option, demand in options_within_quota(self._state, head.queued):
+                if batch := self._select(option, demand, members):
+                    yield batch
+                    break
+
+    def _select(self, option: Queued, demand: Demand, members: int) -> Batch | None:
+        pools = self._suitable_pools(demand)
+        if not len(pools):
+            return None
+        if option.gang:
+            members = members // option.count * required_members(self._state, option)
+        members = min(self._within_quota(option, demand, members), self._supply(demand, members))
+        batch = self._with_layout(option, Batch(demand, members, pools))
+        room = int(batch.room(self._state, self._census.spare(batch.pools)).sum())
+        existing = 0
+        if room < batch.gang_size <= members and batch.together == 1:
+            # The gang is too large for new nodes alone, so it must also use existing ones.
+            existing = min(self._room_on_existing_nodes(batch), batch.gang_size - 1)
+            rest = batch.gang_size - existing
+            batch = replace(batch, members=rest, gang_size=rest)
+        members = batch.startable(room)
+        if not members:
+            return None
+        self._set_aside(option, demand, members + existing)
+        return replace(batch, members=members)
+
+    # Topology
+
+    def _suitable_pools(self, demand: Demand) -> Column:
+        """Return the pools that have room, and whose new nodes could take a member."""
+        pools, spec = np.flatnonzero(self._templates.members_per_node(demand)), demand.spec
+        pools = pools[self._census.spare(pools) > 0]
+        rules: tuple[Spread | Affinity, ...] = (*spec.spread, *spec.affinity)
+        for rule in rules:
+            if not rule.soft:
+                values = self._domains(pools, rule.key)
+                passes = {each: self._passes(demand, rule, each) for each in dict.fromkeys(values)}
+                pools = pools[[passes[each] for each in values]]
+        if spec.gang_layout and spec.gang_key:
+            pools = pools[[each is not None for each in self._domains(pools, spec.gang_key)]]
+        return pools
+
+    def _domains(self, pools: Column, key: str) -> list[str | None]:
+        """Return each template's value of an attribute."""
+        attributes = self._templates.attributes
+        return [attributes[index].get(key) for index in work.counted(pools.tolist(), 1)]
+
+    def _passes(self, demand: Demand, rule: Spread | Affinity, domain: str | None) -> bool:
+        """Return whether a new node whose attribute is `domain` would satisfy a hard rule."""
+        state, labels = self._state, demand.spec.labels
+        is_affinity = isinstance(rule, Affinity) and not rule.anti
+        if domain is not None:
+            peers = state.fleet.constraint_mask((Constraint(rule.key, IN, (domain,)),))
+            peers = peers & state.fleet.is_node
+            if peers.any():  # It would fare like the nodes that its domain already has.
+                spec = PlacementSpec(
+                    labels=labels,
+                    spread=(rule,) if isinstance(rule, Spread) else (),
+                    affinity=(rule,) if isinstance(rule, Affinity) else (),
+                )
+                eligible = eligible_nodes(state, demand) | peers
+                only_rule = replace(demand, spec=spec)
+                filters = topology_filters(state, FreeCapacity(state), only_rule, eligible)
+                return all(passing[peers].any() for _, passing in filters)
+        elif rule.key:
+            return isinstance(rule, Affinity) and rule.anti
+        is_first = rule.label in labels and not len(rows_with_label(state, rule.label))
+        return is_first or not is_affinity
+
+    def _with_layout(self, option: Queued, batch: Batch) -> Batch:
+        """Add a request's gang size and the rules for where its members go."""
+        state, spec, keys = self._state, batch.demand.spec, _exclusive_keys(batch.demand.spec)
+        if not (option.gang or keys):
+            return batch
+        batch = replace(
+            batch,
+            gang_size=required_members(state, option),
+            apart=bool(keys),
+            one_per_pool=any(keys),
+        )
+        if spec.gang_layout != GANG_STRICT_PACK:
+            return batch
+        if spec.gang_key:  # Pools may lie in different domains, so use only one.
+            room = batch.room(state, self._census.spare(batch.pools))
+            return replace(batch, pools=batch.pools[[np.minimum(room, batch.gang_size).argmax()]])
+        return replace(batch, together=batch.gang_size)
+
+    def _room_on_existing_nodes(self, batch: Batch) -> int:
+        """Count the members that fit now on nodes which the packing does not stand for."""
+        state, spec, capacity = self._state, batch.demand.spec, FreeCapacity(self._state)
+        mask = feasible_nodes(state, capacity, batch.demand) & ~self._census.is_spare(batch.pools)
+        if spec.gang_layout == GANG_STRICT_PACK:
+            (domain,) = self._domains(batch.pools, spec.gang_key)
+            mask &= state.fleet.constraint_mask((Constraint(spec.gang_key, IN, (domain or "",)),))
+        rows = np.flatnonzero(mask)
+        per_node = members_per_node(state, capacity, batch.demand, rows)
+        counts = [
+            len(np.unique(state.fleet.domains(key)[rows[per_node > 0]]))
+            for key in _exclusive_keys(spec)
+        ]
+        return min(counts, default=int(np.minimum(per_node, batch.gang_size).sum()))
+
+    # Quota and providers
+
+    def _within_quota(self, option: Queued, demand: Demand, members: int) -> int:
+        state = self._state
+        if not bounded_quotas(state, option.agent_type):
+            return members
+        charge = build_charge(option, demand, members, end_time_ms(state, option))
+        allowed = members
+        for rule in self._forecast.rules(charge, ()):
+            is_per_agent = rule.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS)
+            charged = self._charged[rule.row, rule.column, option.agent_id if is_per_agent else ""]
+            fitting = (rule.free - charged) * members // rule.requested
+            # The quota check has passed for the first members, if only by bursting.
+            allowed = min(allowed, max(fitting, 0 if charged else required_members(state, option)))
+        return allowed
+
+    def _supply(self, demand: Demand, members: int) -> int:
+        for column, amount in demand.provider_parts:
+            rows = work.counted(ready_providers(self._state, demand, column), 3)
+            members = min(members, sum(self._free(row, column) // amount for row in rows))
+        return members
+
+    def _free(self, row: int, column: int) -> int:
+        return max(self._state.fleet.matrix.free.item(row, column) - self._supplied[row, column], 0)
+
+    def _set_aside(self, option: Queued, demand: Demand, members: int) -> None:
+        for row in bounded_quotas(self._state, option.agent_type):
+            for column, amount in (*demand.parts, (_COUNT, 1)):
+                for agent in ("", option.agent_id):
+                    self._charged[row, column, agent] += amount * members
+        for column, amount in demand.provider_parts:
+            left = members
+            for row in ready_providers(self._state, demand, column):
+                taken = min(left, self._free(row, column) // amount)
+                self._supplied[row, column] += taken * amount
+                left -= taken
+
+
+def _exclusive_keys(spec: PlacementSpec) -> list[str]:
+    """Return the topology keys of which no two members may share a domain."""
+    keys = [spec.gang_key] if spec.gang_layout == GANG_STRICT_SPREAD else []
+    return keys + [
+        rule.key
+        for rule in spec.affinity
+        if rule.anti and not rule.soft and rule.label in spec.labels
+    ]

@@ -1,0 +1,164 @@
+"""Random work on elastic pools, served by a simulated autoscaler whose machines sometimes fail."""
+
+import random  # noqa: TID251 - seeded
+from collections import Counter
+
+import pytest
+
+from raftalloc.core.model import commands, events
+from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
+from raftalloc.core.model.pools import (
+    IDLE,
+    ORDERED,
+    REMOVED,
+    REMOVING,
+    AbandonOrder,
+    ConfirmRemoval,
+    PoolNodeChanged,
+)
+from raftalloc.core.query import pools as pool_views
+from tests.core.support.commands import node, provider, quota, reserve
+from tests.core.support.pool_cluster import PoolCluster, elastic, machine, on, waiting
+from tests.core.support.timed_cluster import MINUTE
+from tests.marks import slow_after_first
+
+STEP = MINUTE
+STARTUP = COOLDOWN = 4 * STEP
+SETTLING_STEPS = 600
+
+
+class Simulation:
+    def __init__(self, seed):
+        self.random = random.Random(seed)
+        times = {"startup_ms": STARTUP, "cooldown_ms": COOLDOWN}
+        self.pools = {
+            "cpu": elastic("cpu", min_nodes=self.pick(0, 1), max_nodes=self.pick(2, 4), **times),
+            "gpu": elastic("gpu", "b", devices=("T4", "T4"), max_nodes=self.pick(1, 3), **times),
+        }
+        self.cluster = PoolCluster(
+            *self.pools.values(),
+            quota("a", cpu=self.pick(8000, 64_000)),
+            provider("db", db_connections=4),
+            *self.pick([], [node("fixed", cpu=2000)]),
+        )
+        self.is_reliable = seed % 2 == 0
+        self.ordered, self.booting, self.managed = set(), {}, {}
+        self.last_used_ms, self.checked = {}, 0
+
+    def pick(self, *values):
+        return self.random.choice(values)
+
+    def submit(self):
+        agent, now_ms = self.pick("a", "b"), self.cluster.now_ms
+        resources = {"cpu": self.pick(1000, 2000, 3000, 4000)}
+        if agent == "b":
+            resources |= self.pick({}, {"gpu": self.pick(400, 1000)})
+        name = "gpu" if "gpu" in resources else "cpu"
+        if self.random.random() < 0.3:
+            start_ms = now_ms + self.pick(STARTUP + STEP, 20 * STEP)
+            window = {"start_ms": start_ms, "duration_ms": self.pick(2, 8) * STEP}
+            return reserve(agent, pool=name, nodes=self.pick(1, 2), **window, **resources)
+        count, gang = self.pick(1, 2, 3), self.pick(False, True)
+        layout = self.pick(0, 0, GANG_STRICT_PACK, GANG_STRICT_SPREAD) if gang else 0
+        if layout:  # Such a gang may queue although no fleet could hold it, so keep it possible.
+            count, resources, agent, name = 2, {"cpu": 2000}, "a", "cpu"
+        return waiting(
+            agent,
+            count=count,
+            gang=gang,
+            terms=on(self.pick(name, ""), gang_layout=layout),
+            priority=self.pick(*commands.PRIORITIES),
+            duration_ms=self.pick(1, 3, 6) * STEP,
+            **resources,
+            **self.pick({}, {}, {"db_connections": 1}),
+        )
+
+    def step(self, *new):
+        cluster = self.cluster
+        arrived = [each for each, (at_ms, _) in self.booting.items() if at_ms <= cluster.now_ms]
+        cluster.run(*(self.booting.pop(each)[1] for each in arrived), *new, commands.Tick())
+        for view in pool_views.pools(cluster.state):
+            if view.is_scaling_due:
+                self._scale(view.definition)
+            for each in view.managed:
+                if each.stage == REMOVING:
+                    self.booting.pop(each.node_id, None)
+                    cluster.run(ConfirmRemoval(each.node_id))
+        for event in cluster.log[self.checked :]:
+            self._check(event)
+        self.checked = len(cluster.log)
+        for row in cluster.state.fleet.rows_in_order():
+            if cluster.state.fleet.allocations[row]:
+                self.last_used_ms[cluster.state.fleet.ids[row]] = cluster.now_ms
+        cluster.now_ms += STEP
+
+    def _scale(self, definition):
+        cluster = self.cluster
+        for node_id in cluster.order(definition.name):
+            assert node_id not in self.ordered
+            self.ordered.add(node_id)
+            fate = "boots" if self.is_reliable else self.pick("boots", "boots", "fails", "is lost")
+            if fate == "fails":
+                cluster.run(AbandonOrder(node_id))
+            elif fate == "boots":
+                ready_ms = cluster.now_ms + self.pick(1, 2, 3) * STEP
+                self.booting[node_id] = ready_ms, machine(definition, node_id)
+        assert cluster.view(definition.name).size.total <= definition.max_nodes
+
+    def _check(self, event):
+        now_ms = self.cluster.now_ms
+        match event:
+            case events.NodeRegistered():
+                self.last_used_ms[event.node_id] = now_ms
+            case events.ReservationOpened() if self.is_reliable:
+                assert event.reservation_id not in self.cluster.state.reservations.at_risk
+            case PoolNodeChanged() if event.stage == ORDERED:
+                self.managed[event.node_id] = event.pool
+                count = Counter(self.managed.values())[event.pool]
+                assert count <= self.pools[event.pool].max_nodes
+            case PoolNodeChanged() if event.stage == REMOVED:
+                del self.managed[event.node_id]
+            case PoolNodeChanged() if (
+                event.stage == REMOVING and event.node_id in self.last_used_ms
+            ):
+                assert event.reason == IDLE
+                assert now_ms - self.last_used_ms[event.node_id] >= COOLDOWN
+                # A node is not removed only to be ordered again.
+                size = self.cluster.view(event.pool).size
+                assert size.ready + size.ordered >= size.desired
+
+    def is_at_rest(self):
+        state = self.cluster.state
+        sizes = {view.definition.name: view.size for view in pool_views.pools(state)}
+        return not (
+            state.live_count() or state.pending_count() or state.reservations.by_id
+        ) and all(
+            sizes[name].total == sizes[name].ready == pool.min_nodes
+            for name, pool in self.pools.items()
+        )
+
+
+def walk(seed, steps):
+    """Submit work for some steps, then run until it is done. Count the events by type."""
+    simulation = Simulation(seed)
+    for _ in range(steps):
+        simulation.step(*(simulation.submit() for _ in range(simulation.pick(0, 0, 1, 2))))
+    for _ in range(SETTLING_STEPS):
+        simulation.step()
+        if simulation.is_at_rest():
+            break
+    cluster, orders = simulation.cluster, len(simulation.ordered)
+    assert simulation.is_at_rest(), list(cluster.state.queue.requests.values())
+    for _ in range(2 * COOLDOWN // STEP):
+        simulation.step()
+    assert simulation.is_at_rest()
+    assert len(simulation.ordered) == orders
+    assert not cluster.values(events.Withdrawn, "reason")
+    return Counter(map(type, cluster.log))
+
+
+@pytest.mark.parametrize("seed", slow_after_first(range(4)))
+def test_all_work_is_served_within_the_maximum_and_the_pools_return_to_their_minimum(seed):
+    counts = walk(seed, 12)
+    assert counts[events.Granted]
+    assert counts[PoolNodeChanged]

@@ -1,0 +1,105 @@
+"""No path puts another tenant's work into a dedicated pool."""
+
+import pytest
+
+from raftalloc.core.model import commands, events
+from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
+from raftalloc.core.model.records import DONE, GRANTED, QUEUED
+from tests.core.support.commands import allocate, code_of, node, quota, reserve
+from tests.core.support.pool_cluster import PoolCluster, member, on, pool, waiting
+from tests.core.support.timed_cluster import HOUR, MINUTE
+
+
+@pytest.fixture
+def cluster():
+    return PoolCluster(
+        commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0),
+        quota("audit"),
+        quota("scanner", "audit"),
+        pool("secure", "audit"),
+        member("vault", "secure", cpu=8000),
+        member("keys", "secure", provider=True, db_connections=10),
+        node("open", cpu=2000),
+    )
+
+
+def test_the_whole_subtree_may_use_the_pool_and_the_rest_of_the_fleet(cluster):
+    cluster.run(allocate("scanner", cpu=8000, db_connections=1), allocate("audit", cpu=2000))
+    assert cluster.placed() == ["vault", "open"]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        allocate(cpu=1000, terms=on("secure")),
+        waiting(cpu=4000),
+        waiting(db_connections=1),
+        waiting(cpu=1000, count=3, gang=True),
+        waiting(cpu=4000, terms=PlacementSpec(alternatives=(Alternative((("cpu", 3000),)),))),
+        reserve(cpu=4000, start_ms=HOUR, duration_ms=HOUR),
+        reserve(pool="secure", start_ms=HOUR, duration_ms=HOUR),
+    ],
+    ids=["named", "size", "provider", "gang", "alternative", "reservation", "whole node"],
+)
+def test_what_fits_only_in_the_pool_is_rejected_with_its_name(cluster, command):
+    outcome = cluster.run(command)
+    assert (code_of(outcome), outcome.rejection.subject) == ("POOL_DEDICATED", "secure")
+
+
+def test_a_batch_stays_outside_on_the_fast_path(cluster):
+    cluster.run(allocate(cpu=500))
+    cluster.run(*[allocate(cpu=500)] * 5, allocate("audit", cpu=500), allocate(cpu=500, count=4))
+    assert cluster.placed() == ["open"] * 4 + ["vault"]
+    assert cluster.rig.together
+
+
+def test_no_victim_is_chosen_inside_the_pool(cluster):
+    cluster.run(allocate("audit", cpu=8000, priority=commands.LOW))
+    cluster.run(allocate(cpu=2000, protected=True), waiting(cpu=2000, priority=commands.CRITICAL))
+    cluster.wait(MINUTE)
+    assert cluster.values(events.Preempting, "allocation_id") == []
+
+
+def test_neither_a_migration_nor_a_drain_enters_the_pool(cluster):
+    granted = cluster.run(allocate(cpu=1000))
+    assert code_of(cluster.run(commands.Migrate(granted.subject, "vault"))) == "POOL_DEDICATED"
+    assert cluster.run(commands.Drain("open", moves=True)).count == 0
+    assert cluster.placed() == ["open"]
+
+
+def test_running_work_stays_when_its_pool_is_dedicated_but_cannot_grow():
+    cluster = PoolCluster(member("n1", "p", cpu=4000))
+    granted = cluster.run(allocate(cpu=2000))
+    cluster.run(pool("p", "audit"))
+
+    def resize(cpu):
+        return cluster.run(commands.Resize(granted.subject, granted.token, "a", (("cpu", cpu),)))
+
+    assert cluster.misplaced("n1") == ["KEPT"]
+    assert code_of(resize(3000)) == "POOL_DEDICATED"
+    assert resize(1000).status == DONE
+
+
+def test_a_reservation_leaves_when_its_quota_leaves_the_subtree(cluster):
+    cluster.run(commands.Cordon("open"), reserve("scanner", cpu=2000, start_ms=HOUR, duration_ms=1))
+    cluster.run(commands.Uncordon("open"), quota("scanner"))
+    assert cluster.values(events.ReservationMade, "node_id") == ["vault"]
+    assert cluster.values(events.ReservationMoved, "node_id") == ["open"]
+
+
+def test_sharing_a_reservation_does_not_open_its_pool(cluster):
+    shared = reserve("audit", cpu=4000, start_ms=0, duration_ms=HOUR, shared_with=("a",))
+    reservation_id = cluster.run(shared).subject
+    assert cluster.run(allocate(cpu=2000)).status == GRANTED
+    assert cluster.run(waiting(cpu=2000)).status == QUEUED
+    assert code_of(cluster.run(allocate(cpu=1, reservation_id=reservation_id))) == "POOL_DEDICATED"
+    assert cluster.placed() == ["open"]
+
+
+@pytest.mark.parametrize(
+    "change", [pool("secure"), pool("secure", "audit", "a"), quota("a", "scanner")]
+)
+def test_waiting_work_starts_as_soon_as_the_pool_opens_to_it(cluster, change):
+    cluster.run(waiting(cpu=2000, count=2))
+    cluster.run(change)
+    assert cluster.placed() == ["open", "vault"]
