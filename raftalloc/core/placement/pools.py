@@ -14,7 +14,7 @@ from raftalloc.core.model.pools import POOL_ATTRIBUTE, REMOVING, PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.matrix import Column, exact_sum
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _MEMBERS_MAX: Final = 1 << 32
@@ -76,7 +76,7 @@ class NodeTemplates:
             nodes = pool_nodes(state, pool.name)
             growth = pool.max_nodes - len(nodes)
             self.growth[index] = max(growth, 0)
-            self.orders_max[index] = max(growth + np.count_nonzero(self.is_ordered[nodes]), 0)
+            self.orders_max[index] = max(growth + int(self.is_ordered[nodes].sum()), 0)
         self._is_shared = np.array([not pool.dedicated_to for pool in self.pools], np.bool_)
         self._matching: dict[tuple[tuple[Constraint, ...], str, tuple[str, ...]], Mask] = {}
         self._devices: dict[tuple[str, ...], Column] = {}
@@ -152,11 +152,11 @@ def members_after_scaling(state: State, demand: Demand, rows: Column, members: C
     """
     templates = node_templates(state)
     per_node = templates.members_per_node(demand)
-    grown = sum(members.tolist()) + int(per_node @ templates.growth)
+    grown = exact_sum(members) + int(per_node @ templates.growth)
     if not state.pools.managed:
         return grown
     kept = members[~templates.is_ordered[rows]]
-    return max(grown, sum(kept.tolist()) + int(per_node @ templates.orders_max))
+    return max(grown, exact_sum(kept) + int(per_node @ templates.orders_max))
 
 
 def pool_nodes(state: State, name: str) -> list[int]:

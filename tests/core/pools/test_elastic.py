@@ -178,7 +178,7 @@ def tomorrow(**settings):
 def test_a_reservation_gets_its_nodes_one_startup_time_ahead():
     cluster = PoolCluster(elastic("p", max_nodes=2), tomorrow(nodes=2))
     assert code_of(cluster.run(tomorrow())) == "NO_CAPACITY"
-    cluster.advance_to(DAY - STARTUP - 1)
+    cluster.now_ms = DAY - STARTUP - 1
     assert cluster.scale("p") == 0
     cluster.wait(1)
     cluster.run(waiting("b", cpu=4000, priority=commands.CRITICAL))
