@@ -45,6 +45,8 @@ def check(state: State) -> list[str]:
         *_check_allocations(state),
         *_check_queue(state),
         *_check_reservations(state),
+        *_check_reservation_groups(state),
+        *_check_watched_workflows(state),
         *_check_pools(state),
         *_check_planned_starts(state),
         *_check_migrations(state),
@@ -364,6 +366,29 @@ def _check_queue(state: State) -> Iterator[str]:
             yield f"the bucket of request {bucket.head} has the wrong agent type"
 
 
+def _check_reservation_groups(state: State) -> Iterator[str]:
+    """Check that a group's nodes are distinct, and that its idle timer runs only without draws."""
+    reservations = state.reservations
+    for group_id, group in reservations.groups.items():
+        members = list(work.counted(group.by_id.values(), _ROW_COST))
+        nodes = [each.event.node_id for each in members if each.event.node_id]
+        if len(dict.fromkeys(nodes)) < len(nodes):
+            yield f"reservation {group_id} uses a node twice"
+        has_draws = any(each in state.allocations.by_reservation for each in group.by_id)
+        is_timed = group.first.event.idle_ms and any(each.open for each in members)
+        if is_timed and has_draws == (group_id in reservations.idle_since_ms):
+            yield f"reservation {group_id}: must be idle exactly when it has no draws"
+
+
+def _check_watched_workflows(state: State) -> Iterator[str]:
+    requests = work.counted(state.queue.requests.values() if state.templates.watched else (), 1)
+    pending = Counter(each.queued.workflow_id for each in requests)
+    for workflow_id, watched in work.counted(state.templates.watched.items()):
+        counts = len(rows_with_label(state, ("workflow", workflow_id))), pending[workflow_id]
+        if (watched.live, watched.pending) != counts:
+            yield f"watched workflow {workflow_id} should have (live, pending) counts {counts}"
+
+
 def _check_reservations(state: State) -> Iterator[str]:
     """Check that remaining + allocated = reserved for each open reservation."""
     for reservation_id, reservation in state.reservations.by_id.items():
@@ -386,7 +411,7 @@ def _check_reservations(state: State) -> Iterator[str]:
 
 
 def _check_pools(state: State) -> Iterator[str]:
-    """Check the pool of each moved or managed node, and the counts of watched workflows."""
+    """Check the pool of each moved or managed node."""
     fleet, pools = state.fleet, state.pools
     managed = {node_id: node.pool for node_id, node in pools.managed.items()}
     for node_id, pool in work.counted((*pools.assigned.items(), *managed.items()), _ROW_COST):
@@ -399,10 +424,6 @@ def _check_pools(state: State) -> Iterator[str]:
             and (fleet.is_ready[row] or fleet.allocations[row])
         ):
             yield f"{node_id} is being removed from its pool, but accepts or runs work"
-    for workflow_id, watched in state.templates.watched.items():
-        live = len(rows_with_label(state, ("workflow", workflow_id)))
-        if watched.live != live:
-            yield f"watched workflow {workflow_id}: {watched.live} allocations, should be {live}"
 
 
 def _check_planned_starts(state: State) -> Iterator[str]:

@@ -92,11 +92,14 @@ def settle(
     if state.budgets.by_row:
         yield from over_budget.emit_due_events(state)
     fired = 0
+    # Victims that leave, and changes to quotas and nodes, can also unblock a shared reservation.
+    state.reservations.has_sharing_changed |= last
     for _ in range(ROUNDS_MAX):
         if state.budgets.dirty_rows:
             yield from over_budget.enforce_budgets(state)
         if state.deadlines.due(state.now_ms) is not None:
             fired = yield from _fire_due(state, expire, fired)
+            state.reservations.has_sharing_changed = True
         if state.planned_starts.unchecked:
             yield from drop_infeasible_starts(state)
         if state.is_sharing_due:

@@ -23,7 +23,7 @@ from raftalloc.core.evolve.quotas import (
     rebuild_agent_usage,
     update_effective_values,
 )
-from raftalloc.core.evolve.reservation_templates import add_template
+from raftalloc.core.evolve.reservation_templates import add_templates
 from raftalloc.core.evolve.reservations import recount_held
 from raftalloc.core.model.adjustments import Activation
 from raftalloc.core.model.commands import WEIGHT_ONE
@@ -286,14 +286,15 @@ def _unpack_outages(state: State, body: dict[str, Any], strings: Sequence[str]) 
 
 
 def _unpack_templates(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
-    defined = _unpack_records(ReservationDefined, packed[0], strings)
+    defined, templates = _unpack_records(ReservationDefined, packed[0], strings), []
     for event, (*numbers, unbooked, has_started, is_triggered) in zip(
         work.counted(defined), packed[1], strict=True
     ):
         index, check_ms, through_ms = map(int, numbers)
         codes = {int(start_ms): str(code) for start_ms, code in unbooked}
         flags = bool(has_started), bool(is_triggered)
-        add_template(state, Template(event, index, check_ms, through_ms, codes, *flags))
+        templates.append(Template(event, index, check_ms, through_ms, codes, *flags))
+    add_templates(state, templates)
 
 
 def _unpack_pools(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:

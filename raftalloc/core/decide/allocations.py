@@ -40,7 +40,7 @@ from raftalloc.core.scheduler.feasibility import (
     compile_request,
     quota_blocker,
 )
-from raftalloc.core.scheduler.from_reservation import draw_placement, plan_draw
+from raftalloc.core.scheduler.from_reservation import draw_placement
 from raftalloc.core.scheduler.held import check_held
 from raftalloc.core.scheduler.rejections import quota_rejection
 from raftalloc.core.state import queue, queue_buckets
@@ -112,6 +112,8 @@ def allocate(
     )
     if not started:
         impossible = check_satisfiable(state, queued, demand)
+        if impossible is not None and sharing.find_suitable(state, queued):
+            impossible = None
         if impossible is not None or not command.wait_ms:
             return impossible or rejection
     return (yield from _enqueue(state, queued, started, rejection, may_wait=command.wait_ms > 0))
@@ -164,7 +166,7 @@ def _granted_outcome(state: State, request_id: int, count: int) -> Outcome:
 
 def _draw(state: State, queued: Queued, demand: Demand) -> Decision:
     """Grant all members from an open reservation, or reject. A draw never waits."""
-    planned = plan_draw(state, queued, demand)
+    planned = sharing.plan_named_draw(state, queued, demand)
     if isinstance(planned, Rejection):
         return planned
     for member, reservation_id in enumerate(planned):

@@ -32,6 +32,7 @@ from raftalloc.core.model.reservation_templates import (
     SeriesExtended,
 )
 from raftalloc.core.scheduler.admission import check_agent_type
+from raftalloc.core.scheduler.booking import Plan, Planner
 from raftalloc.core.state.reservation_templates import Template
 from raftalloc.core.state.root import State
 
@@ -57,7 +58,7 @@ def define_template(state: State, command: Reserve, origin: Origin) -> Decision:
     rejection = (
         check_agent_type(state, command.agent_type)
         or planner.check_satisfiable()
-        or planner.check_whole_quota()
+        or planner.check_quota_limits()
     )
     if rejection is not None:
         return rejection
@@ -76,11 +77,11 @@ def extend_series(state: State, command: ExtendSeries) -> Decision:
     template = state.templates.by_id.get(command.reservation_id)
     if template is None or not template.event.cron:
         return Outcome(DONE)
-    starts = [start_ms for start_ms in command.starts if start_ms > template.through_ms]
+    starts = sorted({each: None for each in command.starts if each > template.through_ms})
     if starts:
         yield SeriesExtended(command.reservation_id, starts[-1])
         yield from _book_occurrences(state, template, starts)
-        yield from _set_timer(state, template)
+        yield from _set_timer(state, template, latest_ms=template.check_ms)
     return Outcome(DONE, command.reservation_id, len(starts))
 
 
@@ -112,7 +113,8 @@ def check_template(state: State, template: Template) -> Events:
         if not template.is_triggered and _is_condition_met(state, template):
             yield _build_triggered_event(template, "")
         if template.is_triggered:
-            yield from _book(state, template, 0)
+            start_ms = max(event.start_ms, state.now_ms)
+            yield from _book(state, template, 0, _build_planner(state, event).earliest(start_ms))
     if event.reservation_id in state.templates.by_id:
         yield from _set_timer(state, template)
 
@@ -124,10 +126,8 @@ def _is_condition_met(state: State, template: Template) -> bool:
         return False
     if event.trigger_on == ON_WORKFLOW_START:
         return True
-    pending = work.counted(state.queue.requests.values(), 1)
-    return not state.templates.watched[event.trigger].live and not any(
-        each.queued.workflow_id == event.trigger for each in pending
-    )
+    watched = state.templates.watched[event.trigger]
+    return not (watched.live or watched.pending)
 
 
 def _build_triggered_event(template: Template, principal: str) -> ReservationTriggered:
@@ -135,25 +135,28 @@ def _build_triggered_event(template: Template, principal: str) -> ReservationTri
     return ReservationTriggered(event.reservation_id, principal, event.agent_id, event.workflow_id)
 
 
-def _book_occurrences(state: State, template: Template, starts: list[int]) -> Events:
-    for start_ms in starts:
-        if start_ms + template.event.duration_ms > state.now_ms:
-            yield from _book(state, template, start_ms)
-
-
-def _book(state: State, template: Template, start_ms: int) -> Events:
-    """Book what is left of an occurrence or, if `start_ms` is 0, the earliest window."""
-    event = template.event
-    command = Reserve(**_common_values(event))
-    planner = build_planner(state, command)
+def _build_planner(state: State, event: ReservationDefined) -> Planner:
+    planner = build_planner(state, Reserve(**_common_values(event)))
     assert not isinstance(planner, Rejection), "a reservation has an unknown resource kind"
-    end_ms = start_ms + event.duration_ms if start_ms else 0
-    plan = (
-        planner.at(max(start_ms, state.now_ms), end_ms)
-        if start_ms
-        else planner.earliest(state.now_ms)
-    )
-    if not isinstance(plan, Rejection):
+    return planner
+
+
+def _book_occurrences(state: State, template: Template, starts: list[int]) -> Events:
+    """Book what is left of each occurrence, or report why it cannot be booked."""
+    planner = _build_planner(state, template.event)  # Bookings change nothing that it caches.
+    for start_ms in work.counted(starts):
+        end_ms = start_ms + template.event.duration_ms
+        plan: Plan | Rejection = Rejection(rejections.WINDOW_PAST, "start_ms", "")
+        if end_ms > state.now_ms:
+            plan = planner.at(max(start_ms, state.now_ms), end_ms)
+        yield from _book(state, template, start_ms, plan)
+
+
+def _book(state: State, template: Template, start_ms: int, plan: Plan | Rejection) -> Events:
+    """Book a plan, or report a new rejection. `start_ms` is 0 for a conditional reservation."""
+    event = template.event
+    if isinstance(plan, Plan):
+        command = Reserve(**_common_values(event))
         yield from book(state, command, plan, event.principal, event.reservation_id)
     elif template.unbooked.get(start_ms) != plan.code:
         yield ReservationNotBooked(
@@ -161,12 +164,14 @@ def _book(state: State, template: Template, start_ms: int) -> Events:
         )
 
 
-def _set_timer(state: State, template: Template) -> Events:
+def _set_timer(state: State, template: Template, latest_ms: int = 0) -> Events:
+    """Schedule the next check. An unbooked occurrence is also tried at its start and at its end."""
     event, now_ms = template.event, state.now_ms
-    times = [event.expires_ms] if event.expires_ms else []
-    for start_ms in template.unbooked:
-        retry_ms = now_ms + retry_delay_ms(state, start_ms or now_ms)
-        times.append(min(retry_ms, start_ms) if start_ms > now_ms else retry_ms)
-    next_ms = min(times, default=0)
+    times = [event.expires_ms, latest_ms]
+    for start_ms in work.counted(template.unbooked, 2):
+        times.append(now_ms + retry_delay_ms(state, start_ms or now_ms))
+        if event.cron:
+            times.append(start_ms if start_ms > now_ms else start_ms + event.duration_ms)
+    next_ms = min(filter(None, times), default=0)
     if next_ms != template.check_ms:
         yield ReservationChecked(event.reservation_id, next_ms)

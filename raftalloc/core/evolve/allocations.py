@@ -161,6 +161,11 @@ def _charge_quotas(
         state.quotas.change(quota, kind, used=sign * amount, held=held_sign * amount)
         if reservation is not None:
             reservation.remaining[state.kinds.names[kind]] -= sign * amount
+    if reservation is not None:
+        group = state.reservations.groups[reservation.group_id]
+        group.update(reservation)
+        agent_type = state.strings.text(state.allocations.get(row, "agent_type"))
+        group.count_draw(agent_type, {kind: sign * amount for kind, amount, _ in parts})
     state.quotas.count_allocation(quota, sign)
     if state.quotas.agent_usage.active:
         charge_agent(state, row, sign)

@@ -93,6 +93,7 @@ from raftalloc.core.model.quota_spec import QuotaBurst, QuotaOverrun, QuotaPasse
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.model.throttle_events import ThrottleEvent
+from raftalloc.core.scheduler.from_reservation import is_left_behind
 from raftalloc.core.scheduler.overdue import is_overdue
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.queue import PendingRequest
@@ -114,9 +115,9 @@ def evolve(state: State, event: Event) -> None:
     """Apply one event to the state."""
     match event:
         case Granted():
+            templates.on_workflow_changed(state, event.workflow_id, live=+1)
             apply_granted(state, event)
             state.pools.mark_used((event.node_id,))
-            templates.on_workflow_changed(state, event.workflow_id, +1)
             if event.reservation_id:
                 reservations.on_draws_changed(state, event.reservation_id)
         case Ended():
@@ -152,6 +153,7 @@ def evolve(state: State, event: Event) -> None:
             _set_lost(state, state.fleet.row(event.node_id), lost=event.lost)
         case LeaderTook():
             apply_leader_change(state, event)
+            reservations.extend_idle_timers(state, event.gap_ms)
         case RulesSwitched():
             if event.version > RULES_VERSION:
                 raise NewerRules(event.version)
@@ -261,9 +263,11 @@ def _apply_ended(state: State, event: Ended) -> None:
     rows = _supplier_rows(state, event.allocation_id) if state.reservations.at_risk else ()
     row = state.allocations.row(event.allocation_id) if state.reservations.by_id else -1
     reservation_id = state.allocations.get(row, "reservation_id") if row >= 0 else 0
+    if rows and reservation_id and not is_left_behind(state, row):
+        rows = ()  # Its capacity returns to its reservation.
     apply_ended(state, event)
     reservations.on_capacity_freed(state, rows)
-    templates.on_workflow_changed(state, event.workflow_id, -1)
+    templates.on_workflow_changed(state, event.workflow_id, live=-1)
     if reservation_id:
         reservations.on_draws_changed(state, reservation_id)
 
@@ -339,12 +343,12 @@ def _apply_queued(state: State, event: Queued) -> None:
         # Retry the bucket: this request may be shorter than the others and so avoid their blocker.
         state.queue.buckets.clear_blocker(event)
     state.deadlines.push(event.deadline_ms, deadlines.WAIT, event.request_id)
+    templates.on_workflow_changed(state, event.workflow_id, pending=+1)
 
 
 def _apply_withdrawn(state: State, event: Withdrawn) -> None:
     started = state.queue.requests[event.request_id].started
     dequeue(state, event.request_id)
-    templates.on_workflow_changed(state, event.workflow_id, 0)
     # A request shares its ID with its first member, which gets its own tombstone if it started.
     if not started:
         state.allocations.tombstones.add(EndedRecord(event.request_id, event.reason, state.now_ms))

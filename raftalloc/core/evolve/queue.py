@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import filterfalse, islice
 from typing import assert_never
 
+from raftalloc.core.evolve.reservation_templates import on_workflow_changed
 from raftalloc.core.fairshare.drf import ranks_interact
 from raftalloc.core.fairshare.hierarchy import is_flat
 from raftalloc.core.model.commands import NO_RECLAIM
@@ -186,6 +187,7 @@ def dequeue(state: State, request_id: int) -> None:
     drop_planned_start(state, request_id)
     state.unplannable.pop(request_id, None)
     state.reservations.has_sharing_changed = True
+    on_workflow_changed(state, state.queue.requests[request_id].queued.workflow_id, pending=-1)
     new_head = state.queue.remove(request_id)
     if new_head:
         state.schedule_head_timers(new_head)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
 from typing import assert_never
 
+from raftalloc.core import work
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import (
     ReservationChecked,
@@ -12,6 +15,7 @@ from raftalloc.core.model.events import (
     ReservationMade,
 )
 from raftalloc.core.model.records import EndedRecord
+from raftalloc.core.model.rejections import WINDOW_PAST
 from raftalloc.core.model.reservation_templates import (
     ON_NAME,
     ON_WORKFLOW_START,
@@ -21,7 +25,8 @@ from raftalloc.core.model.reservation_templates import (
 )
 from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.state import deadlines
-from raftalloc.core.state.reservation_templates import Template
+from raftalloc.core.state.reservation_templates import Template, WatchedWorkflow
+from raftalloc.core.state.reservations import Reservation
 from raftalloc.core.state.root import State
 
 TemplateEvent = ReservationDefined | SeriesExtended | ReservationTriggered | ReservationNotBooked
@@ -39,10 +44,11 @@ def apply_template_event(
             template.through_ms = event.through_ms
         case ReservationTriggered():
             state.templates.trigger(template)
+        case ReservationNotBooked() if event.code == WINDOW_PAST:
+            template.unbooked.pop(event.start_ms, None)
         case ReservationNotBooked():
             template.unbooked[event.start_ms] = event.code
         case ReservationChecked():
-            _forget_past_occurrences(state, template)
             _schedule_check(state, template, event.next_ms)
         case ReservationEnded():
             state.templates.remove(event.reservation_id)
@@ -53,20 +59,28 @@ def apply_template_event(
             assert_never(event)
 
 
-def add_template(state: State, template: Template) -> int:
-    """Add a new or restored template. Return the allocations of the workflow that it waits for."""
-    event = template.event
-    is_watching = event.trigger_on != ON_NAME
-    live = len(rows_with_label(state, ("workflow", event.trigger))) if is_watching else 0
-    state.templates.add(template, live)
-    return live
+def add_templates(state: State, templates: Iterable[Template]) -> None:
+    """Add new or restored templates, with at most one pass over the queue."""
+    pending = Counter[str]()
+
+    def measure(workflow_id: str) -> WatchedWorkflow:
+        if not pending:
+            work.spend(len(state.queue.requests) // 10)
+            pending.update(each.queued.workflow_id for each in state.queue.requests.values())
+        work.spend(10 + state.allocations.table.high_water // 500)
+        live = len(rows_with_label(state, ("workflow", workflow_id)))
+        return WatchedWorkflow(live, pending[workflow_id])
+
+    for template in templates:
+        state.templates.add(template, measure)
 
 
 def _apply_defined(state: State, event: ReservationDefined) -> None:
     template = Template(event, state.index)
     state.next_id = max(state.next_id, event.reservation_id + 1)
     _schedule_check(state, template, event.expires_ms)
-    if add_template(state, template):
+    add_templates(state, [template])
+    if event.trigger_on != ON_NAME and state.templates.watched[event.trigger].live:
         _mark_started(state, template)
 
 
@@ -79,29 +93,35 @@ def on_booked(state: State, booking: ReservationMade) -> None:
         state.templates.remove(booking.template_id)
 
 
-def on_workflow_changed(state: State, workflow_id: str, allocations: int) -> None:
-    """Add to a workflow's live `allocations`, and check the templates that may now fire."""
+def on_booking_ended(state: State, reservation: Reservation, reason: str) -> None:
+    """Record the end of a conditional reservation under the ID that its owner knows."""
+    template_id = reservation.event.template_id
+    is_conditional = template_id and template_id not in state.templates.by_id
+    if is_conditional and reservation.group_id not in state.reservations.groups:
+        state.allocations.tombstones.add(EndedRecord(template_id, reason, state.now_ms))
+
+
+def on_workflow_changed(state: State, workflow_id: str, *, live: int = 0, pending: int = 0) -> None:
+    """Add to a workflow's allocations or requests, and check the templates that may now fire."""
     watched = state.templates.watched.get(workflow_id)
     if watched is None:
         return
-    watched.live += allocations
-    for template in map(state.templates.by_id.__getitem__, watched.template_ids):
-        if allocations > 0:
-            _mark_started(state, template)
-        elif template.has_started and not watched.live:
-            _check_now(state, template)
+    is_starting = live > 0 and not watched.live
+    watched.live += live
+    watched.pending += pending
+    if is_starting or not (watched.live or watched.pending):
+        for template_id in work.counted(watched.template_ids, 2):
+            template = state.templates.by_id[template_id]
+            if is_starting:
+                _mark_started(state, template)
+            elif template.has_started:
+                _check_now(state, template)
 
 
 def _mark_started(state: State, template: Template) -> None:
     template.has_started = True
     if template.event.trigger_on == ON_WORKFLOW_START:
         _check_now(state, template)
-
-
-def _forget_past_occurrences(state: State, template: Template) -> None:
-    if template.event.cron:
-        oldest_ms = state.now_ms - template.event.duration_ms
-        template.unbooked = {at: code for at, code in template.unbooked.items() if at > oldest_ms}
 
 
 def _check_now(state: State, template: Template) -> None:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from typing import Final, assert_never
 
 from raftalloc.core import work
 from raftalloc.core.evolve.allocations import invalidate_shares
 from raftalloc.core.evolve.queue import on_order_changed
 from raftalloc.core.evolve.quotas import charge_reservation_agent
-from raftalloc.core.evolve.reservation_templates import on_booked
+from raftalloc.core.evolve.reservation_templates import on_booked, on_booking_ended
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import (
     ReservationAtRisk,
@@ -62,6 +62,7 @@ def apply_reservation_event(state: State, event: ReservationEvent) -> None:
             state.allocations.tombstones.add(
                 EndedRecord(event.reservation_id, event.reason, state.now_ms)
             )
+            on_booking_ended(state, reservation, event.reason)
             on_capacity_freed(state, _rows(state, reservation))
         case _:
             assert_never(event)
@@ -85,6 +86,7 @@ def _rebind(
 ) -> None:
     _hold(state, reservation, -1)
     if isinstance(event, ReservationMoved):
+        _check_next_in_group(state, reservation)
         state.reservations.move(event)
     else:
         state.reservations.put_at_risk(event)
@@ -103,15 +105,23 @@ def on_draws_changed(state: State, reservation_id: int) -> None:
     reservations.has_sharing_changed = True
     if not (reservation.event.idle_ms and reservation.open):
         return
-    group_id, draws = reservation.group_id, state.allocations.by_reservation
-    if reservation_id in draws or any(
-        each.event.reservation_id in draws for each in work.counted(reservations.group(group_id), 1)
-    ):
+    group_id = reservation.group_id
+    if reservations.groups[group_id].amounts.drawn_ids:
         reservations.idle_since_ms.pop(group_id, None)
     else:
-        reservations.idle_since_ms[group_id] = state.now_ms
-        deadline_ms = state.now_ms + reservation.event.idle_ms
-        state.deadlines.push(deadline_ms, deadlines.RESERVATION_IDLE, group_id)
+        _start_idle_timer(state, group_id, state.now_ms)
+
+
+def _start_idle_timer(state: State, group_id: int, since_ms: int) -> None:
+    state.reservations.idle_since_ms[group_id] = since_ms
+    deadline_ms = state.reservations.idle_deadline_ms(group_id)
+    state.deadlines.push(deadline_ms, deadlines.RESERVATION_IDLE, group_id)
+
+
+def extend_idle_timers(state: State, outage_ms: int) -> None:
+    """Discount the time without a leader, in which nobody could draw."""
+    for group_id, since_ms in work.counted(list(state.reservations.idle_since_ms.items()), 5):
+        _start_idle_timer(state, group_id, min(since_ms + outage_ms, state.now_ms))
 
 
 def recount_held(state: State, reservation: Reservation) -> None:
@@ -221,12 +231,31 @@ def on_capacity_freed(state: State, rows: Iterable[int]) -> None:
 
 
 def _at_risk_suited_to(state: State, row: int) -> list[Reservation]:
+    """Return those that a row is large enough for, and of a group's equals only the first."""
     reservations, capacity = state.reservations, state.fleet.matrix.capacity[row]
+    firsts: dict[Hashable, Reservation] = {}
+    for each in work.counted(sorted(reservations.at_risk) if state.fleet.is_ready[row] else (), 2):
+        firsts.setdefault(_shortage_key(reservations.by_id[each]), reservations.by_id[each])
     return [
-        reservations.by_id[each]
-        for each in work.counted(reservations.at_risk if state.fleet.is_ready[row] else (), 5)
-        if _covers(state, reservations.by_id[each], row, capacity)
+        each for each in work.counted(firsts.values(), 5) if _covers(state, each, row, capacity)
     ]
+
+
+def _check_next_in_group(state: State, placed: Reservation) -> None:
+    """Retry the next reservation of a group that lacks what one of them is about to get."""
+    reservations = state.reservations
+    if placed.event.group_id and placed.event.reservation_id in reservations.at_risk:
+        key = _shortage_key(placed)
+        for other in work.counted(reservations.groups[placed.group_id].by_id.values(), 1):
+            is_at_risk = other.event.reservation_id in reservations.at_risk
+            if is_at_risk and other is not placed and _shortage_key(other) == key:
+                _check_now(state, other)
+                return
+
+
+def _shortage_key(reservation: Reservation) -> Hashable:
+    booking = reservation.event
+    return reservation.group_id, booking.demand, tuple(map(bool, booking.suppliers))
 
 
 def _covers(state: State, reservation: Reservation, row: int, available: Column) -> bool:

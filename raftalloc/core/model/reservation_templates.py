@@ -73,7 +73,9 @@ class ReservationTriggered:
 
 @dataclass(frozen=True, slots=True)
 class ReservationNotBooked:
-    """An occurrence or a triggered reservation could not be booked. It will be retried.
+    """An occurrence or a triggered reservation could not be booked.
+
+    It is retried, unless the code is `WINDOW_PAST`: that occurrence has been missed.
 
     Attributes:
         reservation_id: The recurring or conditional reservation.

@@ -18,6 +18,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import choose_node
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import min_free_during, release_times
+from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column, weighted_score
 from raftalloc.core.state.root import State
 
@@ -75,6 +76,16 @@ def place_reservation(
     devices = choose_devices(capacity.device_free[row], models, demand.gpu)
     assert devices is not None, "a feasible node lacks the requested devices"
     return Placement(row, suppliers, devices)
+
+
+def suits_whole(state: State, demand: Demand) -> Mask:
+    """Return a `(rows,)` mask of what can be reserved whole. Named GPU models exclude all others."""
+    fleet = state.fleet
+    mask: Mask = fleet.matrix.capacity.max(axis=1, initial=0) > 0
+    if demand.models:
+        matching = fleet.model_mask(demand.models)
+        mask &= matching.any(axis=1) & (matching == fleet.model_mask(())).all(axis=1)
+    return mask
 
 
 def reserve_providers(
@@ -138,12 +149,9 @@ def charged_at(
 
 def agent_usage_of(state: State, agent_id: str, agent_type: str, column: int, rows: Column) -> int:
     """Return one agent's usage of a kind among some allocation rows."""
-    allocations = state.allocations
-    rows = rows[allocations.table.columns["quota"][rows] == state.quotas.row(agent_type)]
-    return sum(
-        amount
-        for row in work.counted(state.charged_rows(rows).tolist(), 5)
-        if state.strings.text(allocations.get(row, "agent")) == agent_id
-        for kind, amount, _ in allocations.parts(row)
-        if kind == column
-    )
+    columns = state.allocations.table.columns
+    work.spend(30 + len(rows) // 20)
+    is_own = columns["agent"][rows] == state.strings.find(agent_id)
+    rows = rows[is_own & (columns["quota"][rows] == state.quotas.row(agent_type))]
+    _, kinds, amounts, _, _ = state.allocations.all_parts(state.charged_rows(rows))
+    return int(amounts[kinds == column].sum())

@@ -15,6 +15,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import ready_providers
+from raftalloc.core.placement.reservations import suits_whole
 from raftalloc.core.placement.timeline import (
     Changes,
     booking_changes,
@@ -66,6 +67,17 @@ def possible_starts(
     return starts
 
 
+def improving_runs(state: State, starts: Column, duration_ms: int) -> Iterator[list[int]]:
+    """Split ascending starts into runs in which a later window fits if an earlier one does.
+
+    Free capacity falls only when a booking starts, so a run ends where the window meets another.
+    """
+    met = state.reservations.bookings.starts().searchsorted(starts + duration_ms)
+    edges: list[int] = (np.flatnonzero(np.diff(met)) + 1).tolist() if duration_ms else []
+    for run in np.split(starts, edges) if len(starts) else ():
+        yield run.tolist()
+
+
 def _changes(state: State, ends: Column, quotas: Mask | None = None) -> Changes:
     """Return all future changes or, given a mask of quota rows, those charged to them."""
     rows, booked = np.flatnonzero(ends < FOREVER_MS), state.reservations.bookings.columns
@@ -87,6 +99,7 @@ def _capacity_requirements(
     rows = np.flatnonzero(eligible_nodes(state, demand))
     needs: dict[int, int | Column] = dict(demand.node_parts)
     if not demand.parts:
+        rows = rows[suits_whole(state, demand)[rows]]
         columns = np.flatnonzero(matrix.capacity[rows].any(axis=0)).tolist()
         needs = {column: matrix.capacity[rows, column] for column in columns}
     if needs:

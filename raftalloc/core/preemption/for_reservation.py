@@ -149,13 +149,9 @@ def _agent_change(
     change = -agent_usage_of(
         state, booking.agent_id, booking.agent_type, kind, np.flatnonzero(is_gone)
     )
-    for other in work.counted(state.reservations.by_id.values(), 1):
-        if other.event.agent_id == booking.agent_id:
-            is_active = other.event.start_ms <= at_ms < other.until_ms
-            change += (is_active - other.open) * dict(other.event.demand).get(
-                state.kinds.names[kind], 0
-            )
-    return change
+    booked = state.reservations.bookings_of(booking.agent_id, kind)
+    is_active = (booked.start_ms <= at_ms) & (booked.end_ms > at_ms)
+    return change + int(booked.amount[is_active].sum() - booked.amount[booked.start_ms == 0].sum())
 
 
 def _cover(

@@ -55,13 +55,14 @@ from raftalloc.core.scheduler.feasibility import (
     try_relocate,
     try_start,
 )
-from raftalloc.core.scheduler.from_reservation import draw_placement, plan_draw
+from raftalloc.core.scheduler.from_reservation import draw_placement
 from raftalloc.core.scheduler.held import check_held
 from raftalloc.core.scheduler.imposed_end import shortest_run
 from raftalloc.core.scheduler.rejections import max_gpu_available
-from raftalloc.core.scheduler.sharing import Draw, plan_new_draw
+from raftalloc.core.scheduler.sharing import Draw, find_suitable, plan_named_draw, plan_new_draws
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.planned_starts import PlannedStart, build_planned_start
+from raftalloc.core.state.reservations import Group
 from raftalloc.core.state.root import State
 from raftalloc.core.state.shares import to_millionths
 
@@ -190,6 +191,9 @@ def explain_queued(
             for pool in matching_templates(state, demand)
             if members_per_template(state, pool, demand) and growth_left(state, pool)
         ]
+    if allowed_nodes is None and (group := find_suitable(state, queued)):
+        blockers.append(_shared_blocker(group, queued, members))
+        impossible = None
     verdict = MUST_WAIT if impossible is None else NEVER_FITS
     return Explanation(
         verdict, tuple(blockers), nodes, excluded, feasible, "", position, never=impossible
@@ -233,8 +237,21 @@ def _explain_shared_draw(
     """Explain a new request that a shared reservation would serve, or return None."""
     if queued.request_id in state.queue.requests or not state.shares_reservation(queued.agent_type):
         return None
-    draw = plan_new_draw(state, queued, queued.count, is_last_resort=is_last_resort)
+    draw = next(plan_new_draws(state, queued, queued.count, is_last_resort=is_last_resort), None)
     return _explain_planned_draw(state, queued, draw) if draw else None
+
+
+def _shared_blocker(group: Group, queued: Queued, members: int) -> Blocker:
+    """Name a shared reservation that the request waits for, and the kind that it has least of."""
+    subject = str(group.first.group_id)
+    if not group.first.open:
+        return Blocker(rejections.RESERVATION_NOT_OPEN, subject, "", 0, 0)
+    remaining = {kind: int(each.sum()) for kind, each in group.amounts.remaining.items()}
+    kind, amount = min(queued.demand, key=lambda pair: remaining.get(pair[0], 0) // pair[1])
+    requested = min(amount * members, NUMBER_MAX)
+    return Blocker(
+        rejections.RESERVATION_EXHAUSTED, subject, kind, requested, remaining.get(kind, 0)
+    )
 
 
 def _explain_planned_draw(state: State, queued: Queued, draw: Draw) -> Explanation:
@@ -243,19 +260,21 @@ def _explain_planned_draw(state: State, queued: Queued, draw: Draw) -> Explanati
     chosen = state.fleet.ids[row] if row >= 0 else ""
     nodes = state.fleet.node_count
     found = Explanation(FITS_NOW, (), nodes, (), 1 if chosen else 0, chosen, 0, draw.alternative)
-    return replace(found, reservation_id=reservation_id)
+    return replace(found, reservation_id=state.reservations.by_id[reservation_id].group_id)
 
 
 def _explain_draw(state: State, queued: Queued, demand: Demand) -> Explanation:
     """Explain a draw from a reservation. Draws never queue: `MUST_WAIT` means retry later."""
     nodes = state.fleet.node_count
-    blocked = plan_draw(state, queued, demand)
+    blocked = plan_named_draw(state, queued, demand)
     if not isinstance(blocked, Rejection):
         return _explain_planned_draw(state, queued, Draw(0, demand, blocked))
     kind = blocked.subject if blocked.subject in dict(queued.demand) else ""
     kind = blocked.field.partition(".")[2] or kind
     requested, remaining = blocked.number(f"asked.{kind}"), blocked.number(f"left.{kind}")
     blocker = Blocker(blocked.code, blocked.subject, kind, requested, remaining)
+    if blocked.field == rejections.HELD_FOR:
+        blocker = Blocker(PROMISED, str(blocked.number("request")), "", 1, 0)
     permanent = blocked.code in (rejections.UNKNOWN_RESERVATION, rejections.WRONG_OWNER)
     explanation = Explanation(MUST_WAIT, (blocker,), nodes, (), 0, "", 0)
     return replace(explanation, verdict=NEVER_FITS, never=blocked) if permanent else explanation

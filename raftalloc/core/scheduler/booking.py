@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass
-from typing import Final
+from functools import cache, partial
 
 import numpy as np
 
@@ -28,15 +28,16 @@ from raftalloc.core.placement.reservations import (
     compile_reserved,
     place_reservation,
     reserve_providers,
+    suits_whole,
     window_capacity,
 )
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.placement.windows import possible_starts
+from raftalloc.core.placement.windows import improving_runs, possible_starts
+from raftalloc.core.quota import checks
 from raftalloc.core.scheduler.admission import check_agent_type
 from raftalloc.core.scheduler.booking_quota import check_window_quota
 from raftalloc.core.scheduler.rejections import (
     capacity_rejection,
-    quota_rejection,
     unsatisfiable_rejection,
 )
 from raftalloc.core.state.bookings import FOREVER_MS
@@ -45,9 +46,6 @@ from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.quotas import NO_LIMIT
 from raftalloc.core.state.reservations import RESERVATIONS_MAX, Reservation
 from raftalloc.core.state.root import State
-
-STARTS_TRIED_MAX: Final = 32
-"""Possible starts that are tried in order. The search bisects the rest."""
 
 Slot = tuple[Vector, Placement]
 """The resources and placement of one node. The node is -1 while an elastic pool has yet to add it."""
@@ -72,7 +70,7 @@ class Planner:
         if command.nodes == ALL_NODES:
             self._nodes = max(self._count_suited(eligible_nodes(state, demand)), 1)
 
-    def at(self, start_ms: int, end_ms: int = 0) -> Plan | Rejection:
+    def at(self, start_ms: int, end_ms: int = 0, *, may_grow: bool = True) -> Plan | Rejection:
         """Plan the window from `start_ms`, which by default has the requested duration."""
         state, command = self._state, self._command
         end_ms = end_ms or (start_ms + command.duration_ms if command.duration_ms else FOREVER_MS)
@@ -83,7 +81,7 @@ class Planner:
         )
         if rejection is not None:
             return rejection
-        slots = self._place(start_ms, end_ms)
+        slots = self._place(start_ms, end_ms, may_grow=may_grow)
         if len(slots) < self._nodes:
             return self.check_satisfiable() or self._shortage(len(slots))
         if not command.demand:  # The size of whole nodes is known only now.
@@ -91,25 +89,43 @@ class Planner:
         return rejection or Plan(start_ms, end_ms, slots)
 
     def earliest(self, from_ms: int) -> Plan | Rejection:
-        """Plan the first window that fits, or return the rejection of the one at `from_ms`."""
-        first = self.at(from_ms)
-        if isinstance(first, Plan) or not rejections.may_fit_later(first):
+        """Plan the first window that fits, or return the rejection of the one at `from_ms`.
+
+        It relies on an elastic pool's growth only once a node has had time to start.
+        """
+        found = self._search(from_ms, may_grow=False)
+        if not self._growth():
+            return found
+        startup_ms = self._state.pools.by_name[self._command.pool].startup_ms
+        grown = self._search(max(from_ms, self._state.now_ms + startup_ms), may_grow=True)
+        plans = [each for each in (found, grown) if isinstance(each, Plan)]
+        return min(plans, key=lambda plan: plan.start_ms) if plans else grown
+
+    def _search(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
+        state, command = self._state, self._command
+        attempt = cache(partial(self.at, may_grow=may_grow))
+        first = attempt(from_ms)
+        if isinstance(first, Plan):
             return first
-        window = from_ms, self._command.duration_ms
+        # Whole nodes that are too large for the quota now may be replaced by smaller ones later.
+        may_shrink = not command.demand and first.code == rejections.QUOTA_EXCEEDED
+        if not (may_shrink or rejections.may_fit_later(first)):
+            return first
+
+        def fits(start_ms: int) -> bool:
+            return isinstance(attempt(start_ms), Plan)
+
+        nodes = max(self._nodes - (self._growth() if may_grow else 0), 0)
+        window = from_ms, command.duration_ms
         starts = possible_starts(
-            self._state,
-            self._command.agent_type,
-            self._demand,
-            self._nodes_needed_from_fleet(),
-            window,
-            self._evictable,
-        ).tolist()
-        for start_ms in starts[:STARTS_TRIED_MAX]:
-            if isinstance(plan := self.at(start_ms), Plan):
-                return plan
-        rest = starts[STARTS_TRIED_MAX:]
-        index = bisect_left(rest, x=True, key=lambda each: isinstance(self.at(each), Plan))
-        return self.at(rest[index]) if index < len(rest) else first
+            state, command.agent_type, self._demand, nodes, window, self._evictable
+        )
+        for run in improving_runs(state, starts, command.duration_ms):
+            if fits(run[0]):
+                return attempt(run[0])
+            if fits(run[-1]):
+                return attempt(run[bisect_left(run, x=True, key=fits)])
+        return first
 
     def check_satisfiable(self) -> Rejection | None:
         """Return a rejection if the reservation would not fit an idle fleet."""
@@ -129,15 +145,15 @@ class Planner:
             return Rejection(rejections.UNSATISFIABLE, "nodes", "", numbers)
         return None
 
-    def check_whole_quota(self) -> Rejection | None:
+    def check_quota_limits(self) -> Rejection | None:
         """Return a rejection if the reservation exceeds a limit even without other usage."""
-        state, quotas = self._state, self._state.quotas
-        for row in quotas.chain(quotas.charged_row(self._command.agent_type)):
-            for column, amount in self._demand.parts if row not in quotas.soft else ():
-                if quotas.limit.item(row, column) < min(amount * self._nodes, NO_LIMIT):
-                    used = quotas.charged(row, column)
-                    return quota_rejection(state, row, column, amount * self._nodes, used)
-        return None
+        parts = tuple((kind, min(n * self._nodes, NO_LIMIT)) for kind, n in self._demand.parts)
+        charge = checks.Charge(self._command.agent_type, self._command.agent_id, parts, 1, 0)
+        shortfall = checks.find_permanent_shortfall(self._state, charge)
+        # Allocation counts and budgets apply to its draws.
+        if shortfall is None or shortfall.rule in (*checks.COUNT_RULES, *checks.BUDGET_RULES):
+            return None
+        return checks.to_rejection(self._state, shortfall)
 
     def _shortage(self, placed: int) -> Rejection:
         if self._state.rules_version < RULES_2:
@@ -159,12 +175,12 @@ class Planner:
         """Count the nodes in `mask` that are large enough."""
         state, rows = self._state, np.flatnonzero(mask)
         if not self._demand.parts:
-            return int(state.fleet.matrix.capacity[rows].any(axis=1).sum())
+            return int(suits_whole(state, self._demand)[rows].sum())
         return int(np.count_nonzero(members_when_empty(state, self._demand, rows)))
 
     # Placement
 
-    def _place(self, start_ms: int, end_ms: int) -> list[Slot]:
+    def _place(self, start_ms: int, end_ms: int, *, may_grow: bool) -> list[Slot]:
         """Use free capacity if it suffices, then preemptible work, then an elastic pool's growth."""
         state = self._state
         capacity = window_capacity(state, start_ms, end_ms)
@@ -175,7 +191,7 @@ class Planner:
             )
             if len(displacing) == self._nodes:
                 return displacing
-        if len(slots) < self._nodes and self._growth():
+        if len(slots) < self._nodes and may_grow and self._growth():
             slots += self._await_nodes(capacity, self._nodes - len(slots), start_ms, end_ms)
         return slots
 
@@ -198,7 +214,7 @@ class Planner:
         """Choose the smallest nodes that are entirely free."""
         state, fleet = self._state, self._state.fleet
         sizes = fleet.matrix.capacity
-        is_free = (capacity.free == sizes).all(axis=1) & sizes.any(axis=1)
+        is_free = (capacity.free == sizes).all(axis=1) & suits_whole(state, self._demand)
         rows = np.flatnonzero(is_free & eligible_nodes(state, self._demand))
         rows = rows[np.lexsort((fleet.serial[rows], capacity.score[rows]))][: self._nodes]
         slots: list[Slot] = []
@@ -226,9 +242,6 @@ class Planner:
         if self._template_demand() is None:
             return 0
         return growth_left(self._state, self._state.pools.by_name[self._command.pool])
-
-    def _nodes_needed_from_fleet(self) -> int:
-        return max(self._nodes - self._growth(), 0)
 
     def _await_nodes(
         self, capacity: FreeCapacity, count: int, start_ms: int, end_ms: int

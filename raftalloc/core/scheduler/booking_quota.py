@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import numpy as np
+
+from raftalloc.core import work
 from raftalloc.core.model.commands import Reserve
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.reservations import agent_usage_of, charged_at
+from raftalloc.core.placement.timeline import allocations_released_by
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge, booked_peak
 from raftalloc.core.scheduler.rejections import quota_rejection
+from raftalloc.core.state.bookings import BookingColumns, peak_amount
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.quotas import NO_LIMIT
 from raftalloc.core.state.root import State
@@ -32,14 +38,15 @@ def check_window_quota(
         return booked + charged_at(state, row, column, start_ms, evictable)
 
     def agent_booked(column: int) -> int:
+        if state.rules_version >= RULES_2:
+            return _agent_change(state, command, column, window, evictable)
         kind, booked = state.kinds.names[column], state.reservations.upcoming()
         agent_bookings = [
             reservation.event
             for reservation in booked
             if reservation.event.agent_id == command.agent_id
         ]
-        relief = agent_usage_of(state, command.agent_id, command.agent_type, column, evictable)
-        return sum(dict(booking.demand).get(kind, 0) for booking in agent_bookings) - relief
+        return sum(dict(booking.demand).get(kind, 0) for booking in agent_bookings)
 
     for row in quotas.chain(quotas.charged_row(command.agent_type)):
         for column, amount in parts:
@@ -54,3 +61,20 @@ def check_window_quota(
     charge = Charge(command.agent_type, command.agent_id, parts, 1, end_ms)
     shortfall = checks.check_reservation(state, charge, usage_in_window, agent_booked)
     return checks.to_rejection(state, shortfall) if shortfall else None
+
+
+def _agent_change(
+    state: State, command: Reserve, column: int, window: tuple[int, int], evictable: Column
+) -> int:
+    """Return the most by which an agent's usage in a window exceeds its current usage."""
+    (start_ms, end_ms), reservations = window, state.reservations
+    booked = reservations.bookings_of(command.agent_id, column)
+    overlaps = (booked.start_ms > 0) & (booked.start_ms < end_ms) & (booked.end_ms > start_ms)
+    closing = booked.reservation_id[(booked.start_ms == 0) & (booked.end_ms <= start_ms)]
+    kind = state.kinds.names[column]
+    undrawn = sum(
+        reservations.by_id[each].remaining[kind] for each in work.counted(closing.tolist(), 1)
+    )
+    gone = np.union1d(allocations_released_by(state, start_ms), evictable)
+    released = agent_usage_of(state, command.agent_id, command.agent_type, column, gone)
+    return peak_amount(BookingColumns(*(each[overlaps] for each in booked))) - undrawn - released

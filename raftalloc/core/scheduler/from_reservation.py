@@ -8,6 +8,7 @@ rate budgets are not set aside, so they are checked.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import Counter
 from dataclasses import replace
 
 import numpy as np
@@ -25,77 +26,118 @@ from raftalloc.core.placement.devices import choose_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.quota import checks, commitments
+from raftalloc.core.scheduler.feasibility import required_members
 from raftalloc.core.scheduler.rejections import constraint_rejection
-from raftalloc.core.state.reservations import SERVING_STATES, Reservation
+from raftalloc.core.state.reservations import SERVING_STATES, Group, Reservation
 from raftalloc.core.state.root import State
 
 
 def plan_draw(state: State, queued: Queued, demand: Demand) -> list[int] | Rejection:
     """Return the reservation ID for every member of a request that names one, or a rejection."""
-    subject, group = str(queued.reservation_id), state.reservations.resolve(queued.reservation_id)
-    if not group:
+    subject = str(queued.reservation_id)
+    group = state.reservations.find_group(queued.reservation_id)
+    if group is None:
         is_unbooked = queued.reservation_id in state.templates.by_id
         code = rejections.RESERVATION_NOT_OPEN if is_unbooked else rejections.UNKNOWN_RESERVATION
         return Rejection(code, "reservation_id", subject)
-    booking = group[0].event
+    booking = group.first.event
     if booking.principal != queued.principal and not any(
         name in booking.shared_with for name in state.tenant_names(queued.agent_type)
     ):
         return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {subject}")
-    if len(group) == 1:
-        rejection = _check_draw(state, group[0], queued, demand)
+    if len(group.by_id) == 1:
+        rejection = _check_draw(state, group.first, queued, demand)
         return rejection or [booking.reservation_id] * queued.count
     ids = assign_members(state, group, queued, demand, queued.count)
     if len(ids) == queued.count:
-        return check_group_quota(state, group, queued, demand, queued.count) or ids
-    roomiest = max(group, key=lambda each: _count_remaining(each, demand))
+        return check_draw_quota(state, group.first, queued, demand, len(ids)) or ids
+    # If no node can take a single member, the reason of the most promising one says more.
+    closest = _closest_to_fitting(state, group, queued, demand)
     numbers = (("members", queued.count), ("members_possible", len(ids)))
-    return _check_draw(state, roomiest, replace(queued, count=1), demand) or Rejection(
+    return _check_draw(state, closest, replace(queued, count=1), demand) or Rejection(
         rejections.RESERVATION_EXHAUSTED, "count", subject, numbers
     )
 
 
+def _closest_to_fitting(state: State, group: Group, queued: Queued, demand: Demand) -> Reservation:
+    """Return a reservation that can supply one member, or else has the amounts for one."""
+    for reservation_id in _fill(state, group, demand, 1, if_undrawn=False):
+        return group.by_id[reservation_id]
+    fitting = group.amounts.fitting(queued.demand, if_undrawn=False)
+    return next((reservation for reservation, _ in fitting), group.first)
+
+
 def assign_members(
-    state: State, group: list[Reservation], queued: Queued, demand: Demand, members: int
+    state: State,
+    group: Group,
+    queued: Queued,
+    demand: Demand,
+    members: int,
+    *,
+    if_undrawn: bool = False,
 ) -> list[int]:
-    """Return a reservation ID for as many of `members` as fit, filling the nodes in order."""
-    if demand.node_parts and (demand.spec.has_topology_rules or demand.spec.gang_layout):
-        return _assign_by_placement(state, group, queued, demand, members)
+    """Return a reservation ID for as many of `members` as fit, filling the nodes in order.
+
+    With `if_undrawn`, assume that the group is open and that nothing is drawn from it.
+    """
+    if not (demand.node_parts and (demand.spec.has_topology_rules or demand.spec.gang_layout)):
+        return _fill(state, group, demand, members, if_undrawn=if_undrawn)
+    fitting = work.counted(group.amounts.fitting(demand.resources, if_undrawn=if_undrawn), 2)
+    room = {each.event.reservation_id: min(count, members) for each, count in fitting}
+    count_fitting = _count_undrawn if if_undrawn else _count_available
+    # The amounts give an upper bound. Check only the chosen nodes, and repeat if one falls short.
+    while True:
+        ids = _place_in_room(state, room, queued, demand, members)
+        short = {
+            each: count
+            for each, chosen in Counter(ids).items()
+            if (count := count_fitting(state, group.by_id[each], demand, chosen)) < chosen
+        }
+        if not short:
+            return ids
+        room |= short
+
+
+def _fill(
+    state: State, group: Group, demand: Demand, members: int, *, if_undrawn: bool
+) -> list[int]:
+    count_fitting = _count_undrawn if if_undrawn else _count_available
     ids: list[int] = []
-    for reservation in work.counted(group, 5):
-        count = _count_available(state, reservation, demand, members - len(ids))
+    matches = state.fleet.constraint_mask(demand.constraints_and_pool)
+    for reservation, most in group.amounts.fitting(demand.resources, if_undrawn=if_undrawn):
+        work.spend(2)
+        if demand.node_parts and not matches[state.fleet.row(reservation.event.node_id)]:
+            continue
+        count = count_fitting(state, reservation, demand, min(most, members - len(ids)))
         ids += [reservation.event.reservation_id] * count
+        if len(ids) == members:
+            break
     return ids
 
 
-def _assign_by_placement(
-    state: State, group: list[Reservation], queued: Queued, demand: Demand, members: int
+def _place_in_room(
+    state: State, room: dict[int, int], queued: Queued, demand: Demand, members: int
 ) -> list[int]:
-    """Apply topology rules and gang layouts to a fleet that has only the group's room."""
-    fleet, capacity, by_row = state.fleet, FreeCapacity(state).copy(), {}
+    """Apply topology rules and gang layouts, given the members that fit in each reservation."""
+    fleet, capacity, by_id = state.fleet, FreeCapacity(state).copy(), state.reservations.by_id
+    work.spend(50 + len(room) // 2 + len(fleet.ids) // 20)
+    by_row = {fleet.row(by_id[each].event.node_id): each for each in room}
+    by_row.pop(-1, None)
+    counts = np.array([room[each] for each in by_row.values()], np.int64)
     capacity.planned_starts = None
     capacity.free[:] = 0
     capacity.device_free = np.where(fleet.model_mask(()), DEVICE_UNITS, 0)
-    for reservation in work.counted(group):
-        if count := _count_available(state, reservation, demand, members):
-            row = fleet.row(reservation.event.node_id)
-            by_row[row] = reservation.event.reservation_id
-            for column, amount in demand.node_parts:
-                capacity.free[row, column] = amount * count
+    for column, amount in demand.node_parts:
+        capacity.free[list(by_row), column] = amount * counts
     layout = demand.spec.gang_layout if queued.gang else GANG_ANY
     spec = replace(demand.spec, scorers=(), gang_layout=layout)
     on_nodes = replace(demand, provider_parts=(), policy=FIRST_FIT, spec=spec, throttleable=False)
-    minimum = (demand.spec.gang_min or members) if queued.gang else 1
-    placements = place_gang(state, capacity, on_nodes, members, minimum, 0)
+    placements = place_gang(state, capacity, on_nodes, members, required_members(state, queued), 0)
     return [by_row[placement.node] for placement in placements or ()]
 
 
-def _count_remaining(reservation: Reservation, demand: Demand) -> int:
-    return min(reservation.remaining.get(kind, 0) // amount for kind, amount in demand.resources)
-
-
 def _count_available(state: State, reservation: Reservation, demand: Demand, most: int) -> int:
-    """Count the members, up to `most`, that one reservation can supply now."""
+    """Count how many of `most` members, which its remaining amounts cover, it can supply now."""
 
     def is_blocked(count: int) -> bool:
         work.spend(20 + 20 * count * bool(demand.gpu))
@@ -104,38 +146,35 @@ def _count_available(state: State, reservation: Reservation, demand: Demand, mos
             or _check_rows(state, reservation, demand, count)
         )
 
-    counts = range(1, min(_count_remaining(reservation, demand), most) + 1)
-    return bisect_left(counts, x=True, key=is_blocked)
+    return bisect_left(range(1, most), x=True, key=is_blocked) if is_blocked(most) else most
 
 
-def members_when_undrawn(state: State, group: list[Reservation], demand: Demand) -> int:
-    """Count the members that a group could supply if nothing were drawn from it."""
-    members = 0
-    for reservation in work.counted(group, 10):
-        booking = reservation.event
-        reserved = dict(booking.demand)
-        count = min(reserved.get(kind, 0) // amount for kind, amount in demand.resources)
-        if count and reservation.open and booking.reservation_id not in state.reservations.at_risk:
-            is_allowed = _check_suppliers(state, reservation, demand) is None
-            members += count if is_allowed and _has_models(state, reservation, demand) else 0
-    return members
-
-
-def _has_models(state: State, reservation: Reservation, demand: Demand) -> bool:
+def _count_undrawn(state: State, reservation: Reservation, demand: Demand, most: int) -> int:
+    """Count how many of `most` members, which its amounts cover, it could supply without draws."""
+    work.spend(20)
+    is_placed = all(reservation.supplier(kind) for kind, _ in demand.resources)
+    if not is_placed or _check_suppliers(state, reservation, demand):
+        return 0
     if not demand.gpu:
-        return True
+        return most
     models = state.fleet.model_mask(demand.models)[state.fleet.row(reservation.event.node_id)]
-    units = sum(units for device, units in reservation.event.devices if models[int(device)])
-    return units >= demand.gpu
+    units = [amount for device, amount in reservation.event.devices if models[int(device)]]
+    if demand.gpu < DEVICE_UNITS:
+        return min(most, sum(amount // demand.gpu for amount in units))
+    return min(most, units.count(DEVICE_UNITS) * DEVICE_UNITS // demand.gpu)
 
 
-def check_group_quota(
-    state: State, group: list[Reservation], queued: Queued, demand: Demand, members: int
+def check_draw_quota(
+    state: State, reservation: Reservation, queued: Queued, demand: Demand, members: int
 ) -> Rejection | None:
     """Check the quota rules that a reservation does not set aside."""
+    if not (state.quotas.specs or state.has_budgets):
+        return None
     queued = replace(queued, count=members)
-    return _check_counts(state, group[0], queued) or _check_rate_budgets(
-        state, group[0], queued, demand
+    return (
+        _check_counts(state, reservation, queued)
+        or _check_agent_limits(state, reservation, queued, demand)
+        or _check_rate_budgets(state, reservation, queued, demand)
     )
 
 
@@ -158,7 +197,7 @@ def _check_draw(
     return (
         _check_available(state, reservation, demand, queued.count)
         or _check_rows(state, reservation, demand, queued.count)
-        or check_group_quota(state, [reservation], queued, demand, queued.count)
+        or check_draw_quota(state, reservation, queued, demand, queued.count)
     )
 
 
@@ -213,6 +252,19 @@ def _check_counts(state: State, reservation: Reservation, queued: Queued) -> Rej
         return None
     charge = checks.Charge(reservation.event.agent_type, queued.agent_id, (), queued.count, 0)
     shortfall = next(checks.find_shortfalls(state, charge), None)
+    return checks.to_rejection(state, shortfall) if shortfall else None
+
+
+def _check_agent_limits(
+    state: State, reservation: Reservation, queued: Queued, demand: Demand
+) -> Rejection | None:
+    """Keep the members of a shared reservation within per-agent limits. Its owner already is."""
+    booking = reservation.event
+    if not booking.shared_with or queued.agent_id == booking.agent_id:
+        return None
+    charge = checks.Charge(booking.agent_type, queued.agent_id, demand.parts, queued.count, 0)
+    chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
+    shortfall = next(checks.check_agent_limits(state, charge, chain), None)
     return checks.to_rejection(state, shortfall) if shortfall else None
 
 

@@ -165,6 +165,11 @@ class Bookings:
         return self.select(np.flatnonzero((columns.slot == column) & (columns.start_ms > 0)))
 
 
+def peak_amount(found: BookingColumns) -> int:
+    """Return the largest total of bookings that coincide."""
+    return int(_load(found, found.slot, found.amount).levels.max(initial=0))
+
+
 def _load(found: BookingColumns, keys: Column, amounts: Column) -> Steps:
     times = np.concatenate([found.start_ms, found.end_ms])
     return accumulate(np.tile(keys, 2), times, np.concatenate([amounts, -amounts]))

@@ -209,11 +209,6 @@ class QueueBuckets:
         slots: SlotMask = self.status == UNKNOWN
         return slots
 
-    def of_agent_type(self, agent_type: str) -> SlotMask:
-        """Select the buckets of one agent type."""
-        slots: SlotMask = self.all_slots() & (self.agent_type == self._types.find(agent_type))
-        return slots
-
     def unblocked_by_node(self, free: Column) -> SlotMask:
         """Select the capacity-blocked buckets whose node demand fits `free`, of shape (kinds,)."""
         return self.filter_fitting(free, self.status == CAPACITY)

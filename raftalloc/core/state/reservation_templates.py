@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from raftalloc.core.model.events import ReservationDefined
@@ -15,7 +16,7 @@ class Template:
     Attributes:
         check_ms: When to test its condition, retry a booking or expire it; 0 for never.
         through_ms: Start of the latest occurrence that has come into range.
-        unbooked: The latest rejection code by occurrence start, or under 0 for a trigger.
+        unbooked: The latest rejection code by occurrence start. A conditional one has the key 0.
         has_started: Whether the workflow that it waits for has held an allocation.
         is_triggered: Whether its condition has been met.
     """
@@ -31,9 +32,10 @@ class Template:
 
 @dataclass(slots=True)
 class WatchedWorkflow:
-    """The templates that wait for a workflow, and its number of live allocations. Derived."""
+    """A workflow's live allocations and pending requests, and the templates that wait. Derived."""
 
     live: int
+    pending: int
     template_ids: dict[int, None] = field(default_factory=dict)
 
 
@@ -44,13 +46,14 @@ class Templates:
         self.by_id: dict[int, Template] = {}
         self.watched: dict[str, WatchedWorkflow] = {}
 
-    def add(self, template: Template, live: int) -> None:
-        """Add a template. `live` counts the allocations of the workflow that it waits for."""
+    def add(self, template: Template, measure: Callable[[str], WatchedWorkflow]) -> None:
+        """Add a template. `measure` counts the work of a workflow that is not watched yet."""
         event = template.event
         self.by_id[event.reservation_id] = template
         if event.trigger_on != ON_NAME and not template.is_triggered:
-            watched = self.watched.setdefault(event.trigger, WatchedWorkflow(live))
-            watched.template_ids[event.reservation_id] = None
+            if event.trigger not in self.watched:
+                self.watched[event.trigger] = measure(event.trigger)
+            self.watched[event.trigger].template_ids[event.reservation_id] = None
 
     def trigger(self, template: Template) -> None:
         self._unwatch(template.event)

@@ -31,6 +31,10 @@ class TimedCluster:
                 return
         raise AssertionError("the timers never settle")
 
+    def events(self, event_type):
+        """Return all past events of a type."""
+        return [event for event in self.log if isinstance(event, event_type)]
+
     def values(self, event_type, field):
         """Return one field of all past events of a type."""
         return [getattr(event, field) for event in self.log if isinstance(event, event_type)]
