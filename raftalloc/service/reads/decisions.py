@@ -28,7 +28,9 @@ from raftalloc.core.model.events import (
     Queued,
     Refused,
 )
-from raftalloc.core.model.records import FITS_NOW, BlockerSets, Explanation
+from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, Blocker, BlockerSets, Explanation
+from raftalloc.core.model.rejections import POOL_DEDICATED
 from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.query import views
 from raftalloc.core.query.blockers import find_blocker_sets
@@ -55,7 +57,8 @@ class Decision:
     """A decision and its explanation.
 
     Attributes:
-        request: The request being decided. For `Preempting`, this is the preemptor.
+        request: The request being decided. For `Preempting`, this is the preemptor, or the victim
+            if a pool move preempted it.
         runner_up: The node that would have been chosen had the winner been unavailable.
         candidates: The policy's view of the winner and runner-up, if they are comparable.
         quota: For a preemption without a preemptor, the quota that exceeded its limits or budget.
@@ -93,6 +96,7 @@ def explain_decision(state: State, block: entries.Block, sequence: int) -> Decis
         _explain_migration(state, events[decision_sequence].event, envelope)
         or _explain_enforcement(state, item.event)
         or _explain_reservation_victim(state, item.event)
+        or _explain_eviction(state, item.event)
         or _explain_admission(state, item.event, envelope)
     )
     if result is None or not isinstance(item.event, DECISION_EVENTS):
@@ -113,9 +117,27 @@ def _explain_admission(
     if isinstance(event, Granted):
         # Earlier members have already started, so explain only the next one.
         request = replace(request, count=1, gang=False)
+        if event.reservation_id:
+            return _explain_draw(state, event, request)
+        _hide_shared_reservations(state)
     explanation = explain_queued(state, request)
     result = Decision(event, request, explanation, find_blocker_sets(state, request))
     return _with_runner_up(state, result, lambda: explain_queued(state, request).chosen, None)
+
+
+def _explain_draw(state: State, event: Granted, request: Queued) -> Decision:
+    """Explain a grant from a named or shared reservation, which needed no search of the fleet."""
+    group_id = state.reservations.by_id[event.reservation_id].group_id
+    node_id, nodes = event.node_id, state.fleet.node_count
+    fits = Explanation(FITS_NOW, (), nodes, (), int(bool(node_id)), node_id, 0, event.alternative)
+    request = replace(request, reservation_id=group_id)
+    return Decision(event, request, replace(fits, reservation_id=group_id), BlockerSets((), ()))
+
+
+def _hide_shared_reservations(state: State) -> None:
+    """Explain a decision about the fleet alone, even if a reservation could serve its stand-in."""
+    state.reservations.shared.clear()
+    state.reservations.shared_later.clear()
 
 
 def _explain_migration(
@@ -152,6 +174,7 @@ def _explain_enforcement(state: State, event: Event) -> Decision | None:
     quota = event.quota or state.quotas.names[preemptor_quota_row(event.preemptor)]
     request = build_replacement_request(state, row)
     evolve(state, build_ended_event(state, row, PREEMPTED))
+    _hide_shared_reservations(state)
     explanation = explain_queued(state, request)
     return Decision(event, request, explanation, find_blocker_sets(state, request), quota=quota)
 
@@ -172,11 +195,30 @@ def _explain_reservation_victim(state: State, event: Event) -> Decision | None:
         booking.demand,
         booking.gpu_models,
         booking.constraints,
-        duration_ms=booking.end_ms - state.now_ms,
+        duration_ms=booking.end_ms - state.now_ms if booking.end_ms else 0,
+        terms=PlacementSpec(booking.pool),
     )
+    _hide_shared_reservations(state)
     request = to_queued(state, command, Origin(booking.principal))
     explanation, blockers = explain_queued(state, request), find_blocker_sets(state, request)
-    return Decision(event, replace(request, reservation_id=event.preemptor), explanation, blockers)
+    request = replace(request, reservation_id=reservation.group_id)
+    return Decision(event, request, explanation, blockers)
+
+
+def _explain_eviction(state: State, event: Event) -> Decision | None:
+    """Explain a preemption for a pool move: the victim's request may not use the moved node."""
+    if not isinstance(event, Preempting) or not state.pools.is_eviction(event.preemptor):
+        return None
+    evictions = state.pools.evictions.values()
+    node_id = next(each.node_id for each in evictions if each.eviction_id == event.preemptor)
+    supplier, row = state.fleet.row(node_id), state.allocations.row(event.allocation_id)
+    request = build_replacement_request(state, row)
+    if state.may_use(request.agent_type, supplier):
+        blocker = Blocker("POOL", request.terms.pool, "", 1, 0)
+    else:
+        blocker = Blocker(POOL_DEDICATED, state.fleet.pool(supplier), "", 1, 0)
+    explanation = Explanation(MUST_WAIT, (blocker,), state.fleet.node_count, (), 0, "", 0)
+    return Decision(event, request, explanation, BlockerSets(((blocker,),), ()))
 
 
 def _migration_source(state: State, live: Allocation, command: Command | None) -> str:

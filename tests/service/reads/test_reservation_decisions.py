@@ -1,0 +1,86 @@
+"""Explanations of past draws from reservations, and of preemptions for reservations and pools."""
+
+import pytest
+
+from raftalloc.core import machine
+from raftalloc.core.codec import entries
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import LOW, LOWER_PRIORITY, SetQueue
+from raftalloc.core.model.events import Granted, Preempting, Queued
+from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.pools import PREEMPT, MoveNodes, SetPool
+from raftalloc.core.model.records import FITS_NOW, MUST_WAIT
+from raftalloc.core.state.root import State
+from raftalloc.service.reads.decisions import explain_decision
+from tests.core.support import reservation_walk
+from tests.core.support.commands import allocate, node, reserve
+from tests.core.support.plain_cluster import PlainCluster
+from tests.core.support.timed_cluster import HOUR
+from tests.marks import slow_after_first
+
+IN_POOL = node("n1", cpu=8, attributes=(("pool", "p"),))
+SHARED = reserve("owner", start_ms=0, duration_ms=0, cpu=4, shared_with=("a",))
+
+
+def decisions(cluster, event_type):
+    """Explain every event of a type in a cluster's history."""
+    state, found = State.genesis(), []
+    for index, (entry, records) in enumerate(cluster.history, 1):
+        encoded = entries.encode_entry(entry), entries.encode_events(records)
+        block = entries.Block(index, entry.at_ms, *encoded, entries.CHAIN_START)
+        found += [
+            explain_decision(entries.decode_state(entries.encode_state(state)), block, sequence)
+            for sequence, record in enumerate(records)
+            if isinstance(record.event, event_type)
+        ]
+        machine.fold(state, records, index=index, at_ms=entry.at_ms)
+    return found
+
+
+def test_a_shared_draw_names_its_reservation_whether_or_not_it_waited():
+    cluster = PlainCluster(node("n1", cpu=4), SHARED, *[allocate(cpu=4, wait_ms=HOUR)] * 2)
+    cluster.release(2)
+    found = decisions(cluster, Granted)
+    shown = [(d.explanation.verdict, d.explanation.chosen, d.request.reservation_id) for d in found]
+    assert shown == [(FITS_NOW, "n1", 1)] * 2
+
+
+def test_a_gang_too_large_for_the_reservation_is_explained_on_the_fleet():
+    fleet = node("n1", cpu=4), node("n2", cpu=8)
+    cluster = PlainCluster(*fleet, SHARED, allocate(cpu=4, count=2, gang=True))
+    found = [each.explanation for each in decisions(cluster, Granted)]
+    assert [(each.chosen, each.reservation_id) for each in found] == [("n2", 0)] * 2
+
+
+def test_the_victim_of_a_standing_reservation_is_explained_within_its_pool():
+    cluster = PlainCluster(IN_POOL, SetQueue(preemption=LOWER_PRIORITY))
+    cluster.run(allocate(cpu=8, priority=LOW), node("elsewhere", cpu=8))
+    cluster.run(reserve(start_ms=0, duration_ms=0, pool="p"))
+    (found,) = decisions(cluster, Preempting)
+    assert (found.request.reservation_id, found.request.duration_ms) == (2, 0)
+    assert found.explanation.verdict == MUST_WAIT
+
+
+@pytest.mark.parametrize(
+    ("dedicated_to", "expected"),
+    [(("audit",), (rejections.POOL_DEDICATED, "q")), ((), ("POOL", "p"))],
+)
+def test_the_victim_of_a_pool_move_is_told_which_pool_excludes_it(dedicated_to, expected):
+    cluster = PlainCluster(IN_POOL, allocate(cpu=1, terms=PlacementSpec("p")))
+    cluster.run(SetPool("q", dedicated_to=dedicated_to), MoveNodes(("n1",), "q", PREEMPT))
+    (found,) = decisions(cluster, Preempting)
+    assert [(each.code, each.subject) for each in found.explanation.blockers] == [expected]
+
+
+def check_walk(seed):
+    found = decisions(reservation_walk.walk(seed, 60), Granted | Queued | Preempting)
+    assert found
+    for each in found:
+        if isinstance(each.event, Granted):
+            assert each.explanation.verdict == FITS_NOW, each
+            assert bool(each.request.reservation_id) == bool(each.event.reservation_id)
+
+
+@pytest.mark.parametrize("seed", slow_after_first([0, 1, 2]))
+def test_every_decision_of_a_random_history_can_be_explained(seed):
+    check_walk(seed)
