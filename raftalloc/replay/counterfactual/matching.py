@@ -22,8 +22,11 @@ from raftalloc.core.model.events import (
     Granted,
     Queued,
     Refused,
+    ReservationDefined,
     ReservationMade,
 )
+from raftalloc.core.model.pools import SetPool
+from raftalloc.core.model.reservation_templates import FireTrigger
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,6 +48,7 @@ class BaselineIndex:
         self._follow_ups: dict[int, list[tuple[int, CommandEnvelope]]] = {}
         self._no_ops: dict[tuple[int, int], None] = {}
         self._request_ids: list[int] = []
+        self._occurrences: dict[int, tuple[int, int]] = {}
 
     def add_block(self, block: entries.Block) -> Sequence[EventRecord]:
         """Index the next block and return its decoded events."""
@@ -56,8 +60,12 @@ class BaselineIndex:
                 self._granted_ms[event.allocation_id] = block.at_ms
             if type(event) is Granted or type(event) is Queued:
                 self._record_request_id(event.request_id)
-            elif type(event) is ReservationMade:
+            elif type(event) is ReservationDefined:
                 self._record_request_id(event.reservation_id)
+            elif type(event) is ReservationMade and event.group_id in (0, event.reservation_id):
+                self._record_request_id(event.reservation_id)
+                if event.template_id:
+                    self._occurrences[event.reservation_id] = event.template_id, event.end_ms
             if item.cause >= 0 and type(event) is not Answered:
                 is_key_error = type(event) is Refused and event.code in _IDEMPOTENCY_CODES
                 effects[item.cause] = effects.get(item.cause, False) or not is_key_error
@@ -87,6 +95,10 @@ class BaselineIndex:
         position = bisect_right(self._request_ids, baseline_id)
         return self._request_ids[position - 1] if position else baseline_id
 
+    def occurrence(self, reservation_id: int) -> tuple[int, int] | None:
+        """Return the template that booked a reservation and the end of its window, or None."""
+        return self._occurrences.get(reservation_id)
+
     def _record_request_id(self, baseline_id: int) -> None:
         # Ids increase, but a queued request reappears out of order when it is granted.
         if not self._request_ids or baseline_id > self._request_ids[-1]:
@@ -110,9 +122,9 @@ class BaselineIndex:
                 self._no_ops[block.index, row] = None
             else:
                 self._follow_ups.setdefault(allocation_id, []).append((block.at_ms, envelope))
-        elif isinstance(command, ApplyQuotas) and row in rejected:
+        elif isinstance(command, ApplyQuotas | SetPool) and row in rejected:
             self._no_ops[block.index, row] = None
-        elif isinstance(command, Allocate | Reserve):
+        elif isinstance(command, Allocate | Reserve | FireTrigger):
             if not has_effect:
                 self._no_ops[block.index, row] = None
             elif isinstance(command, Allocate):

@@ -8,7 +8,7 @@ chain is identical until the first difference. After that:
 - Releases, renewals and other follow-ups keep their delay after the grant (see `matching`).
 - Request and reservation ids are translated to those that this run assigned.
 - The run generates its own ticks, so timers fire when due.
-- Node, quota and leadership changes, including node losses, happen as recorded.
+- Node, quota and leadership changes, including node losses and scaling, happen as recorded.
 """
 
 from __future__ import annotations
@@ -36,15 +36,18 @@ from raftalloc.core.model.commands import (
     SetQueue,
     Tick,
 )
-from raftalloc.core.model.events import Granted, Queued
+from raftalloc.core.model.events import Granted, Queued, ReservationDefined, ReservationMade
+from raftalloc.core.model.pools import CREATE, SetPool
 from raftalloc.core.model.quota_spec import ANY_VERSION
 from raftalloc.core.model.rejections import UNKNOWN_QUOTA
+from raftalloc.core.model.reservation_templates import ExtendSeries
 from raftalloc.core.model.throttle import ThrottleCommand
 from raftalloc.core.query import views
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
 from raftalloc.replay.counterfactual.matching import BaselineIndex, RequeueTracker, is_skipped
 from raftalloc.replay.counterfactual.metrics import RunMetrics
 from raftalloc.replay.counterfactual.quota_trial import QuotaMetrics, QuotaTrial
+from raftalloc.replay.counterfactual.scaling import RecordedScaling
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -129,6 +132,7 @@ class CounterfactualRun:
         self._to_baseline: dict[int, int] = {}
         self._rescheduled: dict[int, None] = {}
         self._requeues = RequeueTracker()
+        self._scaling = RecordedScaling()
         self._follow_up_heap: list[tuple[int, int, int, CommandEnvelope]] = []
         self._follow_up_sequence = 0
         self.quota = QuotaMetrics(overrides.trial.quota if overrides.trial else "")
@@ -141,6 +145,7 @@ class CounterfactualRun:
                 self.chain = block.chain
             return
         self._requeues.add_baseline_events(records)
+        self._scaling.add_baseline_events(records)
         entry = entries.decode_entry(block.entry)
         if self._install_overrides(block.index, entry):
             self._diverge(block.index)
@@ -150,7 +155,12 @@ class CounterfactualRun:
                 (row, self._translate(block.index, row, envelope))
                 for row, envelope in enumerate(entry.envelopes)
             ]
-            kept = [(row, envelope) for row, envelope in rows if envelope is not None]
+            kept = [
+                (row, replace(envelope, command=command))
+                for row, envelope in rows
+                if envelope is not None
+                for command in self._scaling.translate(row, envelope.command)
+            ]
         else:
             kept = [
                 (row, self._with_overrides(envelope))
@@ -267,10 +277,13 @@ class CounterfactualRun:
             command = without_versions(command)
         elif isinstance(command, Cancel):
             command = replace(command, request_id=self._translate_id(command.request_id))
-        elif isinstance(command, CancelReservation) or (
+        elif isinstance(command, SetPool) and command.version != CREATE:
+            command = replace(command, version=ANY_VERSION)
+        elif isinstance(command, CancelReservation | ExtendSeries) or (
             isinstance(command, Allocate) and command.reservation_id
         ):
-            command = replace(command, reservation_id=self._translate_id(command.reservation_id))
+            reservation_id = self._translate_reservation(command.reservation_id)
+            command = replace(command, reservation_id=reservation_id)
         return (
             None
             if command is None
@@ -299,6 +312,21 @@ class CounterfactualRun:
         return (
             0 if translated is None else self._requeues.current_id(translated + baseline_id - base)
         )
+
+    def _translate_reservation(self, baseline_id: int) -> int:
+        """Translate the id of a template, or of any node of a reservation; 0 if it has none."""
+        if baseline_id < self._shared_id_limit:
+            return baseline_id
+        first_id = self._baseline.owning_request(baseline_id)
+        occurrence = self._baseline.occurrence(first_id)
+        if occurrence is None:
+            return self._from_baseline.get(first_id, 0)
+        template_id, end_ms = self._translate_reservation(occurrence[0]), occurrence[1]
+        template = self.state.templates.by_id.get(template_id)
+        if template is None or not template.event.cron:
+            return template_id  # The id of a conditional reservation stands for its booking.
+        booked = (group[0].event for group in self.state.reservations.booked_by(template_id))
+        return next((each.reservation_id for each in booked if each.end_ms == end_ms), 0)
 
     def _map_ids(
         self,
@@ -375,9 +403,10 @@ def created_ids(records: Sequence[EventRecord]) -> dict[int, int]:
     for item in records:
         if item.cause >= 0 and item.cause not in found:
             event = item.event
-            baseline_id = getattr(event, "request_id", 0) or getattr(event, "reservation_id", 0)
-            if baseline_id and type(event).__name__ in ("Granted", "Queued", "ReservationMade"):
-                found[item.cause] = baseline_id
+            if isinstance(event, Granted | Queued):
+                found[item.cause] = event.request_id
+            elif isinstance(event, ReservationMade | ReservationDefined):
+                found[item.cause] = event.reservation_id
     return found
 
 
