@@ -14,16 +14,22 @@ from raftalloc.core.machine import fold
 from raftalloc.core.model.commands import ApplyQuotas, CommandEnvelope
 from raftalloc.core.model.periods import MONTH
 from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.state.root import State
 from tests.core.oracle.budgets import start_of
+from tests.core.support import reservation_walk
 from tests.core.support.choices import SeededDice
+from tests.core.support.commands import allocate, node, reserve
+from tests.core.support.plain_cluster import PlainCluster
+from tests.core.support.timed_cluster import HOUR, MINUTE
 from tests.core.support.walk import START_MS, Walk
+from tests.marks import slow_after_first
 
 
 def by_hand(log, from_ms: int, until_ms: int) -> Counter:
     """(account, kind) -> unit-ms, from the state after each entry: the long way round."""
     totals: Counter = Counter()
-    state, at_ms = State.genesis(), START_MS
+    state, at_ms = State.genesis(), 0
     for index, (entry, happened) in enumerate(log, 1):
         add_span(totals, state, max(at_ms, from_ms), min(entry.at_ms, until_ms))
         fold(state, happened, index=index, at_ms=entry.at_ms)
@@ -96,15 +102,51 @@ def test_debits_equal_credits_equal_capacity_times_time_over_any_stretch_of_any_
     log, end_ms = walked(seed, 120)
     middle = START_MS + (end_ms - START_MS) // 3
     for from_ms, until_ms in ((START_MS, end_ms), (middle, end_ms + 777), (middle, middle + 5000)):
-        expected = by_hand(log, from_ms, until_ms)
-        for by in GROUPINGS:
-            ledger = ledger_of(log, by, from_ms, until_ms)
-            assert ledger.discrepancies() == {}
-            found = Counter({("capacity", kind): units for kind, units in ledger.capacity.items()})
-            found.update({("overdrawn", kind): units for kind, units in ledger.overdrawn.items()})
-            for line in ledger.lines():
-                found[line.account, line.kind] += line.unit_ms
-            assert Counter({key: total for key, total in found.items() if total}) == expected, by
+        assert_balanced(log, from_ms, until_ms)
+
+
+@pytest.mark.parametrize("seed", slow_after_first([0, 1, 2, 3]))
+def test_the_ledger_balances_with_every_kind_of_reservation(seed: int):
+    cluster = reservation_walk.walk(seed, 80)
+    for from_ms in (1000, cluster.now_ms // 2):
+        assert_balanced(cluster.history, from_ms, cluster.now_ms)
+
+
+@pytest.mark.parametrize(
+    ("settings", "activation", "reserved_cpu_hours"),
+    [
+        ({"nodes": 2, "cpu": 2}, [], 4),
+        ({"nodes": 2}, [], 16),
+        ({"cpu": 2, "duration_ms": 0}, [], 2 * 9),
+        ({"cpu": 2, "duration_ms": 0, "idle_ms": HOUR}, [], 2 * 2),
+        ({"cpu": 2, "cron": "0 1,5 * * *"}, [ExtendSeries(1, (HOUR, 5 * HOUR))], 4),
+        ({"cpu": 2, "trigger": "go", "wait_ms": HOUR}, [FireTrigger("go")], 2),
+        ({"cpu": 2, "shared_with": ("member",)}, [], 2),
+    ],
+    ids=["several nodes", "whole", "standing", "idle", "series", "conditional", "shared"],
+)
+def test_undrawn_time_is_charged_to_the_owner(settings, activation, reserved_cpu_hours: int):
+    booking = reserve("owner", **{"start_ms": HOUR, "duration_ms": HOUR, **settings})
+    cluster = PlainCluster(node("n1", cpu=8), node("n2", cpu=8), booking, *activation)
+    cluster.advance_to(HOUR + 30 * MINUTE)
+    named = 0 if booking.shared_with else 1
+    cluster.run(allocate("member", cpu=2, duration_ms=30 * MINUTE, reservation_id=named))
+    cluster.advance_to(10 * HOUR)
+    lines = ledger_of(cluster.history, ledgers.AGENT, 1000, 10 * HOUR).lines()
+    charged = {(line.group, line.account): line.unit_ms for line in lines if line.group}
+    assert charged == {("member", USED): HOUR, ("owner", RESERVED): (reserved_cpu_hours - 1) * HOUR}
+
+
+def assert_balanced(log, from_ms: int, until_ms: int) -> None:
+    expected = by_hand(log, from_ms, until_ms)
+    for by in GROUPINGS:
+        ledger = ledger_of(log, by, from_ms, until_ms)
+        assert ledger.discrepancies() == {}
+        found = Counter({("capacity", kind): units for kind, units in ledger.capacity.items()})
+        found.update({("overdrawn", kind): units for kind, units in ledger.overdrawn.items()})
+        for line in ledger.lines():
+            found[line.account, line.kind] += line.unit_ms
+        assert Counter({key: total for key, total in found.items() if total}) == expected, by
 
 
 KINDS = ("cpu", "memory", "gpu", "api_quota", "api_quota.openai")
