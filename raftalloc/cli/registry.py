@@ -49,6 +49,9 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "agent": CommandSpec(
             "agent", "agent", "Register this machine as a node and send heartbeats."
         ),
+        "autoscale": CommandSpec(
+            "autoscale", "autoscale", "Create and delete the machines of elastic pools."
+        ),
         "demo": CommandSpec(
             "demo.command",
             "demo",

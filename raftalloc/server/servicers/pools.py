@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import copy
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import pools_pb2
@@ -13,16 +14,18 @@ from raftalloc.server.convert import pools, requests
 from raftalloc.server.status import rejection_to_error
 
 if TYPE_CHECKING:
+    from raftalloc.core.state.root import State
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writer import Writer
+    from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
 
 
 class PoolsServicer:
     """See protos/raftalloc/api/v1/pools.proto. The writes are defined in `WRITE_RPCS`."""
 
-    def __init__(self, *, engine: Engine, writer: Writer) -> None:
-        self._engine = engine
+    def __init__(self, *, engine: Engine, writer: Writer, clock: ClusterClock) -> None:
+        self._engine, self._clock = engine, clock
         writer.add_handlers(self, "Pools")
 
     async def GetPool(
@@ -30,7 +33,7 @@ class PoolsServicer:
     ) -> pools_pb2.GetPoolResponse:
         """Return a pool with its members."""
         requests.reject_unknown_fields(request)
-        name, state = validation.required_name("name", request.name), self._engine.state
+        name, state = validation.required_name("name", request.name), self._state_now()
         found = views.pools(state, name)
         if not found:
             raise rejection_to_error(Rejection(rejections.UNKNOWN_POOL, "name", name))
@@ -41,7 +44,13 @@ class PoolsServicer:
     ) -> pools_pb2.ListPoolsResponse:
         """List all pools."""
         requests.reject_unknown_fields(request)
-        found = views.pools(self._engine.state)
+        found = views.pools(self._state_now())
         return pools_pb2.ListPoolsResponse(
             pools=[pools.pool_to_proto(view) for view in found], index=self._engine.index
         )
+
+    def _state_now(self) -> State:
+        """Return a view at the current time: deadlines of nodes pass without a log entry."""
+        view = copy(self._engine.state)
+        view.now_ms = max(view.now_ms, self._clock.now_ms())
+        return view

@@ -293,7 +293,7 @@ def _build_servicers(
         ),
         "Usage": UsageServicer(engine=engine, clock=components.clock, historical=historical),
         "Reservations": ReservationsServicer(engine=engine, writer=writer),
-        "Pools": PoolsServicer(engine=engine, writer=writer),
+        "Pools": PoolsServicer(engine=engine, writer=writer, clock=components.clock),
         "Fleet": FleetServicer(
             engine=engine,
             writer=writer,

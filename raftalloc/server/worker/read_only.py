@@ -100,7 +100,7 @@ def _build_servicers(view: ReadOnlyState, default_policy: DefaultPolicy) -> Mapp
         ),
         "Usage": UsageServicer(engine=engine, clock=cast("ClusterClock", view)),
         "Reservations": ReservationsServicer(engine=engine, writer=writer),
-        "Pools": PoolsServicer(engine=engine, writer=writer),
+        "Pools": PoolsServicer(engine=engine, writer=writer, clock=cast("ClusterClock", view)),
         "Fleet": FleetServicer(
             engine=engine, writer=writer, ticker=cast("Ticker", view), heartbeat_timeout_ms=0
         ),
