@@ -46,6 +46,7 @@ def test_released_data_directory_opens(tmp_path, capfd):
     assert f"snapshot_index={int(snapshot.name.removeprefix('snap-'))}" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_released_backup_restores(tmp_path):
     shutil.copy(FIXTURES / "backup.bin", tmp_path)
     deployment = Deployment(tmp_path, free_ports(3), "restored")

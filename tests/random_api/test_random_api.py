@@ -31,7 +31,7 @@ ROUNDS_MIN = 5
 ROUNDS_MAX = 30
 CALLERS = 4
 FAST_PATH = "raftalloc_fast_path_commands_total"
-SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))]
+SEEDS = range(4)
 
 
 async def scrape(port):
@@ -149,6 +149,7 @@ async def exercise(world, rng, http_port):
     assert not missing, "some operations never took effect"
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_operations_keep_the_invariants(run, free_ports, tmp_path, seed):
