@@ -174,7 +174,8 @@ class BorrowingOverlay:
                 totals[quota, state.kinds.column(name)] += amount * event.members
             victims += state.allocations.victims.get(preemptor, ())
         if victims:
-            rows, kinds, amounts, _, _ = state.allocations.all_parts(np.array(victims))
+            charged = state.charged_rows(np.array(victims))
+            rows, kinds, amounts, _, _ = state.allocations.all_parts(charged)
             quotas = state.allocations.table.columns["quota"][rows].tolist()
             for quota, kind, amount in zip(quotas, kinds.tolist(), amounts.tolist(), strict=True):
                 totals[quota, kind] -= amount

@@ -210,7 +210,7 @@ class CapacityTrial:
             timeline.append((at_ms, free, device_free))
         # The projections already omit notified candidates, but a trial starts without victims.
         for victim in (each for each in on_row if each in self._notified):
-            _release_on_row(state, victim, state.allocations.parts(victim), row, timeline[1:], -1)
+            _release_on_row(state, victim, state.supplied_parts(victim), row, timeline[1:], -1)
         self._timelines[row] = timeline
         self._take_minimum(row)
 
@@ -246,7 +246,10 @@ def _subtract(state: State, plan: PlannedStart, row: int, free: Column, devices:
 def _release_all(state: State, capacity: FreeCapacity, rows: Column) -> None:
     if not len(rows):
         return
-    _, kinds, amounts, suppliers, _ = state.allocations.all_parts(rows)
+    for row in work.counted(rows[column(state, "replaces")[rows] != 0].tolist(), 15):
+        for kind, amount, supplier in state.supplied_parts(row):
+            capacity.free[supplier, kind] += amount
+    _, kinds, amounts, suppliers, _ = state.allocations.all_parts(state.charged_rows(rows))
     cells = kinds.astype(np.int64) * len(capacity.free) + suppliers
     np.add.at(capacity.free.reshape(-1, order="F"), cells, amounts)
     rows = rows[column(state, "devices")[rows] != 0]

@@ -40,6 +40,29 @@ def is_preemptible(state: State, *, any_age: bool = False) -> Mask:
     return mask
 
 
+def is_candidate(state: State, *, any_age: bool = False) -> Mask:
+    """Select what a request may preempt under rules 2: also both halves of a migration."""
+    mask = is_preemptible(state, any_age=any_age)
+    granted_by_ms = state.now_ms - (0 if any_age else state.queue.settings.min_run_ms)
+    get = state.allocations.get
+    for replacement in work.counted(np.flatnonzero(column(state, "replaces")).tolist(), 5):
+        original = state.allocations.row(get(replacement, "replaces"))
+        mask[[original, replacement]] = get(original, "granted_ms") <= granted_by_ms and not any(
+            get(row, name)
+            for row in (original, replacement)
+            for name in ("protected", "reservation_id", "preempt_ms")
+        )
+    return mask
+
+
+def with_other_half(state: State, row: int) -> list[int]:
+    """Return an allocation's row and, if it is part of a migration, that of the other half."""
+    allocations = state.allocations
+    other_id = allocations.get(row, "replacement") or allocations.get(row, "replaces")
+    other = allocations.row(other_id) if other_id else -1
+    return [row] if other < 0 else [row, other]
+
+
 def preemptible_rows(state: State) -> Column:
     """Return the preemptible allocation rows in victim order."""
     return in_victim_order(state, np.flatnonzero(is_preemptible(state)))

@@ -20,7 +20,13 @@ from raftalloc.core.model.events import Event
 from raftalloc.core.model.quota_spec import GRACE_MS, GRACE_UNSET, QuotaOverrun
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.preemption.borrowers import BorrowerHeap, BorrowingOverlay
-from raftalloc.core.preemption.eligibility import Gang, Gangs, column, hourly_victim_counts
+from raftalloc.core.preemption.eligibility import (
+    Gang,
+    Gangs,
+    column,
+    hourly_victim_counts,
+    with_other_half,
+)
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS, build_preempting_event
 from raftalloc.core.quota import burst
 from raftalloc.core.state.lending import NO_LIMIT, UNSET
@@ -73,6 +79,8 @@ class _UsageOverlay:
     def change(self, allocation_row: int, sign: int) -> None:
         """Remove an allocation (`sign` -1) or restore it (+1)."""
         work.spend(50)
+        if self._state.is_uncharged(allocation_row):
+            return
         quota = self._state.allocations.get(allocation_row, "quota")
         parts = [
             (kind, amount) for kind, amount, _ in self._state.allocations.parts(allocation_row)
@@ -167,6 +175,8 @@ def _select_victims(state: State, row: int) -> list[int]:
     needed += [
         each for unit in reversed(units.values()) for each in _keep_if_needed(usage, row, unit)
     ]
+    halves = {half: None for each in needed for half in with_other_half(state, each)}
+    needed = [each for each in halves if not allocations.get(each, "preempt_ms")]
     return sorted(needed, key=lambda each: allocations.get(each, "id"))
 
 
@@ -200,7 +210,7 @@ def _is_preemptible(state: State, allocation_row: int) -> bool:
     if (
         get(allocation_row, "protected")
         or get(allocation_row, "reservation_id")
-        or get(allocation_row, "replacement")
+        or (get(allocation_row, "replacement") and state.rules_version < RULES_2)
         or state.is_uncharged(allocation_row)
     ):
         return False

@@ -144,7 +144,8 @@ class VictimPolicy:
         if not self.reclaims or quota == self._quota:
             return "" if by_priority else None
         side, path = self._sides(quota)
-        parts = [(kind, n) for victim in victims for kind, n, _ in allocations.parts(victim)]
+        charged = [victim for victim in victims if not self._state.is_uncharged(victim)]
+        parts = [(kind, n) for victim in charged for kind, n, _ in allocations.parts(victim)]
         held = [kind for kind in dict(parts) if kind in self._kinds]
         borrowed = self._borrowed_kinds(path, [kind for kind in held if kind in short])
         before = self._current.share(path[0])

@@ -13,7 +13,7 @@ import numpy as np
 from raftalloc.core.model.events import Event, Promised, Queued, Sought
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.preemption.eligibility import is_preemptible, is_under_hourly_cap
+from raftalloc.core.preemption.eligibility import is_candidate, is_under_hourly_cap
 from raftalloc.core.preemption.labels import affinity_targets
 from raftalloc.core.preemption.notices import (
     SEARCH_INTERVAL_MS,
@@ -108,7 +108,7 @@ def _find_plan(state: State, pending: PendingRequest) -> Plan | None:
         return None
     queued, demand = pending.queued, compile_request(state, pending.queued)
     assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
-    eligible = is_preemptible(state) & is_under_hourly_cap(state)
+    eligible = is_candidate(state) & is_under_hourly_cap(state)
     eligible[affinity_targets(state)] = False
     plan = find_plan(state, queued, pending.remaining, eligible)
     return plan if plan and isinstance(try_start(state, queued, demand), Blocked) else None

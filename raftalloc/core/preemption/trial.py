@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from raftalloc.core import work
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.preemption.capacity import CapacityTrial, Target
-from raftalloc.core.preemption.eligibility import Gang, Gangs
+from raftalloc.core.preemption.eligibility import Gang, Gangs, with_other_half
 from raftalloc.core.preemption.headroom import QuotaTrial
 from raftalloc.core.preemption.labels import LabelTrial
 from raftalloc.core.preemption.policy import VictimPolicy
@@ -44,10 +44,13 @@ class Trial:
         self._losses: Counter[Gang | None] = Counter()
 
     def ending_with(self, row: int) -> list[int]:
-        """Return an allocation, or its whole gang if that cannot lose another member."""
+        """Return an allocation, or its whole gang if that cannot lose another member.
+
+        The halves of a migration end together, because either would inherit the other's charge.
+        """
         gang = self.gangs.of(row)
         if gang is None or self._survivors(gang) > gang.minimum:
-            return [row]
+            return with_other_half(self.state, row)
         return [member for member in gang.rows if member not in self.victims]
 
     def add(self, victims: dict[int, str]) -> None:
@@ -73,8 +76,8 @@ class Trial:
         for group, members in groups.items():
             spared: dict[int, str] = {}
             for row in members:
-                removed = self.remove([row])
-                if can_spare(row):
+                removed = self.remove(with_other_half(self.state, row))
+                if all(map(can_spare, removed)):
                     spared.update(removed)
                 else:
                     self.add(removed)
@@ -117,11 +120,13 @@ class Trial:
 
     def _release(self, row: int, sign: int) -> None:
         work.spend(30)
-        parts = self.state.allocations.parts(row)
+        parts = self.state.supplied_parts(row)
         self.capacity.release(row, parts, sign)
-        self.quota.release(row, parts, sign)
         self.labels.release(row, sign)
+        self.counts[self.state.allocations.get(row, "agent_type")] += sign
+        if self.state.is_uncharged(row):
+            return
+        self.quota.release(row, parts, sign)
         if self._policy is not None:
             self._policy.release(row, parts, sign)
-        self.counts[self.state.allocations.get(row, "agent_type")] += sign
         self._losses[self.gangs.of(row)] += sign

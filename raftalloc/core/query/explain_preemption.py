@@ -7,6 +7,7 @@ plan is the cause.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 from raftalloc.core.model.commands import LOWER_PRIORITY, NO_RECLAIM
@@ -28,8 +29,10 @@ MESSAGES: Final = {
     "wait": "preemption could make room, but the request must wait longer than the grace period",
     "min_run": "cannot preempt yet: allocation {subject} has not run for the minimum run time",
     "hourly_cap": "cannot preempt yet: agent type {subject} has reached the hourly preemption limit",
-    "migrating": "cannot preempt yet: allocation {subject} is migrating",
     "protected": "cannot preempt: allocation {subject} is non-preemptible",
+    "reserved": "cannot preempt: allocation {subject} is drawn from a reservation",
+    "duration": "preemption could make room only for a shorter run, because a reservation or "
+    "planned start needs the resources",
     "budget": "preemption does not restore a budget",
     "priority": "preempting all work of lower priority would not make room",
     "reclaim": "reclaim cannot make room: the request exceeds its nominal quota or fair share, or "
@@ -53,6 +56,8 @@ def preemption_blockers(
         return (found,)
     if any(blocker.rule in checks.BUDGET_RULES for blocker in blockers):
         return (_blocker("budget"),)
+    if _could_preempt_briefly(state, queued):
+        return (_blocker("duration"),)
     if settings.reclaim == NO_RECLAIM:
         return (_blocker("priority"),)
     return (
@@ -63,7 +68,7 @@ def preemption_blockers(
 def _find_protection(state: State, queued: Queued) -> Blocker | None:
     if not modes(state, queued):
         return None
-    eligible = eligibility.is_preemptible(state) & eligibility.is_under_hourly_cap(state)
+    eligible = eligibility.is_candidate(state) & eligibility.is_under_hourly_cap(state)
     if plan := find_plan(state, queued, 1, eligible):
         rule = "possible" if search.outlasts_grace(state, queued) else "wait"
         return _blocker(rule, victims=len(plan.victims))
@@ -78,13 +83,21 @@ def _find_protection(state: State, queued: Queued) -> Blocker | None:
     return None
 
 
+def _could_preempt_briefly(state: State, queued: Queued) -> bool:
+    has_commitments = state.reservations.any_upcoming() or state.planned_starts.by_id
+    if not (has_commitments and modes(state, queued)):
+        return False
+    plan = find_plan(state, replace(queued, duration_ms=1), 1, eligibility.is_candidate(state))
+    return bool(plan and plan.victims)
+
+
 def _relaxations(state: State) -> Iterator[tuple[str, Mask]]:
-    any_age = eligibility.is_preemptible(state, any_age=True)
+    any_age = eligibility.is_candidate(state, any_age=True)
     yield "min_run", any_age & eligibility.is_under_hourly_cap(state)
     yield "hourly_cap", any_age
     unreserved = eligibility.is_running(state) & (eligibility.column(state, "reservation_id") == 0)
-    yield "migrating", unreserved & (eligibility.column(state, "protected") == 0)
     yield "protected", unreserved
+    yield "reserved", eligibility.is_running(state)
 
 
 def _blocker(rule: str, subject: str = "", victims: int = 0) -> Blocker:

@@ -47,6 +47,7 @@ def _victim_changes(
     """Return the change in usage at each deadline of these preemptors' victims."""
     columns, victims = state.allocations.table.columns, state.allocations.victims
     rows = np.fromiter(chain.from_iterable(filter(None, map(victims.get, preemptors))), np.int64)
+    rows = state.charged_rows(rows)
     if not len(rows):
         return {}
     is_inside = np.zeros(len(state.quotas.names), np.bool_)

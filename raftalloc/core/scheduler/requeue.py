@@ -49,6 +49,9 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
     spec_id = allocations.get(row, "again")
     if not spec_id or state.pending_count() >= queue.PENDING_MAX:
         return None
+    replacement = allocations.row(allocations.get(row, "replacement"))
+    if replacement >= 0 and state.is_uncharged(replacement):
+        return None  # The work lives on in the replacement, which is requeued if it ends too.
     spec: RequeueSpec = decode_nested(RequeueSpec, names.text(spec_id))
     count = _members_to_requeue(state, row)
     if not count:

@@ -13,7 +13,7 @@ import pytest
 from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import CommandEnvelope, Entry, Release
+from raftalloc.core.model.commands import Cancel, CommandEnvelope, Entry, Release
 from raftalloc.core.model.events import Granted, Preempting
 from raftalloc.core.model.placement_spec import (
     GANG_LAYOUT_NAMES,
@@ -51,7 +51,7 @@ def random_team(rng, name, parent):
     return team(name, parent, **{key: value for key, value in rules.items() if rng.random() < 0.2})
 
 
-def random_cluster(rng, **settings):
+def random_cluster(rng, durations=(0, HOUR, 4 * HOUR), **settings):
     """Return a busy cluster and the minimum size of each gang in it."""
     fleet = [
         node(
@@ -76,7 +76,7 @@ def random_cluster(rng, **settings):
             rng.choice("abc"),
             priority=rng.choice((1, 1, 1, 2, 2, 3)),
             protected=rng.random() < 0.1,
-            duration_ms=rng.choice((0, HOUR, 4 * HOUR)),
+            duration_ms=rng.choice(durations),
             count=count,
             gang=count > 1,
             terms=PlacementSpec(labels=(LABEL,) * (rng.random() < 0.3), gang_min=minimum),
@@ -85,6 +85,17 @@ def random_cluster(rng, **settings):
         if cluster.state.live_count() < 6:
             gangs[cluster.send(holder)] = minimum or count
     return cluster, gangs
+
+
+def disrupt(rng, cluster):
+    """Sometimes start migrations, and take a node or provider out of service."""
+    for allocation_id in sorted(cluster.state.allocations.rows):
+        if rng.random() < 0.15:
+            cluster.send(commands.Migrate(allocation_id))
+    name = rng.choice(("n0", "n1", "p0"))
+    outages = commands.Cordon(name), commands.MarkLost(name), commands.Drain(name, moves=True)
+    if rng.random() < 0.3:
+        cluster.send(rng.choice(outages))
 
 
 def random_request(rng, priority=commands.HIGH):
@@ -120,7 +131,13 @@ def random_request(rng, priority=commands.HIGH):
 def members_started(snapshot, ended, request):
     """Count an array's members, or 1 for a gang, that start after releasing `ended`."""
     state = decode_state(snapshot)
-    batch = [Release(each.allocation_id, each.token, each.agent_id) for each in ended]
+    batch = [Cancel(number, each.queued.agent_id) for number, each in state.queue.requests.items()]
+    for grant in ended:
+        row, get = state.allocations.row(grant.allocation_id), state.allocations.get
+        if replacement := get(row, "replacement"):
+            token = get(state.allocations.row(replacement), "token")
+            batch.append(Release(replacement, token, grant.agent_id))
+        batch.append(Release(grant.allocation_id, grant.token, grant.agent_id))
     envelopes = tuple(map(CommandEnvelope, [*batch, replace(request, wait_ms=0)]))
     outcome = apply(state, Entry(state.now_ms, "test", envelopes), state.index + 1).outcomes[-1]
     return 0 if outcome.status != GRANTED else 1 if request.gang else outcome.count
@@ -130,11 +147,9 @@ def check_against_brute_force(seed):
     """Return whether the seed led to a preemption."""
     rng = Random(seed)
     cluster, gangs = random_cluster(rng, checked=False)
-    request, snapshot, holders = (
-        random_request(rng),
-        encode_state(cluster.state),
-        cluster.of(Granted),
-    )
+    holders = cluster.of(Granted)
+    disrupt(rng, cluster)
+    request, snapshot = random_request(rng), encode_state(cluster.state)
     if members_started(snapshot, (), request):
         return False
 
@@ -153,6 +168,9 @@ def check_against_brute_force(seed):
     started = min(cluster.started(request_id), 1 if request.gang else request.count)
     assert all(each in eligible for each in victims), seed
     assert strands_nobody(victims), seed
+    for each in (grant for grant in cluster.of(Granted) if grant.replaces):
+        halves = each.allocation_id, each.replaces
+        assert len({half in cluster.preempted() for half in halves}) == 1, seed
     assert started or not cluster.notified(), seed
     # An array uses one alternative per grace period.
     wanted = 1 if request.gang or request.terms.alternatives else request.count
@@ -172,6 +190,7 @@ def check_competing_requests(seed, checked=True):
     cluster, _ = random_cluster(
         rng, checked=checked, reclaim=reclaim, order=rng.choice(commands.ORDERS)
     )
+    disrupt(rng, cluster)
     for step in range(8):
         if step < 5:
             cluster.send(*[random_request(rng, rng.randint(2, 4))] * rng.randint(1, 2))
@@ -181,6 +200,81 @@ def check_competing_requests(seed, checked=True):
         preemptors = {each.allocation_id: each.preemptor for each in cluster.of(Preempting)}
         assert all(cluster.started(preemptors[each]) for each in cluster.preempted()), seed
     return len(cluster.preempted())
+
+
+def live_grants(cluster):
+    rows = cluster.state.allocations.rows
+    return [
+        each for each in cluster.of(Granted) if each.allocation_id in rows and not each.replaces
+    ]
+
+
+def check_whole_queue(seed):
+    """After a burst of requests, none is left that ending lower priorities would admit."""
+    rng = Random(seed)
+    cluster, _ = random_cluster(
+        rng, checked=False, backfill=commands.GREEDY, order=rng.choice(commands.ORDERS)
+    )
+    disrupt(rng, cluster)
+    requests = [random_request(rng, rng.randint(2, 4)) for _ in range(4)]
+    # Ending a holder can take away an affinity target, so more victims are not always better.
+    requests = [each for each in requests if all(rule.anti for rule in each.terms.affinity)]
+    by_id = {cluster.send(each): each for each in requests}
+    for _ in range(12):  # Those that start can become victims in turn.
+        cluster.advance()
+    snapshot = encode_state(cluster.state)
+    for request in map(by_id.get, cluster.state.queue.requests):
+        lower = [each for each in live_grants(cluster) if each.priority < request.priority]
+        eligible = [each for each in lower if not each.protected]
+        assert not members_started(snapshot, eligible, request), seed
+    return bool(cluster.preempted())
+
+
+def check_reclaim_against_brute_force(seed):
+    """An owner starts if victims exist whose end leaves their own quotas the nominal amounts."""
+    rng = Random(seed)
+    kind, unit = rng.choice((("cpu", 1), ("gpu", 500), ("api_quota", 1)))
+    nominal = {name: unit * rng.randint(least, 4) for name, least in (("a", 2), ("b", 0), ("c", 0))}
+    cluster = Cluster(
+        *(node(f"n{n}", ("T4", "T4"), cpu=4, memory=99) for n in range(rng.randint(1, 2))),
+        provider("p", api_quota=rng.randint(4, 8)),
+        quotas(*(team(name, nominal={kind: amount}) for name, amount in nominal.items())),
+        checked=False,
+        preemption=rng.choice((commands.NO_PREEMPTION, commands.LOWER_PRIORITY)),
+        reclaim=rng.choice((commands.RECLAIM_NOMINAL, commands.RECLAIM_FAIR)),
+    )
+
+    def fields():
+        demand = {kind: unit * rng.randint(1, 2)} | rng.choice(({}, {"memory": 1}))
+        return demand | {"priority": rng.choice(commands.PRIORITIES)}
+
+    def usage(grants, name):
+        return sum(dict(each.demand)[kind] for each in grants if each.agent_type == name)
+
+    cluster.send(*(low(rng.choice("abbcc"), **fields()) for _ in range(8)))
+    disrupt(rng, cluster)
+    count = rng.randint(1, 3)
+    request = urgent("a", count=count, gang=count > 1 and rng.random() < 0.5, **fields())
+    holders, snapshot = live_grants(cluster), encode_state(cluster.state)
+    if usage(holders, "a") + count * dict(request.demand)[kind] > nominal["a"]:
+        return False
+    request_id = cluster.send(request)
+    cluster.advance()
+    started = min(cluster.started(request_id), 1 if request.gang else count)
+    assert started or not cluster.notified(), seed
+    others = [each for each in holders if each.agent_type != "a"]
+    for size in range(len(others) + 1) if cluster.started(request_id) < count else ():
+        for ended in combinations(others, size):
+            left = [each for each in others if each not in ended]
+            if all(usage(left, each.agent_type) >= nominal[each.agent_type] for each in ended):
+                assert members_started(snapshot, ended, request) <= started, f"{seed}: could start"
+    return bool(cluster.preempted())
+
+
+@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 200), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("check", [check_whole_queue, check_reclaim_against_brute_force])
+def test_no_request_that_victims_would_admit_is_left_waiting(check, seeds):
+    assert sum(map(check, seeds)) > len(seeds) // 10
 
 
 @pytest.mark.parametrize("seeds", [range(15), pytest.param(range(15, 300), marks=pytest.mark.slow)])
