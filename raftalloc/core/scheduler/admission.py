@@ -25,6 +25,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import COUNT_MAX, NO_RECLAIM
 from raftalloc.core.model.events import (
     GANG_REDUCED,
+    Aged,
     Event,
     Granted,
     Queued,
@@ -222,6 +223,8 @@ class _AdmissionPass:
             yield Withdrawn(
                 queued.request_id, GANG_REDUCED, left, queued.agent_id, queued.workflow_id
             )
+        if state.rules_version >= RULES_2 and started > before and bucket.requests:
+            yield from _age_head(state, bucket)
         blocker = self.cursors.advance(bucket, queued, demand, blocker)
         if blocker is not None and bucket.requests:
             self._buckets.block(bucket.slot, blocker.status, blocker.quota_row)
@@ -243,6 +246,14 @@ class _AdmissionPass:
         count = self._failures[family] = self._failures.get(family, 0) + 1
         if count > 1 and count.bit_count() == 1:
             pruning.prune_family(self._state, self.candidates, failed.queued, self.cursors.slots())
+
+
+def _age_head(state: State, bucket: QueueBucket) -> Iterator[Aged]:
+    """Age a bucket's new head now. Its timer would fire only after later requests overtook it."""
+    head = state.queue.requests[bucket.head]
+    level = state.queue.level_at(head, state.now_ms)
+    if level > head.level:
+        yield Aged(bucket.head, level)
 
 
 def _affects_planned_starts(state: State, queued: Queued, planned_count: int) -> bool:

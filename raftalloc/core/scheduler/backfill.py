@@ -9,7 +9,9 @@ its request starts or leaves, or until it becomes infeasible.
 - A request blocked by a quota is planned only when overtaken from within that quota.
 - Plans rely on known end times (`start_search`). An overdue request is protected at any depth
   (`overdue`), and gets a hold if it must wait for allocations that have no end time.
-- A request that needs a throttled node gets no plan, because the node's future load is unknown.
+- An overdue request's plan is searched again at intervals, and replaced if it can start earlier.
+- A request that needs a throttled node gets no plan until it is overdue, because the node's future
+  load is unknown.
 - After a failed search (`Unpromised`), the request can be overtaken and is not planned again for
   `REPLAN_INTERVAL_MS`.
 
@@ -73,7 +75,12 @@ def plan_starts_ahead(state: State, queued: Queued) -> list[Promised | Unpromise
         overdue.unplanned(state, queued, new_starts), _unplanned_ahead(state, queued, new_starts)
     ):
         start = earliest_start(forecast, head, tuple(new_starts))
-        if start is not None:
+        plan = state.planned_starts.by_id.get(head.request_id)
+        is_review = plan is not None and not overdue.is_outdated(state, plan)
+        if plan and is_review and (start is None or start.start_ms >= plan.event.start_ms):
+            # Record the attempt without deferring the next, in case the plan is dropped.
+            events.append(Unpromised(head.request_id, state.now_ms))
+        elif start is not None:
             event = _to_event(state, start)
             events.append(event)
             new_starts.append(build_planned_start(event))
@@ -317,7 +324,8 @@ def _is_feasible(state: State, planned: PlannedStart) -> bool:
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_ready[row]:
             return False
-        if row in state.fleet.throttled and priority < CRITICAL:
+        # The load may come from the allocations that a hold waits for.
+        if row in state.fleet.throttled and priority < CRITICAL and not planned.is_hold:
             return False
         if planned.is_hold:  # What it waits for is in use, so only the row's size can rule it out.
             sizes = state.fleet.matrix.capacity[row]

@@ -144,10 +144,12 @@ def _subtract_plan(state: State, planned: PlannedStart, free: Column, device_fre
             device_free[row, device] -= units
 
 
-def open_ended_rows(state: State, since_ms: int) -> Column:
-    """Return the allocations granted from `since_ms` on that have no known end."""
+def open_ended_rows(state: State, since_ms: int, request_id: int) -> Column:
+    """Return other requests' allocations, granted from `since_ms` on, that have no known end."""
     rows, columns = state.allocations.live_rows(), state.allocations.table.columns
-    is_open = state.allocations.known_ends()[rows] == 0
+    is_open = (state.allocations.known_ends()[rows] == 0) & (
+        columns["request_id"][rows] != request_id
+    )
     found: Column = rows[is_open & (columns["granted_ms"][rows] >= since_ms)]
     return found
 

@@ -7,6 +7,7 @@ Work is bounded by limiting the plans ahead of a request and the rate of failed 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 
 import numpy as np
 
@@ -22,6 +23,10 @@ from raftalloc.core.state.root import State
 
 PLANS_MAX = 32
 """An overdue request gets no plan while this many earlier ones have one."""
+STARTS_MAX = 32
+"""Maximum array members, gangs or single requests of one bucket that its head's plan covers."""
+REVIEW_INTERVAL_MS = 15_000
+"""Minimum delay between searches for an earlier start than the planned one."""
 FAILURES_MAX = 32
 """Searches pause while this many overdue requests wait to repeat a failed one."""
 
@@ -54,6 +59,20 @@ def may_hold(state: State, pending: PendingRequest) -> bool:
     return state.queue.settings.backfill == NO_BACKFILL or is_overdue(state, pending)
 
 
+def waiting_starts(state: State, head: PendingRequest) -> int:
+    """Count the overdue array members, gangs or single requests in a bucket, up to `STARTS_MAX`."""
+    if not is_overdue(state, head):
+        return 0
+    queue, count = state.queue, 0
+    for request_id in islice(queue.buckets.at(head.slot).requests, STARTS_MAX):
+        pending = queue.requests[request_id]
+        # Only the head is aged, so use the level that the others have earned.
+        earned = queue.base_class(pending.queued.priority) + queue.level_at(pending, state.now_ms)
+        if earned == OVERDUE and state.now_ms - pending.queued_ms >= queue.settings.ageing_ms:
+            count += 1 if pending.queued.gang else pending.remaining
+    return min(count, STARTS_MAX)
+
+
 def unplanned(
     state: State, overtaker: Queued | None = None, new_starts: Sequence[PlannedStart] = ()
 ) -> Iterator[Queued]:
@@ -75,7 +94,7 @@ def unplanned(
     for request_id, plan in plans.items():
         slot = queue.requests[request_id].slot
         if slots[slot] and buckets.head[slot] == request_id:
-            slots[slot] = is_outdated(state, plan)
+            slots[slot] = is_outdated(state, plan) or _is_review_due(state, plan)
     for _ in range(FAILURES_MAX - np.count_nonzero(deferred)):
         _apply_plan_limits(state, slots, [*plans.values(), *new_starts])
         found = np.flatnonzero(slots)
@@ -96,6 +115,13 @@ def is_outdated(state: State, plan: PlannedStart) -> bool:
     if not plan.amounts:
         return any(options_within_quota(state, pending.queued))
     return pending.long_running_ms == NOT_OVERDUE_YET
+
+
+def _is_review_due(state: State, plan: PlannedStart) -> bool:
+    """Return whether to look for an earlier start. Allocations often end before their end time."""
+    event = plan.event
+    searched_ms = state.queue.requests[event.request_id].next_plan_ms
+    return not event.held and searched_ms + REVIEW_INTERVAL_MS <= state.now_ms < event.start_ms
 
 
 def _apply_plan_limits(state: State, slots: SlotMask, plans: list[PlannedStart]) -> None:

@@ -6,6 +6,9 @@ freed resources for the request until it expires.
 
 Allocations that outlast a hold are not awaited again, so one that never ends idles resources once.
 The request's next hold is twice as long, so one of them eventually outlasts any finite run time.
+
+Only the head of a bucket has a plan, so its hold also covers the overdue members and requests behind
+it. Otherwise each of those would wait for another generation of holders.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
@@ -22,6 +26,7 @@ from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import ordering, overdue
 from raftalloc.core.scheduler.feasibility import (
@@ -47,6 +52,8 @@ from raftalloc.core.state.root import State
 
 SCAN_MAX = 32
 """Consecutive start times tried per search. Rules 2 then go on in doubling steps."""
+MEMBERS_MAX = 1_024
+"""A hold for several gangs has at most this many members."""
 _NEVER_MS = 1 << 62
 
 
@@ -82,18 +89,58 @@ def earliest_start(
         # A more certain start is worth waiting for, but not for longer than the hold would last.
         if best is None or best.start_ms >= min(start.start_ms + hold_ms, queued.deadline_ms):
             best = _to_hold(state, pending, start)
+    best = best or _hold_on_throttled_nodes(forecast, pending, ahead)
+    if best is not None and (count := overdue.waiting_starts(state, pending)) > 1:
+        best = _cover_bucket(forecast, pending, ahead, best, count)
     if best is not None and state.queue.settings.backfill == NO_BACKFILL:
         hold = best if best.expires_ms else _to_hold(state, pending, best)
         return replace(hold, start_ms=state.now_ms)
     return best
 
 
-def _awaitable(state: State, pending: PendingRequest) -> Iterator[Column]:
-    """Yield the allocations that a hold may wait for: first only recent ones, then all."""
+def _hold_on_throttled_nodes(
+    forecast: ReleaseForecast, pending: PendingRequest, ahead: EarlierStarts
+) -> Start | None:
+    """Search again, assuming that throttled nodes recover once allocations on them end."""
+    state = forecast.state
+    if not state.fleet.throttled:
+        return None
+    awaited = _all_awaitable(state, pending)
+    start = _Search(forecast, pending, ahead, awaited, awaits_throttled=True).run()
+    return start and _to_hold(state, pending, start)
+
+
+def _cover_bucket(
+    forecast: ReleaseForecast,
+    pending: PendingRequest,
+    ahead: EarlierStarts,
+    first: Start,
+    count: int,
+) -> Start:
+    """Extend the first start of a bucket into a hold for as many of `count` as will fit."""
+    state = forecast.state
+    search = _Search(forecast, pending, ahead, _all_awaitable(state, pending))
+    members = min(count, MEMBERS_MAX // first.members) * first.members
+    placements = search.add_members(first, members, first.start_ms + state.queue.hold_ms(pending))
+    if len(placements) <= first.members:
+        return first
+    end_ms = first.start_ms + first.option.duration_ms if first.option.duration_ms else 0
+    start = Start(first.option, len(placements), placements, first.start_ms, end_ms)
+    return _to_hold(state, pending, start)
+
+
+def _all_awaitable(state: State, pending: PendingRequest) -> Column:
     is_first = pending.long_running_ms == NOT_OVERDUE_YET
     since_ms = state.queue.long_running_ms if is_first else pending.long_running_ms
-    rows = open_ended_rows(state, since_ms)
-    recent = open_ended_rows(state, state.now_ms - state.queue.hold_ms(pending))
+    if pending.started:  # Each member that starts renews the hold, which may thus never expire.
+        since_ms = max(since_ms, state.now_ms - state.queue.hold_ms(pending))
+    return open_ended_rows(state, since_ms, pending.queued.request_id)
+
+
+def _awaitable(state: State, pending: PendingRequest) -> Iterator[Column]:
+    """Yield the allocations that a hold may wait for: first only recent ones, then all."""
+    rows, request_id = _all_awaitable(state, pending), pending.queued.request_id
+    recent = open_ended_rows(state, state.now_ms - state.queue.hold_ms(pending), request_id)
     if 0 < len(recent) < len(rows):
         yield recent
     if len(rows):
@@ -105,8 +152,11 @@ def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
     ((option, demand),) = known_options(state, start.option)
     hold_ms, capacity = state.queue.hold_ms(pending), FreeCapacity(state)
     capacity.planned_starts = ordering.ProtectedStarts(state, option)
-    lacks_only_quota = not any(options_within_quota(state, pending.queued)) and place_members(
-        state, capacity, option, demand, end_time_ms(state, option), start.members
+    end_ms, members = end_time_ms(state, option), start.members
+    lacks_only_quota = not any(options_within_quota(state, pending.queued)) and (
+        place_gang(state, capacity, demand, members, members, end_ms)
+        if option.gang or members > 1
+        else place_members(state, capacity, option, demand, end_ms)
     )
     return replace(
         start,
@@ -114,6 +164,10 @@ def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
         end_ms=start.end_ms + hold_ms if start.end_ms else 0,
         expires_ms=start.start_ms + hold_ms,
     )
+
+
+def _best_fit(demand: Demand) -> Demand:
+    return replace(demand, policy=BEST_FIT, spec=replace(demand.spec, scorers=()))
 
 
 class _Search:
@@ -125,8 +179,11 @@ class _Search:
         pending: PendingRequest,
         ahead: EarlierStarts,
         awaited: Column,
+        *,
+        awaits_throttled: bool = False,
     ) -> None:
         state = self._state = forecast.state
+        self._throttled = sorted(state.fleet.throttled) if awaits_throttled else []
         self._queued, self._ahead, self._is_hold = pending.queued, ahead, len(awaited) > 0
         self._capacity = IntervalCapacity(forecast, ahead, awaited)
         self._times = known_ends(forecast, ahead)
@@ -143,10 +200,35 @@ class _Search:
         starts = (self._plan_option(*each) for each in options(state, self._queued))
         return min(filter(None, starts), key=lambda start: start.start_ms, default=None)
 
+    def add_members(self, first: Start, members: int, until_ms: int) -> list[Placement]:
+        """Place up to `members`, including those of `first`, where room appears soonest."""
+        ((option, demand),) = known_options(self._state, first.option)
+        demand, placements = _best_fit(demand), list(first.placements)
+        later = self._times[(self._times > first.start_ms) & (self._times < until_ms)]
+        steps = [(1 << power) - 1 for power in range(len(later).bit_length())]
+        for at_ms in dict.fromkeys((first.start_ms, *later[steps].tolist(), *later[-1:].tolist())):
+            for end_ms in self._possible_ends(option, at_ms):
+                has_quota = partial(self._has_quota, option, demand, at_ms, end_ms, self._ahead)
+                capacity = self._capacity.free_during(at_ms, end_ms)
+                found: list[Placement] | None = placements
+                while found is not None:
+                    for placement in found:
+                        capacity.take(demand, placement)
+                    total = len(placements) + first.members
+                    if total > members:
+                        return placements
+                    if not has_quota(total):
+                        break
+                    found = self._place(capacity, option, demand, at_ms, first.members)
+                    placements += found or ()
+        return placements
+
     def _plan_option(self, option: Queued, demand: Demand) -> Start | None:
         state, times = self._state, self._times
         if self._is_hold:
-            demand = replace(demand, policy=BEST_FIT, spec=replace(demand.spec, scorers=()))
+            demand = _best_fit(demand)
+        if self._throttled:
+            demand = replace(demand, throttleable=False)
 
         def has_capacity(at_ms: int) -> bool:
             return bool(self._place(self._capacity.upper_bound(at_ms), option, demand, at_ms))
@@ -188,24 +270,34 @@ class _Search:
             yield cutoff_ms
 
     def _place(
-        self, capacity: FreeCapacity, option: Queued, demand: Demand, at_ms: int
+        self, capacity: FreeCapacity, option: Queued, demand: Demand, at_ms: int, members: int = 0
     ) -> list[Placement] | None:
         state = self._state
+        if rows := self._throttled:  # Those on which nothing ends stay throttled.
+            is_unchanged = (capacity.free[rows] <= state.fleet.matrix.free[rows]).all(axis=1)
+            capacity.free[np.array(rows)[is_unchanged]] = 0
         if state.rules_version >= RULES_2:
             for rule in repelling_rules(demand.spec):
                 capacity.label_counts[rule.label] = self._capacity.label_counts(rule.label, at_ms)
         # Quota is checked, and resources are held, only for an elastic gang's minimum.
-        members = required_members(state, option) if self._is_hold or self._plans_quota else 0
+        if not members and (self._is_hold or self._plans_quota):
+            members = required_members(state, option)
         return place_members(state, capacity, option, demand, 0, members)
 
     def _has_quota(
-        self, option: Queued, demand: Demand, start_ms: int, end_ms: int, plans: EarlierStarts
+        self,
+        option: Queued,
+        demand: Demand,
+        start_ms: int,
+        end_ms: int,
+        plans: EarlierStarts,
+        members: int = 0,
     ) -> bool:
         """Check quota at the start, and at each start of `plans` during the run."""
         if not self._plans_quota:
             return True
         state = self._state
-        charge = build_charge(option, demand, required_members(state, option), end_ms)
+        charge = build_charge(option, demand, members or required_members(state, option), end_ms)
         starts = (max(start_ms, plan.event.start_ms) for plan in plans)
         return all(
             QuotaForecast(state, at_ms, self._capacity.ended_by(at_ms)).allows(
