@@ -17,10 +17,11 @@ from dataclasses import replace
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.decide.allocations import Decision, build_ended_event, not_live_rejection
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Migrate
-from raftalloc.core.model.drains import schedule_drain_retry
+from raftalloc.core.model.drains import DrainTried, schedule_drain_retry
 from raftalloc.core.model.events import (
     MIGRATION_UNDONE,
     READY,
@@ -43,12 +44,15 @@ from raftalloc.core.model.saved_request import (
     decode_saved_request,
 )
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.gang import place_gang
+from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.scheduler.admission import build_grant
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
     build_rejection,
     compile_request,
+    end_time_ms,
     try_relocate,
 )
 from raftalloc.core.scheduler.from_reservation import (
@@ -65,6 +69,8 @@ from raftalloc.core.state.root import State
 
 MOVES_MAX = 1_000
 """Maximum migrations per drain attempt. Later attempts move the rest."""
+LAST_RETRY_MS = 1_000
+"""Minimum time before a drain's deadline at which it is retried early."""
 
 
 def migrate(state: State, command: Migrate) -> Decision:
@@ -90,9 +96,7 @@ def migrate(state: State, command: Migrate) -> Decision:
 def start_drain(state: State, row: int, deadline_ms: int) -> Generator[Event, None, int]:
     """Migrate allocations off a row, schedule any retry, and return the number moved."""
     moved = yield from _evacuate(state, row, deadline_ms)
-    attempt = schedule_drain_retry(
-        state.fleet.ids[row], state.now_ms, 0, moved=moved, remaining=_count_unmoved(state, row)
-    )
+    attempt = _schedule_retry(state, row, deadline_ms, 0, moved)
     if attempt.retry_ms or row in state.fleet.drains:
         yield attempt
     return moved
@@ -103,8 +107,19 @@ def retry_drain(state: State, node_id: str) -> Generator[Event, None, None]:
     row = state.fleet.row(node_id)
     waited_ms = state.fleet.drains[row].wait_ms
     moved = yield from _evacuate(state, row, state.fleet.deadlines_ms[row])
-    left = _count_unmoved(state, row)
-    yield schedule_drain_retry(node_id, state.now_ms, waited_ms, moved=moved, remaining=left)
+    yield _schedule_retry(state, row, state.fleet.deadlines_ms[row], waited_ms, moved)
+
+
+def _schedule_retry(
+    state: State, row: int, deadline_ms: int, waited_ms: int, moved: int
+) -> DrainTried:
+    """Back off, but by at most half the time left, so that late capacity still saves work."""
+    node_id, left = state.fleet.ids[row], _count_unmoved(state, row)
+    attempt = schedule_drain_retry(node_id, state.now_ms, waited_ms, moved=moved, remaining=left)
+    half_ms = (deadline_ms - state.now_ms) // 2
+    if state.rules_version < RULES_2 or half_ms < LAST_RETRY_MS:
+        return attempt
+    return replace(attempt, retry_ms=min(attempt.retry_ms, state.now_ms + half_ms))
 
 
 def _count_unmoved(state: State, row: int) -> int:
@@ -131,11 +146,13 @@ def _evacuate(state: State, source_row: int, deadline_ms: int) -> Generator[Even
             allocation_id,
         )
     )
-    for allocation_id in ids:
+    for allocation_id in work.counted(ids, 20):
         row = allocations.row(allocation_id)
         if moved == MOVES_MAX:
             break
-        if allocations.get(row, "replacement") or _check_allocation(state, row) is not None:
+        rejection = _check_allocation(state, row)
+        is_strict_member = rejection is not None and rejection.field == "gang_layout"
+        if rejection and not (is_strict_member and _load_saved_request(state, row).gang_id):
             continue
         key = _equivalence_key(state, row)
         if key in failed_keys:
@@ -143,6 +160,9 @@ def _evacuate(state: State, source_row: int, deadline_ms: int) -> Generator[Even
         allowed_nodes = (
             target_mask(state, source_row, "") if state.fleet.is_node[source_row] else None
         )
+        if is_strict_member:
+            in_layout = _nodes_in_layout(state, row, source_row)
+            allowed_nodes = in_layout if allowed_nodes is None else in_layout & allowed_nodes
         result = place_replacement(state, row, allowed_nodes)
         if not isinstance(result, Rejection):
             yield from _start_migration(state, row, *result, deadline_ms)
@@ -150,6 +170,28 @@ def _evacuate(state: State, source_row: int, deadline_ms: int) -> Generator[Even
         else:
             failed_keys[key] = None
     return moved
+
+
+def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
+    """Select the nodes to which a drain can move a member without breaking its strict layout."""
+    terms, nodes = _load_saved_request(state, row).terms, column(state, "node")
+    domains = state.fleet.domains(terms.gang_key)
+    work.spend(50 + len(nodes) // 100)
+    members = np.flatnonzero(column(state, "wish") == state.allocations.get(row, "wish"))
+    others = members[members != row]
+    if terms.gang_layout == GANG_STRICT_SPREAD:
+        return np.isin(domains, [-1, *domains[nodes[others]].tolist()], invert=True)
+    staying = others[(nodes[others] != source_row) & (column(state, "replacement")[others] == 0)]
+    if len(staying):
+        in_domain: Mask = domains == domains[nodes[staying[0]]]
+        return in_domain
+    # The whole gang leaves, so its first member goes where there is room for all.
+    queued, capacity = build_replacement_request(state, row), FreeCapacity(state)
+    demand, capacity.planned_starts = compile_request(state, queued), state.planned_starts
+    assert isinstance(demand, Demand), "a live allocation has an unknown resource kind"
+    demand, end_ms = replace(demand, provider_parts=()), end_time_ms(state, queued)
+    placements = place_gang(state, capacity, demand, len(members), len(members), end_ms)
+    return np.isin(domains, [domains[placements[0].node]] if placements else [])
 
 
 def _equivalence_key(state: State, row: int) -> Hashable:
@@ -248,15 +290,15 @@ def check_migratable(state: State, row: int, to: str) -> Rejection | None:
 def _check_allocation(state: State, row: int) -> Rejection | None:
     """Reject reserved, preempted, already migrating and strictly placed gang allocations."""
     allocations, allocation_id = state.allocations, str(state.allocations.get(row, "id"))
-    for column, field in (
+    for name, field in (
         ("reservation_id", "reservation_id"),
         # An over-quota victim has a deadline but no preemptor.
         ("preempt_ms" if state.rules_version >= RULES_2 else "preemptor", "preempt_ms"),
         ("replacement", "replacement"),
         ("replaces", "replaces"),
     ):
-        other = allocations.get(row, column)
-        if other and not (column == "reservation_id" and is_left_behind(state, row)):
+        other = allocations.get(row, name)
+        if other and not (name == "reservation_id" and is_left_behind(state, row)):
             numbers = ((field, other),) if field != "preempt_ms" else ()
             return Rejection(rejections.NOT_MIGRATABLE, field, allocation_id, numbers)
     layout = _load_saved_request(state, row).terms.gang_layout
