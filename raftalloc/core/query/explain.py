@@ -29,12 +29,14 @@ from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import node_filters
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.placement.pipeline import fit_for_duration
 from raftalloc.core.placement.topology import eligible_nodes, unknown_attributes
 from raftalloc.core.query.explain_preemption import preemption_blockers
 from raftalloc.core.query.lost_nodes import usage_on_lost_nodes
 from raftalloc.core.quota import adjustment, checks
 from raftalloc.core.quota.burst import burst_remaining_ms
+from raftalloc.core.quota.claims import claimed_quota
 from raftalloc.core.scheduler import backfill, ordering
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
@@ -54,7 +56,9 @@ from raftalloc.core.scheduler.held import check_held
 from raftalloc.core.scheduler.imposed_end import shortest_run
 from raftalloc.core.scheduler.rejections import max_gpu_available
 from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.planned_starts import PlannedStart, build_planned_start
+from raftalloc.core.state.quotas import ROOT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.shares import to_millionths
 
@@ -163,18 +167,31 @@ def explain_queued(
         rule = result.shortfall.rule if result.held_for and result.shortfall else ""
         blockers.append(Blocker(PROMISED, str(held.number("request")), "", 1, 0, rule=rule))
     if not blockers:
-        # One member fits now, but not the whole gang or not for the whole duration.
-        kind, amount = queued.demand[0]
-        requested = min(amount * members, NUMBER_MAX)
-        possible = min(amount * feasible, NUMBER_MAX)
-        blockers.append(
-            Blocker(build_rejection(state, demand, result).code, "", kind, requested, possible)
-        )
+        code = build_rejection(state, demand, result).code
+        blockers.append(_size_or_duration_blocker(state, demand, members, code))
     blockers += _alternative_blockers(state, queued)
     verdict = MUST_WAIT if impossible is None else NEVER_FITS
-    return Explanation(
-        verdict, tuple(blockers), nodes, excluded, feasible, "", position, never=impossible
-    )
+    distinct = tuple(dict.fromkeys(blockers))
+    return Explanation(verdict, distinct, nodes, excluded, feasible, "", position, never=impossible)
+
+
+def _size_or_duration_blocker(state: State, demand: Demand, members: int, code: str) -> Blocker:
+    """Explain a request of which one member fits now, but not all or not for the whole run."""
+    capacity = FreeCapacity(state)
+    capacity.planned_starts = None  # Ignore reservations.
+    placeable = len(place_gang(state, capacity, demand, members, 1, 0) or ())
+    if placeable == members and state.reservations.any_upcoming():
+        return Blocker(RESERVED, "", "", 1, 0)
+    fleet = state.fleet
+    providers = [row for row in fleet.providers() if fleet.is_ready[row]]
+    for column, amount in demand.parts:
+        is_on_node = (column, amount) in demand.node_parts
+        rows = np.flatnonzero(eligible_nodes(state, demand)) if is_on_node else providers
+        possible = sum((np.maximum(capacity.free[rows, column], 0) // amount).tolist())
+        if possible < members:
+            requested, available = (min(amount * n, NUMBER_MAX) for n in (members, possible))
+            return Blocker(code, "", state.kinds.names[column], requested, available)
+    return Blocker(code, "count", "", members, placeable)
 
 
 def _check_attributes(state: State, demand: Demand) -> Rejection | None:
@@ -245,7 +262,7 @@ def quota_shortfalls(
 def _quota_blockers(
     state: State, queued: Queued, demand: Demand, members: int, allowed_nodes: Mask | None
 ) -> list[Blocker]:
-    """Return the violated rules, then the lost nodes whose allocations count against them."""
+    """Return the violated rules, then the lost nodes, reservations and claims that use them up."""
     shortfalls = quota_shortfalls(state, queued, demand, members, allowed_nodes)
     blockers = [checks.to_blocker(state, shortfall) for shortfall in shortfalls]
     lost = {}
@@ -253,18 +270,57 @@ def _quota_blockers(
         agent_id = queued.agent_id if each.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS) else ""
         for node_id, usage in usage_on_lost_nodes(state, each.subject, each.kind, agent_id):
             lost[node_id, each.kind] = Blocker(NODE_LOST, node_id, each.kind, usage, 0)
-    return [*blockers, *lost.values()]
+    set_aside = {
+        blocker: None for each in shortfalls for blocker in _quota_set_aside(state, queued, each)
+    }
+    return [*blockers, *lost.values(), *set_aside]
+
+
+def _quota_set_aside(state: State, queued: Queued, rule: checks.Shortfall) -> Iterator[Blocker]:
+    """Name what keeps quota that no allocation uses, if the request would otherwise have enough."""
+    if rule.rule in checks.BUDGET_RULES:
+        return
+    quotas, reserved = state.quotas, 0
+    is_per_agent = rule.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS)
+    agent_id = queued.agent_id if is_per_agent else ""
+    claimed = claimed_quota(state, rule.row, rule.column, queued.request_id, agent_id)
+    if rule.column >= 0 and not is_per_agent:
+        end_ms = end_time_ms(state, shortest_run(state, queued))
+        reserved = checks.booked_peak(state, rule.row, rule.column, state.now_ms, end_ms)
+        reserved += quotas.held.item(rule.row, rule.column)
+    if rule.free + claimed + reserved < rule.requested:
+        return
+    if reserved:
+        yield Blocker(RESERVED, "", "", 1, 0, rule=rule.rule)
+    for request_id in sorted(state.planned_starts.held) if claimed else ():
+        owner = state.queue.requests[request_id].queued
+        is_inside = quotas.in_subtree(quotas.charged_row(owner.agent_type), rule.row)
+        if is_inside and request_id != queued.request_id and agent_id in ("", owner.agent_id):
+            yield Blocker(PROMISED, str(request_id), "", 1, 0, rule=rule.rule)
+            return
+
+
+def _is_held_by_open_reservation(state: State, rows: Column, column: int, amount: int) -> bool:
+    matrix = state.fleet.matrix
+    free = matrix.free[rows, column]
+    return bool((free < amount).all() and (free + matrix.held[rows, column] >= amount).any())
 
 
 def _provider_blockers(state: State, demand: Demand) -> list[Blocker]:
     blockers, fleet = [], state.fleet
     for column, amount in demand.provider_parts:
-        free = [
-            int(fleet.matrix.free[row, column]) for row in fleet.providers() if fleet.is_ready[row]
-        ]
-        if max(free, default=0) < amount:
+        rows = np.array([row for row in fleet.providers() if fleet.is_ready[row]], np.int64)
+        free = int(fleet.matrix.free[rows, column].max(initial=0))
+        if free < amount:
             kind = state.kinds.names[column]
-            blockers.append(Blocker(NO_PROVIDER, "", kind, amount, max(0, *free, 0)))
+            blockers.append(Blocker(NO_PROVIDER, "", kind, amount, free))
+            blockers += [
+                Blocker(NODE_LOST, node_id, kind, usage, 0)
+                for node_id, usage in usage_on_lost_nodes(state, ROOT, kind)
+                if fleet.is_node[fleet.row(node_id)]
+            ]
+            if _is_held_by_open_reservation(state, rows, column, amount):
+                blockers.append(Blocker(RESERVED, "", "", 1, 0))
     return blockers
 
 
@@ -312,6 +368,8 @@ def _node_blockers(state: State, demand: Demand, excluded: list[tuple[str, int]]
             blockers.append(
                 Blocker(rejections.NO_CAPACITY, "", kind, amounts[column], max(0, available))
             )
+            if _is_held_by_open_reservation(state, ready, column, amounts[column]):
+                blockers.append(Blocker(RESERVED, "", "", 1, 0))
     return blockers
 
 

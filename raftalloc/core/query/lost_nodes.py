@@ -1,4 +1,4 @@
-"""Find the quota that is tied up on lost nodes, for rejections and explanations."""
+"""Find the quota and provider capacity that are tied up on lost nodes, for rejections and explanations."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def usage_on_lost_nodes(
 ) -> list[tuple[str, int]]:
     """Return `(node or provider, usage)` for a quota or one of its agents, largest first.
 
-    An empty `kind` counts allocations.
+    An empty `kind` counts allocations. The root quota covers all of them.
     """
     allocations, quota_row, column = (
         state.allocations,
