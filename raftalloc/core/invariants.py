@@ -15,6 +15,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.events import DRAINING
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, kind_scope
+from raftalloc.core.placement.invariants import check_reservation_caches
 from raftalloc.core.placement.timeline import project_row
 from raftalloc.core.quota import adjustment, commitments
 from raftalloc.core.quota.delegation import get_budget_token
@@ -50,6 +51,7 @@ def check(state: State) -> list[str]:
         *check_throttle(state.throttle),
         *_check_deadlines(state),
         *_check_caches(state),
+        *check_reservation_caches(state),
     ]
 
 
@@ -493,9 +495,7 @@ def _check_deadlines(state: State) -> Iterator[str]:
 def _check_caches(state: State) -> Iterator[str]:
     """Check caches and counters against freshly computed values."""
     for row, cached in state.timeline_cache.items():
-        booked = zip(*cached.booked, strict=True) if cached.booked else ()
-        starts = [((at_ms, False), arrays) for at_ms, *arrays in booked]
-        for (at_ms, victims), actual in (*cached.points.items(), *starts):
+        for (at_ms, victims), actual in cached.items():
             fresh = project_row(state, row, at_ms, victims=victims)
             if any((item != other).any() for item, other in zip(actual, fresh, strict=True)):
                 yield f"row {row}: cached free capacity at {at_ms} is stale"

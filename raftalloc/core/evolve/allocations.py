@@ -149,7 +149,7 @@ def _charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
         state.fleet.allocations[supplier] += sign
         if sign < 0:
             state.freed.rows[supplier] = None
-    if state.timeline_cache or state.planned_starts.by_id:
+    if state.timeline_cache or state.planned_starts.by_id or state.spare_cache.size:
         timeline.update_projections(state, row, rows, parts, sign)
 
 

@@ -229,12 +229,11 @@ def is_state_eligible(state: State) -> bool:
 def can_batch_releases(state: State) -> bool:
     """Return whether ending an allocation affects only its suppliers and quota usage.
 
-    This is false while there are victims, migrations, delegated budgets, quota overruns or
-    reservations at risk.
+    This is false while there are victims, migrations, delegated budgets or quota overruns. Callers
+    must also keep releases off `placement.at_risk.awaited_rows`.
     """
     return not (
         state.allocations.victims
-        or state.reservations.at_risk
         or state.allocations.orphaned_migrations
         or state.delegations.by_id
         or state.quotas.overruns

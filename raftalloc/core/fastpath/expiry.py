@@ -20,6 +20,8 @@ from raftalloc.core.fastpath.eligibility import SLOW_PATH_COLUMNS, can_batch_rel
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.events import DURATION_ENDED, LEASE_EXPIRED, Ended
+from raftalloc.core.placement.at_risk import awaited_rows
+from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
 
 _ENDED: Final = EVENTS.type_ids[Ended]
@@ -36,10 +38,11 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
         state.deadlines.allocations_due(state.now_ms)[:limit],
         state.allocations.table.columns,
     )
-    ineligible = np.flatnonzero(
-        np.array([columns[name][rows] for name in SLOW_PATH_COLUMNS]).any(axis=0)
-    )
-    rows = rows[: ineligible.min(initial=len(rows))]
+    is_slow = np.array([columns[name][rows] for name in SLOW_PATH_COLUMNS]).any(axis=0)
+    if state.reservations.at_risk:
+        suppliers, in_use = _suppliers(state, rows)
+        is_slow |= (awaited_rows(state)[suppliers] & in_use).any(axis=1)
+    rows = rows[: np.flatnonzero(is_slow).min(initial=len(rows))]
     if len(rows) < runner.RUN_MIN:
         return 0
     _mark_freed(state, rows)
@@ -78,14 +81,20 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
     return done
 
 
+def _suppliers(state: State, rows: Column) -> tuple[Column, Mask]:
+    """Return the `(rows, parts)` suppliers of allocations, and which of those parts exist."""
+    columns = state.allocations.table.columns
+    suppliers = columns["suppliers"][rows]
+    return suppliers, np.arange(suppliers.shape[1]) < columns["kind_count"][rows, None]
+
+
 def _mark_freed(state: State, rows: Column) -> None:
     """Flag the freed suppliers and quotas for the scheduler, as an `Ended` event would."""
     columns = state.allocations.table.columns
     if not columns["ends_ms"][rows].all():
         state.unplannable.clear()
     on_order_changed(state)
-    suppliers = columns["suppliers"][rows]
-    in_use = np.arange(suppliers.shape[1]) < columns["kind_count"][rows, None]
+    suppliers, in_use = _suppliers(state, rows)
     state.freed.rows.update(dict.fromkeys(suppliers[in_use].tolist()))
     for quota in distinct(columns["quota"][rows].astype(np.int64))[0]:
         state.freed.quotas.update(dict.fromkeys(state.quotas.chain(quota)))

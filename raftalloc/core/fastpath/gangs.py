@@ -8,11 +8,18 @@ from __future__ import annotations
 
 import numpy as np
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fastpath import quota_guard
 from raftalloc.core.fastpath.commit import Run
-from raftalloc.core.fastpath.queue_guard import ranks_behind_planned, unreserved_nodes
+from raftalloc.core.fastpath.queue_guard import (
+    contended_providers,
+    ranks_behind_planned,
+    unplanned_nodes,
+)
 from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.placement.timeline import full_spare_table
 from raftalloc.core.scheduler import backfill
+from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.lending import NO_LIMIT
 from raftalloc.core.state.root import State
 
@@ -27,7 +34,6 @@ def gang_fits(state: State, run: Run) -> bool:
         state.quotas.lending.active
         or state.quotas.allocations_max
         or quota_guard.has_agent_limits_or_budgets(state)
-        or state.reservations.any_upcoming()
     ):
         return False  # These could stop the kernel and are not modelled here.
     if inputs.duration_ms[0] and state.queue.requests and backfill.lacks_end_times(state):
@@ -48,26 +54,43 @@ def _can_avoid_planned_starts(state: State, run: Run, demand: DemandParts) -> bo
 
 
 def _fits_quota(state: State, quota: int, demand: DemandParts, members: int) -> bool:
-    quotas = state.quotas
+    quotas, booked = state.quotas, quota_guard.build_quota_arrays(state).booked
     return all(
-        quotas.limit.item(row, kind) == NO_LIMIT or quotas.free(row, kind) >= members * amount
+        quotas.limit.item(row, kind) == NO_LIMIT
+        or quotas.free(row, kind) - (booked.item(row, kind) if len(booked) else 0)
+        >= members * amount
         for row in quotas.chain(quota)
         for kind, amount in demand
     )
 
 
 def _fits_capacity(state: State, run: Run, demand: DemandParts, members: int) -> bool:
-    """Check whole members against unreserved nodes, and each other kind against providers."""
+    """Check whole members against unplanned nodes, and each other kind against providers."""
     fleet, free = state.fleet, state.fleet.matrix.free
-    members_per_node = np.where(unreserved_nodes(state, run.inputs), members, 0)
+    members_per_node = np.where(unplanned_nodes(state, run.inputs), members, 0)
     needs_node = False
     ready = [row for row in fleet.providers() if fleet.is_ready[row]]
+    contended = np.flatnonzero(contended_providers(state))
+    duration_ms = run.inputs.duration_ms.item(0)
+    end_ms = state.now_ms + duration_ms if duration_ms else FOREVER_MS
     for kind, amount in demand:
         if kind_scope(state.kinds.names[kind]) == NODE:
             needs_node = True
-            np.minimum(
-                members_per_node, np.maximum(free[:, kind], 0) // amount, out=members_per_node
-            )
-        elif sum(max(free.item(row, kind), 0) // amount for row in ready) < members:
+            fitting = np.maximum(_free_until(state, kind, end_ms), 0) // amount
+            np.minimum(members_per_node, fitting, out=members_per_node)
+        elif (
+            fleet.matrix.capacity[contended, kind].any()
+            or sum(max(free.item(row, kind), 0) // amount for row in ready) < members
+        ):
             return False
     return not needs_node or int(members_per_node.sum()) >= members
+
+
+def _free_until(state: State, kind: int, end_ms: int) -> Column:
+    """Return each row's least free amount, now and at the reservation starts before `end_ms`."""
+    free: Column = state.fleet.matrix.free[:, kind].copy()
+    if state.reservations.any_upcoming():
+        spare = full_spare_table(state).arrays
+        points = np.flatnonzero(spare.times < end_ms)
+        np.minimum.at(free, spare.rows[points], spare.free[kind, points])
+    return free

@@ -21,7 +21,7 @@ from raftalloc.core.columnar import columns, hash_index, unique, varints
 from raftalloc.core.columnar.deadline_index import add_deadline, remove_deadline
 from raftalloc.core.columnar.hash_index import find_row, home_slot, insert_row, rehash, remove_row
 from raftalloc.core.columnar.jit import JitLoop
-from raftalloc.core.fastpath import eligibility
+from raftalloc.core.fastpath import eligibility, kernel_reservations
 from raftalloc.core.fastpath.kernel_arrays import (
     EMPTY_GUARD,
     AllocationArrays,
@@ -43,9 +43,16 @@ from raftalloc.core.fastpath.kernel_queue import (
     may_unblock_pending,
     update_spare_capacity,
 )
+from raftalloc.core.fastpath.kernel_reservations import (
+    charge_spare,
+    raise_horizons,
+    scan_for_longest,
+    search_for_longest,
+)
 from raftalloc.core.fastpath.quota_guard import build_quota_arrays, charge_quotas, fits_quotas
 from raftalloc.core.state import node_index
 from raftalloc.core.state.allocation_indexes import link_part, unlink_part
+from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.lending import parent_load_delta
 from raftalloc.core.state.node_index import (
     EMPTY_NODE_TREE,
@@ -61,6 +68,7 @@ from raftalloc.core.state.node_index import (
     update_demand_cache,
 )
 from raftalloc.core.state.root import State
+from raftalloc.core.state.spare_capacity import NO_SPARE
 
 LOOPS: Final[Sequence[JitLoop[..., Any]]] = (
     columns.extent,
@@ -109,12 +117,15 @@ def run(
     rehash(table.old_slots, table.ids, table.slots)
     if ranking.leaf_count[0] == 0:
         rebalance_leaves(supply.serial, ranking)
-    done, stop = 0, len(inputs.is_release)
+    done, stop, is_booked = 0, len(inputs.is_release), len(supply.spare.counts) > 0
     while True:
         # Skip reindexing between releases, which mostly hit the same few nodes. Keep a single call
         # site: this is the largest function, and the compiler inlines it.
         if done == stop or not inputs.is_release[done]:
+            stale_count = ranking.stale_count[0]
             reindex_stale(supply.score, supply.serial, supply.free, ranking)
+            if is_booked:
+                raise_horizons(stale_count, ranking, supply.spare)
         if done == stop:
             return done, free, high_water
         if inputs.is_release[done]:
@@ -140,6 +151,8 @@ def run(
         outputs.subjects[done] = table.ids[row]
         charge(row, sign, table, supply, limits, ranking)
         update_spare_capacity(row, sign, table, guard.planned)
+        if is_booked:
+            charge_spare(row, sign, table, supply.spare)
         if sign < 0:
             delete_allocation(release, row, table, outputs)
             table.free[free] = row
@@ -172,7 +185,7 @@ def try_place(
     ranking: NodeTree,
     planned: PlannedNodes,
 ) -> bool:
-    """Choose a supplier for each part. Return False if none fits or a plan may conflict."""
+    """Choose the suppliers and the end. Return False if none fits or a plan may conflict."""
     parts_start, parts_end = inputs.starts[grant], inputs.starts[grant + 1]
     needs_node = False
     for p in range(parts_start, parts_end):
@@ -182,12 +195,15 @@ def try_place(
         outputs.suppliers[p] = best_provider(inputs.kinds[p], inputs.amounts[p], supply)
         if outputs.suppliers[p] < 0:
             return False
-    outputs.nodes[grant] = -1
+    outputs.nodes[grant], duration_ms = -1, inputs.duration_ms[grant]
+    outputs.ends_ms[grant] = now_ms + duration_ms if duration_ms > 0 else 0
     if needs_node:
         if len(ranking.sizes) > 0:
             node = first_fit(parts_start, parts_end, inputs, supply, ranking)
         else:
             node = best_node(parts_start, parts_end, inputs, supply)
+        if node >= 0 and len(supply.spare.counts) > 0:
+            node = avoid_reservations(node, grant, inputs, outputs, supply, ranking)
         if len(planned.nodes) > 0:
             node = consider_planned_nodes(node, grant, inputs, now_ms, supply, planned)
         if node < 0:
@@ -197,6 +213,34 @@ def try_place(
             if supply.on_node[inputs.kinds[p]]:
                 outputs.suppliers[p] = node
     return True
+
+
+def avoid_reservations(
+    first: int,
+    grant: int,
+    inputs: KernelInput,
+    outputs: KernelOutput,
+    supply: FleetArrays,
+    ranking: NodeTree,
+) -> int:
+    """Return the best node that no reservation needs before the grant ends, or -1.
+
+    `first` is the best node that fits now. A grant without a duration that can run indefinitely
+    nowhere gets the latest end that fits, as in `scheduler.imposed_end`.
+    """
+    least_ms = end_ms = outputs.ends_ms[grant] if outputs.ends_ms[grant] > 0 else FOREVER_MS
+    while True:
+        if len(ranking.sizes) > 0:
+            node, until_ms = search_for_longest(
+                first, grant, least_ms, end_ms, inputs, supply, ranking
+            )
+        else:
+            node, until_ms = scan_for_longest(grant, least_ms, end_ms, inputs, supply)
+        if node >= 0 and until_ms < end_ms:
+            outputs.ends_ms[grant] = until_ms
+        if node >= 0 or least_ms < FOREVER_MS or supply.cutoff_ms == 0:
+            return node
+        least_ms = supply.cutoff_ms
 
 
 def best_provider(kind: int, amount: int, supply: FleetArrays) -> int:
@@ -238,16 +282,11 @@ def insert_allocation(
 ) -> None:
     """Write and index a new allocation. `commit` interns its strings after the run."""
     allocation_id, now_ms = counters.next_id + grant, counters.now_ms
-    duration_ms, ttl_ms = inputs.duration_ms[grant], inputs.lease_ttl_ms[grant]
-    ends_ms = now_ms + duration_ms if duration_ms > 0 else 0
+    ends_ms, ttl_ms = outputs.ends_ms[grant], inputs.lease_ttl_ms[grant]
     expires_ms = now_ms + ttl_ms if ttl_ms > 0 else 0
     if ends_ms > 0 and expires_ms > ends_ms:
         expires_ms = ends_ms
-    outputs.rows[grant], outputs.expires_ms[grant], outputs.ends_ms[grant] = (
-        row,
-        expires_ms,
-        ends_ms,
-    )
+    outputs.rows[grant], outputs.expires_ms[grant] = row, expires_ms
     table.ids[row] = table.request_ids[row] = allocation_id
     table.quota[row], table.priority[row] = inputs.quotas[grant], inputs.priority[grant]
     table.node[row] = outputs.nodes[grant]
@@ -347,14 +386,13 @@ def _warm_up(loop: KernelFunction) -> None:
     schedulable = np.zeros(2, np.bool_)
     schedulable.flags.writeable = False
     allocations = state.allocations
+    fleet = 0, schedulable, empty, empty, mask, by_column, by_column, empty, empty, empty, empty
     loop(
         build_release_input([empty] * 4),
         allocate_output(0, 0, 0),
         build_allocation_arrays(allocations, allocations.id_index.slots[:0]),
         Counters(1, 1, 1, 1),
-        FleetArrays(
-            0, schedulable, empty, empty, mask, by_column, by_column, empty, empty, empty, empty, 1
-        ),
+        FleetArrays._make([*fleet, 1, NO_SPARE, 0]),
         build_quota_arrays(state),
         EMPTY_NODE_TREE,
         EMPTY_GUARD,
@@ -450,6 +488,7 @@ class Kernel:
             placement_helpers = (
                 fits_quotas,
                 try_place,
+                avoid_reservations,
                 best_provider,
                 best_node,
                 charge,
@@ -462,6 +501,7 @@ class Kernel:
                 *queue_helpers,
                 *allocation_helpers,
                 *node_index.COMPILED,
+                *kernel_reservations.COMPILED,
                 *demand_helpers,
             )
             # The kernel allocates no arrays, so disable numba's costly per-call reference counting.

@@ -15,6 +15,7 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fastpath.eligibility import SLOW_PATH_COLUMNS
 from raftalloc.core.state.allocations import AllocationTable
+from raftalloc.core.state.spare_capacity import SpareArrays
 
 Mask = Any
 """Boolean, shape (n,). Typed `Any` because numba distinguishes read-only from writable masks."""
@@ -134,6 +135,9 @@ class FleetArrays(NamedTuple):
         providers: Rows of the ready providers, in registration order.
         on_node: For each kind, whether it is node-scoped.
         changed: Per-row version, set to `changes` when a row is modified.
+        spare: Spare capacity at reservation starts; has no rows if no reservation is upcoming.
+        cutoff_ms: The earliest end that a reservation may impose on a grant without a duration, or
+            0 to leave that to the slow path.
     """
 
     nodes: int
@@ -148,13 +152,15 @@ class FleetArrays(NamedTuple):
     allocations: Column
     changed: Column
     changes: int
+    spare: SpareArrays
+    cutoff_ms: int
 
 
 class QuotaArrays(NamedTuple):
     """The quota tree's columns. Charges propagate through `parents` until it gives -1.
 
     Attributes:
-        booked: Total demand of all future reservations; empty if there are none.
+        booked: Peak demand of future reservations, where a bound applies; empty if there are none.
         allocations_max: Allocation count limits; empty if there are none.
         lending_active: Whether the remaining fields, the lending state, apply.
     """
@@ -175,12 +181,12 @@ class QuotaArrays(NamedTuple):
 
 
 class PlannedNodes(NamedTuple):
-    """Nodes with planned starts or reservations, excluded from `FleetArrays.schedulable`.
+    """Nodes with planned starts, excluded from `FleetArrays.schedulable`.
 
     Attributes:
         behind: Per grant, whether it certainly ranks behind all requests with planned starts.
         node_indices: Per start time, an index into `nodes`.
-        starts: The start times, in ms.
+        starts: The start times of these nodes' plans and reservations, in ms.
         spare: Capacity left after all plans at each start time, shape (starts, kinds).
     """
 
@@ -192,11 +198,11 @@ class PlannedNodes(NamedTuple):
 
 
 class QueueGuard(NamedTuple):
-    """Conditions that stop a run because a pending request may be affected.
+    """Conditions that stop a run because a pending request or a reservation may be affected.
 
     Attributes:
         no_grant: Mask over fleet rows of providers that a grant must not use.
-        no_release: Mask over fleet rows of providers that a release must not free.
+        no_release: Mask over fleet rows of suppliers that a release must not free.
         blocking_quotas: Mask of quotas that a release must not free.
         needs: Node demand of each bucket blocked on capacity, shape (buckets, len(kinds)).
         stop_all_releases: Set if some bucket's blocking reason is still unknown.

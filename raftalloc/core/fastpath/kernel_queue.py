@@ -19,7 +19,7 @@ from raftalloc.core.fastpath.kernel_arrays import (
 def may_unblock_pending(
     row: int, table: AllocationArrays, supply: FleetArrays, limits: QuotaArrays, guard: QueueGuard
 ) -> bool:
-    """Return whether a release might let a pending request start or get a planned start."""
+    """Return whether a release might start or plan a pending request, or place a reservation."""
     if len(guard.no_release) == 0:
         return False
     if guard.stop_all_releases or (guard.stop_untimed_releases and table.ends_ms[row] == 0):
@@ -63,7 +63,7 @@ def may_affect_plans(
     """Return whether a grant might take planned capacity or enable a new planned start."""
     if len(guard.no_grant) == 0:
         return False
-    if guard.stop_timed_grants and inputs.duration_ms[grant] > 0:
+    if guard.stop_timed_grants and outputs.ends_ms[grant] > 0:
         return True
     for p in range(inputs.starts[grant], inputs.starts[grant + 1]):  # noqa: SIM110 - numba lacks `any`
         if guard.no_grant[outputs.suppliers[p]]:

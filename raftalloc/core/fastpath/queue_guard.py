@@ -1,8 +1,8 @@
 """Keep the fast path from overtaking pending requests or missing a chance to start them.
 
 The queue is rarely empty, but most commands do not affect it. The kernel stops only before those
-that might, and the slow path decides them. A future reservation is treated as a planned start that
-outranks every request.
+that might, and the slow path decides them. It also stops before a grant that needs a reserved
+provider, and before a release that might place a reservation at risk.
 
     queue_allows_fast_path    whether a run may start at all
     count_before_overtaking   how many commands can run before backfill must plan a start
@@ -39,6 +39,7 @@ from raftalloc.core.fastpath.pressure_guard import schedulable_nodes
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
 from raftalloc.core.placement import timeline
+from raftalloc.core.placement.at_risk import awaited_rows
 from raftalloc.core.scheduler import backfill, ordering
 from raftalloc.core.state import queue_buckets
 from raftalloc.core.state.fleet import Mask
@@ -49,7 +50,7 @@ from raftalloc.core.state.shares import ShareCache, compare_share_paths
 BUCKETS_MAX: Final = 512
 """Maximum queue buckets blocked on capacity. Every release is checked against each."""
 PLANNED_NODES_MAX: Final = 64
-"""Maximum nodes with planned starts or reservations. Every grant checks each."""
+"""Maximum nodes with planned starts. Every grant checks each."""
 
 
 def queue_allows_fast_path(state: State) -> bool:
@@ -60,7 +61,7 @@ def queue_allows_fast_path(state: State) -> bool:
     request overtake another's planned start.
     """
     queue, plans = state.queue, state.planned_starts
-    if len(_reserved_rows(state)) > PLANNED_NODES_MAX:
+    if len(_planned_rows(state)) > PLANNED_NODES_MAX:
         return False
     if not queue.requests:
         return not plans.by_id
@@ -101,52 +102,46 @@ def _pending_fits_planned_capacity(state: State) -> bool:
 
 def _planned_rows(state: State) -> list[int]:
     """Return the rows of nodes and providers with a planned start."""
-    names = {name: None for each in state.planned_starts.by_id.values() for name in each.amounts}
-    return [state.fleet.row(name) for name in names]
-
-
-def _reserved_rows(state: State) -> list[int]:
-    """Return the rows of nodes and providers with a planned start or future reservation."""
-    if not state.planned_starts.by_id and not state.reservations.any_upcoming():
+    if not state.planned_starts.by_id:
         return []
-    booked = map(state.fleet.row, state.reservations.upcoming_suppliers())
-    return [row for row in dict.fromkeys((*_planned_rows(state), *booked)) if row >= 0]
+    names = {name: None for each in state.planned_starts.by_id.values() for name in each.amounts}
+    return [row for row in map(state.fleet.row, names) if row >= 0]
 
 
-def unreserved_nodes(state: State, inputs: KernelInput) -> Mask:
-    """Return a mask of the schedulable nodes that have no planned start or reservation.
+def unplanned_nodes(state: State, inputs: KernelInput) -> Mask:
+    """Return a mask of the schedulable nodes that have no planned start.
 
     The same array is returned until its inputs change, because the node index is cached by its
     identity.
     """
     mask, plans = schedulable_nodes(state, inputs), state.planned_starts
-    rows = _reserved_rows(state)
+    rows = _planned_rows(state)
     if not rows:
         return mask
     cached = plans.mask_cache
     if cached is None or cached[0] != rows or cached[1] is not mask:
-        unreserved = mask.copy()
-        unreserved[rows] = False
-        unreserved.flags.writeable = False
-        cached = plans.mask_cache = rows, mask, unreserved
+        unplanned = mask.copy()
+        unplanned[rows] = False
+        unplanned.flags.writeable = False
+        cached = plans.mask_cache = rows, mask, unplanned
     return cached[2]
 
 
 def build_queue_guard(state: State, run: Run) -> QueueGuard:
     """Build the kernel's stop conditions. Requires `queue_allows_fast_path`."""
+    if not (state.queue.requests or state.reservations.by_id):
+        return EMPTY_GUARD
+    buckets, fleet, no_grant = state.queue.buckets, state.fleet, contended_providers(state)
+    no_release = awaited_rows(state).copy()
+    blocking_quotas = np.zeros(len(state.quotas.parents), np.bool_)
     if not state.queue.requests:
-        if not state.reservations.any_upcoming():
-            return EMPTY_GUARD
         return EMPTY_GUARD._replace(
-            no_grant=_contended_providers(state), planned=_build_planned_nodes(state, run)
+            no_grant=no_grant, no_release=no_release, blocking_quotas=blocking_quotas
         )
-    buckets, fleet = state.queue.buckets, state.fleet
-    no_grant, no_release = _contended_providers(state), np.zeros(len(fleet.ids), np.bool_)
     for row in fleet.providers():
-        no_release[row] = (
+        no_release[row] |= (
             no_grant[row] or buckets.unblocked_by_provider(fleet.matrix.capacity[row]).any()
         )
-    blocking_quotas = np.zeros(len(state.quotas.parents), np.bool_)
     blocking_quotas[buckets.quota_row[buckets.status == queue_buckets.QUOTA]] = True
     blocking_quotas[plan_guard.awaited_quotas(state)] = True
     kinds, needs = buckets.capacity_blocked_demands()
@@ -163,14 +158,15 @@ def build_queue_guard(state: State, run: Run) -> QueueGuard:
     )
 
 
-def _contended_providers(state: State) -> Mask:
+def contended_providers(state: State) -> Mask:
     """Return a mask of reserved providers and of providers that share a kind with them.
 
     The best fit among those depends on time, which the kernel does not model.
     """
     fleet, capacity = state.fleet, state.fleet.matrix.capacity
     no_grant, providers = np.zeros(len(fleet.ids), np.bool_), list(fleet.providers())
-    rows = [row for row in _reserved_rows(state) if not fleet.is_node[row]]
+    rows = [row for row in _planned_rows(state) if not fleet.is_node[row]]
+    rows += [row for row in providers if state.reservations.any_upcoming_on(fleet.ids[row])]
     if rows:
         no_grant[providers] = capacity[providers][:, capacity[rows].any(axis=0)].any(axis=1)
         no_grant[rows] = True
@@ -178,9 +174,9 @@ def _contended_providers(state: State) -> Mask:
 
 
 def _build_planned_nodes(state: State, run: Run) -> PlannedNodes:
-    """Compute each reserved node's spare capacity at every planned or reserved start time."""
+    """Compute each planned node's spare capacity at every planned or reserved start time."""
     fleet, schedulable = state.fleet, schedulable_nodes(state, run.inputs)
-    nodes = [row for row in _reserved_rows(state) if schedulable[row]]
+    nodes = [row for row in _planned_rows(state) if schedulable[row]]
     if not nodes:
         return NO_PLANNED_NODES
     indices, starts, spare = [], [], []

@@ -1,8 +1,8 @@
 """Quota checks for the fast path.
 
 The kernel checks limits, allocation counts and borrowing with `fits_quotas` and `charge_quotas`,
-which must stay within numba's subset of Python. It treats every limit as hard and counts every
-future reservation in full, so it admits a subset of what `quota.checks` admits. The slow path may
+which must stay within numba's subset of Python. It treats every limit as hard and counts future
+reservations at their peak, so it admits a subset of what `quota.checks` admits. The slow path may
 still grant the rest, for example through a burst or soft limit.
 
 Per-agent limits and budgets are not stored in arrays. `admit` checks them in Python before the
@@ -35,17 +35,21 @@ _EMPTY_MATRIX: Final = np.zeros((0, 0), np.int64)
 
 
 def build_quota_arrays(state: State) -> QuotaArrays:
-    """Collect the current quota arrays in O(reservations + quotas with count limits)."""
+    """Collect the current quota arrays."""
     quotas, lending, limit = state.quotas, state.quotas.lending, _EMPTY
     if quotas.allocations_max:
         limit = np.full(len(quotas.parents), UNLIMITED_COUNT)
         limit[list(quotas.allocations_max)] = list(quotas.allocations_max.values())
+    booked = _EMPTY_MATRIX
+    if state.reservations.any_upcoming():
+        is_bounded = (quotas.limit != NO_LIMIT) | lending.active
+        booked = state.reservations.bookings.quota_peaks(quotas.parents, is_bounded)
     return QuotaArrays(
         np.asarray(quotas.parents),
         quotas.limit,
         quotas.used,
         quotas.held,
-        _sum_reservations(state) if state.reservations.any_upcoming() else _EMPTY_MATRIX,
+        booked,
         np.asarray(quotas.allocations),
         limit,
         lending.active,
@@ -55,20 +59,6 @@ def build_quota_arrays(state: State) -> QuotaArrays:
         lending.private,
         lending.load,
     )
-
-
-def _sum_reservations(state: State) -> Column:
-    quotas = state.quotas
-    booked = np.zeros(quotas.used.shape, np.int64)
-    bookings = state.reservations.bookings
-    found = bookings.select(
-        np.flatnonzero((bookings.columns.start_ms > 0) & (bookings.columns.slot >= 0))
-    )
-    rows, parents = found.quota, np.asarray(quotas.parents)
-    while (inside := rows >= 0).any():
-        np.add.at(booked, (rows[inside], found.slot[inside]), found.amount[inside])
-        rows = np.where(inside, parents[rows], -1)
-    return booked.clip(max=NO_LIMIT)
 
 
 def fits_quotas(grant: int, inputs: KernelInput, limits: QuotaArrays) -> bool:

@@ -36,14 +36,17 @@ from raftalloc.core.fastpath.queue_guard import (
     build_queue_guard,
     count_before_overtaking,
     queue_allows_fast_path,
-    unreserved_nodes,
+    unplanned_nodes,
 )
 from raftalloc.core.fastpath.quota_guard import build_quota_arrays
 from raftalloc.core.model.commands import COUNT_MAX, Allocate, Command, CommandEnvelope, Origin
 from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.placement.timeline import full_spare_table
 from raftalloc.core.state.node_index import EMPTY_NODE_TREE, NodeTree
 from raftalloc.core.state.quotas import Quotas
 from raftalloc.core.state.root import State
+from raftalloc.core.state.spare_capacity import NO_SPARE
 
 RUN_MIN: Final = 8
 """Shorter runs do not repay the setup cost."""
@@ -290,12 +293,13 @@ def run_kernel(
     """Call the kernel and update counters and caches; return the number of commands applied."""
     assert KERNEL.run is not None, "the kernel is not loaded"
     allocations, matrix, quotas = state.allocations, state.fleet.matrix, state.quotas
+    supply, limits = _build_fleet_arrays(state, inputs), build_quota_arrays(state)  # May pause.
     # Save rows for open snapshots first: growing may leave the hash index empty until the kernel
     # rehashes it.
     allocations.preserve_batch(inputs.allocation_ids)
     old_slots = allocations.reserve(len(inputs.quotas), len(state.fleet.ids))
-    supply = _build_fleet_arrays(state, inputs)
-    index = _get_node_index(state, supply, inputs)
+    spare_version = 0 if supply.spare is NO_SPARE else state.spare_cache.version
+    index = _get_node_index(state, supply, inputs, spare_version)
     used_before = quotas.used.copy() if quotas.history.enabled else None
     counters = kernel_arrays.Counters(state.next_id, state.token + 1, state.index, state.now_ms)
     done, free_count, high = KERNEL.run(
@@ -304,13 +308,13 @@ def run_kernel(
         kernel_arrays.build_allocation_arrays(allocations, old_slots),
         counters,
         supply,
-        build_quota_arrays(state),
+        limits,
         index,
         guard,
     )
     matrix.version = supply.changes
     if index is not EMPTY_NODE_TREE:
-        state.fleet.node_index.finish_batch(matrix)
+        state.fleet.node_index.finish_batch(matrix, spare_version)
     allocations.sync_counts(free_count, high)
     if done:
         state.shares.clear()
@@ -321,19 +325,24 @@ def run_kernel(
 
 
 def _get_node_index(
-    state: State, supply: kernel_arrays.FleetArrays, inputs: kernel_arrays.KernelInput
+    state: State,
+    supply: kernel_arrays.FleetArrays,
+    inputs: kernel_arrays.KernelInput,
+    spare_version: int,
 ) -> NodeTree:
     """Return the node index, building it once linear scans have cost about as much as a sort."""
     fleet, ranking = state.fleet, state.fleet.node_index
     if fleet.node_count < RANKED_MIN:
         return EMPTY_NODE_TREE
-    index = ranking.resume(supply.schedulable, fleet.matrix, inputs.kinds)
+    index = ranking.resume(supply.schedulable, fleet.matrix, inputs.kinds, spare_version)
     if index is not None:
         return index
     ranking.full_scans += len(inputs.quotas)
     if ranking.full_scans < RANKED_MIN:
         return EMPTY_NODE_TREE
-    return ranking.rebuild(supply.schedulable, supply.serial, fleet.matrix, inputs.kinds)
+    return ranking.rebuild(
+        supply.schedulable, supply.serial, fleet.matrix, inputs.kinds, spare_version
+    )
 
 
 @lru_cache(maxsize=8)
@@ -354,9 +363,15 @@ def _build_fleet_arrays(
 ) -> kernel_arrays.FleetArrays:
     fleet, matrix = state.fleet, state.fleet.matrix
     ready = [row for row in fleet.providers() if fleet.is_ready[row]]
+    spare, cutoff_ms = NO_SPARE, 0
+    if state.reservations.any_upcoming():
+        spare = full_spare_table(state).arrays
+        # Plans and budgets treat an imposed end differently from a requested one.
+        if state.rules_version >= RULES_2 and not (state.planned_starts.by_id or state.has_budgets):
+            cutoff_ms = state.reservations.earliest_cutoff_ms(state.now_ms)
     return kernel_arrays.FleetArrays(
         len(fleet.ids),
-        unreserved_nodes(state, inputs),
+        unplanned_nodes(state, inputs),
         fleet.serial,
         np.array(ready, np.int64),
         _node_scoped_mask(tuple(state.kinds.names)),
@@ -367,4 +382,6 @@ def _build_fleet_arrays(
         np.asarray(fleet.allocations),
         matrix.row_versions,
         matrix.version + 1,
+        spare,
+        cutoff_ms,
     )

@@ -13,6 +13,8 @@ A member takes all its node resources from one node, and each cluster-wide kind 
     stranding      capacity unusable because another kind runs out first
     devices        fractional and whole GPUs
     timeline       future free capacity
+    at_risk        rows that could serve an unplaced reservation
+    invariants     checks of the caches derived from reservations
     lookahead      conflicts with reservations and planned starts
     gang           all-or-nothing placement
 

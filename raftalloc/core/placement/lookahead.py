@@ -6,12 +6,13 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import Devices, choose_devices
 from raftalloc.core.placement.fragmentation import least_fragmenting_device
 from raftalloc.core.placement.free_capacity import FreeCapacity
-from raftalloc.core.placement.timeline import TimePoint, time_points
+from raftalloc.core.placement.timeline import TimePoint, booked_profile, spare_table, time_points
 from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
@@ -22,17 +23,76 @@ from raftalloc.core.state.root import State
 def exclude_booked(
     state: State, capacity: FreeCapacity, demand: Demand, end_ms: int, mask: Mask
 ) -> None:
-    """Clear the nodes in `mask` whose reservations alone leave too little before `end_ms`.
+    """Clear the nodes in `mask` that will have too little for a reservation before `end_ms`.
 
-    This only saves `fit_for_duration` calls. Combined scorers are normalized over the candidates,
-    so those must stay as they are.
+    This only saves `fit_for_duration` calls, which also fill in the rows that the table lacks.
+    Combined scorers are normalized over the candidates, so those stay unless none would remain.
     """
-    if capacity.planned_starts is None or len(demand.scorers) > 1:
+    if capacity.planned_starts is None:
         return
+    lasts = mask & (booked_horizons(state, capacity, demand) >= (end_ms or FOREVER_MS))
+    if len(demand.scorers) == 1 or not lasts.any():
+        mask &= lasts
+
+
+def booked_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Column:
+    """Return a read-only bound on the end of a member on each feasible node, shape `(rows,)`.
+
+    No later end passes `fit_for_duration`. Planned starts can rule out earlier ones as well.
+    """
+    spare, fleet = spare_table(state), state.fleet
+    is_live = capacity.free is fleet.matrix.free and capacity.device_free is fleet.device_free
+    if not is_live or state.planned_starts.held:
+        return _find_horizons(state, capacity, demand)
+    # The search for an imposed end asks repeatedly.
+    key = demand, fleet.version, fleet.matrix.version, spare.version
+    if spare.last_horizons is None or spare.last_horizons[0] != key:
+        spare.last_horizons = key, _find_horizons(state, capacity, demand)
+    return spare.last_horizons[1]
+
+
+def _find_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Column:
+    arrays, size, fleet = state.spare_cache.arrays, state.spare_cache.size, state.fleet
+    work.spend(20 + size // 100)
+    rows, is_short = arrays.rows[:size], np.zeros(size, np.bool_)
     for column, amount in demand.node_parts:
-        rows, times, booked = state.reservations.bookings.row_peaks(column)
-        is_short = state.fleet.matrix.capacity[:, column].take(rows) - booked < amount
-        mask[rows[is_short & (times < (end_ms or FOREVER_MS))]] = False
+        free = arrays.free[column, :size]
+        if capacity.free is not fleet.matrix.free:  # Count tentative members and victims.
+            free = free + (capacity.free[:, column] - fleet.matrix.free[:, column]).take(rows)
+        is_short |= free < amount
+    horizons = np.full(len(arrays.counts), FOREVER_MS)
+    if demand.gpu:
+        _limit_by_devices(state, capacity, demand, horizons)
+    points = is_short.nonzero()[0]
+    np.minimum.at(horizons, rows.take(points), arrays.times.take(points))
+    for request_id in state.planned_starts.held:  # A claim's start counts its victims as ended.
+        claimed = map(fleet.row, state.planned_starts.by_id[request_id].amounts)
+        horizons[[row for row in claimed if row >= 0]] = FOREVER_MS
+    return horizons
+
+
+def _limit_by_devices(
+    state: State, capacity: FreeCapacity, demand: Demand, horizons: Column
+) -> None:
+    """Set each node's horizon to the start by which too few of its free GPUs are left."""
+    arrays, size, fleet = state.spare_cache.arrays, state.spare_cache.size, state.fleet
+    work.spend(30 + size // 50)
+    units, width = min(demand.gpu, DEVICE_UNITS), fleet.device_free.shape[1]
+    is_usable = (capacity.device_free >= units) & fleet.model_mask(demand.models)
+    rows, free = arrays.rows[:size], arrays.device_free[:size]
+    if capacity.device_free is not fleet.device_free:
+        free = free + (capacity.device_free - fleet.device_free).take(rows, 0)
+    cells = np.flatnonzero((free < units) & is_usable.take(rows, 0))
+    points = cells // width
+    # Index by device first, because NumPy is slow to reduce or sort short rows.
+    cells = (cells - points * width) * len(horizons) + rows.take(points)
+    by_device = np.ascontiguousarray(is_usable.T) * FOREVER_MS
+    np.minimum.at(by_device.reshape(-1), cells, arrays.times.take(points))
+    for _ in range(min(demand.gpu // units, width) - 1):  # Drop each node's latest horizon.
+        latest, by_device = by_device[0], by_device[1:]
+        for other in by_device:
+            latest, other[:] = np.maximum(latest, other), np.minimum(latest, other)
+    by_device.max(axis=0, out=horizons)
 
 
 def fit_for_duration(
@@ -60,6 +120,16 @@ def _fits_until(
 ) -> bool:
     """Check a demand without GPUs. Unlike `free_until`, read only the requested kinds."""
     node_id, free_now = state.fleet.ids[row], state.fleet.matrix.free
+    plans = capacity.planned_starts
+    if capacity.free is free_now and plans is not None and not plans.on_supplier(node_id):
+        if not state.reservations.any_upcoming_on(node_id):
+            return True
+        times, free, _ = booked_profile(state, row)
+        before_end = free[: times.searchsorted(end_ms or FOREVER_MS)]
+        return all(
+            min(before_end[:, column].tolist(), default=amount) >= amount
+            for column, amount in demand.node_parts
+        )
     # Tentatively placed members also occupy the node until `end_ms`.
     needs = [
         (

@@ -12,7 +12,6 @@ cancelled.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -25,6 +24,8 @@ from raftalloc.core.state.bookings import FOREVER_MS, BookingColumns, accumulate
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.planned_starts import PlannedStart
 from raftalloc.core.state.root import State
+from raftalloc.core.state.spare_capacity import Profile as Profile
+from raftalloc.core.state.spare_capacity import SpareCapacity
 
 _PROJECTIONS_MAX = 16
 """Maximum number of cached fleet projections: 2.6 MB each at 10,000 nodes."""
@@ -101,31 +102,12 @@ def release_times(state: State, rows: Column | slice, *, victims: bool) -> Colum
 # One row
 
 
-class Profile(NamedTuple):
-    """A row's free capacity at ascending times: `(times, kinds)` and `(times, devices)`."""
+RowCache = dict[tuple[int, bool], tuple[Column, Column]]
+"""A row's projections by `(time, victims)`, other than those in `State.spare_cache`.
 
-    times: Column
-    free: Column
-    device_free: Column
-
-
-@dataclass(slots=True)
-class RowCache:
-    """A row's projections: at its reservations' starts, and by `(time, victims)` elsewhere.
-
-    Allocation starts and ends update it in place. Other changes to the row, including its
-    reservations and planned starts, clear it.
-    """
-
-    booked: Profile | None = None
-    points: dict[tuple[int, bool], tuple[Column, Column]] = field(default_factory=dict)
-
-
-def _row_cache(state: State, row: int) -> RowCache:
-    cache: RowCache | None = state.timeline_cache.get(row)
-    if cache is None:
-        cache = state.timeline_cache[row] = RowCache()
-    return cache
+Allocation starts and ends update it in place. Other changes to the row, including its reservations
+and planned starts, clear it.
+"""
 
 
 def allocations_on(state: State, row: int) -> Column:
@@ -156,13 +138,43 @@ def build_profile(
     return Profile(times, free[:-1].cumsum(axis=0), device_free[:-1].cumsum(axis=0))
 
 
+def build_booked_profile(state: State, row: int) -> Profile:
+    """Project a row to the starts of its upcoming reservations."""
+    starts = state.reservations.bookings.on_row(row).start_ms
+    return build_profile(state, row, np.unique(starts[starts > 0]))
+
+
+def booked_rows(state: State) -> list[int]:
+    """Return the fleet rows that have upcoming reservations."""
+    rows = map(state.fleet.row, state.reservations.upcoming_suppliers())
+    return [row for row in rows if row >= 0]
+
+
+def spare_table(state: State) -> SpareCapacity:
+    """Return `State.spare_cache`, emptied if the fleet's arrays have grown. Rows may be missing."""
+    rows, kinds = state.fleet.matrix.free.shape
+    shape = rows, kinds, state.fleet.device_free.shape[1]
+    if state.spare_cache.shape != shape:
+        state.spare_cache.reset(shape, booked_rows(state))
+    return state.spare_cache
+
+
+def full_spare_table(state: State) -> SpareCapacity:
+    """Return `spare_table` with no row missing."""
+    spare = spare_table(state)
+    for row in work.counted(list(spare.missing), 1):
+        if state.reservations.any_upcoming_on(state.fleet.ids[row]):
+            spare.fill(row, build_booked_profile(state, row))
+    spare.missing.clear()
+    return spare
+
+
 def booked_profile(state: State, row: int) -> Profile:
-    """Return a row's cached, read-only profile at the starts of its upcoming reservations."""
-    cache = _row_cache(state, row)
-    if cache.booked is None:
-        starts = state.reservations.bookings.on_row(row).start_ms
-        cache.booked = build_profile(state, row, np.unique(starts[starts > 0]))
-    return cache.booked
+    """Return the cached `build_booked_profile`. The arrays must not be modified."""
+    spare = spare_table(state)
+    if row in spare.missing:
+        spare.fill(row, build_booked_profile(state, row))
+    return spare.get(row)
 
 
 def capacity_profile(state: State, row: int) -> list[tuple[int, Column, Column]]:
@@ -239,7 +251,7 @@ def project_row_cached(
 ) -> tuple[Column, Column]:
     """Return `project_row` from the `RowCache`. The arrays must not be modified."""
     work.spend(15)
-    points = _row_cache(state, row).points
+    points: RowCache = state.timeline_cache.setdefault(row, {})
     if (at_ms, victims) not in points:
         if not victims and state.reservations.any_upcoming_on(state.fleet.ids[row]):
             times, free, device_free = booked_profile(state, row)
@@ -283,15 +295,13 @@ def _projections_before(
     state: State, row: int, ends_ms: int, known_end_ms: int
 ) -> Iterator[tuple[Column, Column]]:
     """Yield the cached arrays that precede an allocation's end, indexed by kind and by device."""
-    cache: RowCache | None = state.timeline_cache.get(row)
-    if cache is None:
-        return
-    for (at_ms, victims), projection in cache.points.items():
+    for (at_ms, victims), projection in state.timeline_cache.get(row, {}).items():
         if not 0 < (known_end_ms if victims else ends_ms) <= at_ms:
             yield projection
-    if cache.booked is not None:
-        count = cache.booked.times.searchsorted(ends_ms or FOREVER_MS)
-        yield cache.booked.free[:count].T, cache.booked.device_free[:count].T
+    if state.spare_cache.size and spare_table(state).arrays.counts[row]:
+        times, free, device_free = state.spare_cache.get(row)
+        count = times.searchsorted(ends_ms or FOREVER_MS)
+        yield free[:count].T, device_free[:count].T
 
 
 # The whole fleet

@@ -165,7 +165,11 @@ def try_around(
 ) -> list[Placement] | Blocked:
     """Try each option on `capacity`, respecting the quota and topology needs of `plans`."""
     return _try_with_imposed_end(
-        state, capacity, queued, lambda run: _try_options(state, capacity, run, demand, plans)
+        state,
+        capacity,
+        queued,
+        demand,
+        lambda run: _try_options(state, capacity, run, demand, plans),
     )
 
 
@@ -173,6 +177,7 @@ def _try_with_imposed_end(
     state: State,
     capacity: FreeCapacity,
     queued: Queued,
+    demand: Demand,
     attempt: Callable[[Queued], list[Placement] | Blocked],
 ) -> list[Placement] | Blocked:
     """Attempt a request as it is, then until a distant reservation if it has no duration."""
@@ -180,11 +185,15 @@ def _try_with_imposed_end(
     if not isinstance(unlimited, Blocked) or not imposed_end.applies(state, queued):
         return unlimited
     capacity.is_end_imposed = True
-    run = imposed_end.shortest_run(state, queued)
-    result = attempt(run)
-    if not isinstance(result, Blocked):
-        run = imposed_end.longest_run(state, run, lambda each: isinstance(attempt(each), Blocked))
+    run = imposed_end.likely_run(state, capacity, queued, demand)
+    if run is None or isinstance(result := attempt(run), Blocked):
+        run = imposed_end.shortest_run(state, queued)
         result = attempt(run)
+        if not isinstance(result, Blocked):
+            run = imposed_end.longest_run(
+                state, run, lambda each: isinstance(attempt(each), Blocked)
+            )
+            result = attempt(run)
     capacity.is_end_imposed = False
     if not isinstance(result, Blocked):
         return [replace(each, end_ms=end_time_ms(state, run)) for each in result]
@@ -226,7 +235,7 @@ def try_relocate(
         placement = place(state, capacity, demand, end_time_ms(state, run), allowed_nodes)
         return [placement] if placement else Blocked(queue_buckets.CAPACITY, 1)
 
-    result = _try_with_imposed_end(state, capacity, queued, attempt)
+    result = _try_with_imposed_end(state, capacity, queued, demand, attempt)
     return result if isinstance(result, Blocked) else result[0]
 
 

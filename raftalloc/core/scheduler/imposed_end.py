@@ -12,6 +12,13 @@ from dataclasses import dataclass, fields, replace
 
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.filters import feasible_nodes
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.lookahead import booked_horizons
+from raftalloc.core.state.bookings import FOREVER_MS
+from raftalloc.core.state.planned_starts import NO_PLANNED_STARTS
+from raftalloc.core.state.reservations import DISTANT_MS
 from raftalloc.core.state.root import State
 
 
@@ -34,8 +41,29 @@ def shortest_run(state: State, queued: Queued) -> Queued:
     """Return the request with the earliest end that may be imposed on it, if any."""
     if not applies(state, queued):
         return queued
+    return _shorten(state, queued, state.reservations.earliest_cutoff_ms(state.now_ms))
+
+
+def likely_run(
+    state: State, capacity: FreeCapacity, queued: Queued, demand: Demand
+) -> Queued | None:
+    """Return a run that is the longest if it fits at all, or None. This saves the bisection.
+
+    It needs a request that fits until every earlier end too, which a gang or plan may prevent.
+    """
+    if queued.gang or queued.terms.alternatives or not demand.node_parts:
+        return None
+    if capacity.planned_starts is not NO_PLANNED_STARTS:
+        return None
+    horizons = booked_horizons(state, capacity, demand)
+    end_ms = int((horizons * feasible_nodes(state, capacity, demand)).max())
+    is_cutoff = state.now_ms + DISTANT_MS <= end_ms < FOREVER_MS
+    return _shorten(state, queued, end_ms) if is_cutoff else None
+
+
+def _shorten(state: State, queued: Queued, end_ms: int) -> Queued:
     values = {field.name: getattr(queued, field.name) for field in fields(queued)}
-    values["duration_ms"] = state.reservations.earliest_cutoff_ms(state.now_ms) - state.now_ms
+    values["duration_ms"] = end_ms - state.now_ms
     return Shortened(**values)
 
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 
 FOREVER_MS: Final = (1 << 63) - 1
@@ -76,13 +77,21 @@ class Bookings:
         self.columns = BookingColumns(*self._table)
         self._unused: list[int] = []
         self._entries: dict[int, list[int]] = {}
-        self._quota_steps: dict[tuple[int, int], Steps] = {}
-        self._row_peaks: dict[int, Steps] = {}
+        self._quota_steps: dict[tuple[int, int], tuple[Steps, Column]] = {}
+        self._quota_peaks: Column | None = None
+        self._changed_quotas: dict[int, None] = {}
         self._starts: Column | None = None
+        self.awaited_rows: tuple[int, NDArray[np.bool_]] | None = None
+        """For `placement.at_risk`: (fleet version, mask). Dropped when unplaced bookings change."""
 
     def replace(self, reservation_id: int, bookings: Sequence[Booking]) -> None:
         """Replace a reservation's bookings, in amortized constant time."""
-        for entry in self._entries.pop(reservation_id, ()):
+        old = self._entries.pop(reservation_id, [])
+        if any(booking.row < 0 for booking in bookings) or (self.columns.row[old] < 0).any():
+            self.awaited_rows = None
+        changed = *self.columns.quota[old].tolist(), *(booking.quota for booking in bookings)
+        self._changed_quotas.update(dict.fromkeys(changed))
+        for entry in old:
             self._table[:, entry] = 0
             self._unused.append(entry)
         for booking in bookings:
@@ -91,7 +100,8 @@ class Bookings:
             entry = self._unused.pop()
             self._table[:, entry] = booking
             self._entries.setdefault(reservation_id, []).append(entry)
-        self.invalidate()
+        self._quota_steps.clear()
+        self._starts = None
 
     def _grow(self) -> None:
         size = self._table.shape[1]
@@ -102,8 +112,7 @@ class Bookings:
     def invalidate(self) -> None:
         """Drop the cached sums. Call this when a quota gets another parent."""
         self._quota_steps.clear()
-        self._row_peaks.clear()
-        self._starts = None
+        self._quota_peaks = None
 
     def select(self, entries: Column) -> BookingColumns:
         """Return a copy of the given entries."""
@@ -138,27 +147,58 @@ class Bookings:
         in_subtree: Callable[[int, int], bool],
     ) -> int:
         """Return the peak of a subtree's upcoming bookings that overlap `[from_ms, until_ms)`."""
-        steps = self._quota_steps.get((quota, column))
-        if steps is None or until_ms <= from_ms:
+        if (quota, column) not in self._quota_steps or until_ms <= from_ms:
             found = self._upcoming(column)
             inside = [row for row in np.unique(found.quota).tolist() if in_subtree(row, quota)]
             amounts = found.amount * np.isin(found.quota, inside)
             if until_ms <= from_ms:  # The end of an allocation whose timer is overdue.
                 return int(amounts[(found.start_ms < until_ms) & (found.end_ms > from_ms)].sum())
-            steps = self._quota_steps[quota, column] = _load(found, found.slot, amounts)
+            steps = _load(found, found.slot, amounts)
+            self._quota_steps[quota, column] = steps, np.maximum.accumulate(steps.levels)
+        steps, highest = self._quota_steps[quota, column]
+        if len(highest) and from_ms <= steps.times.item(0):  # As for any grant that starts now.
+            last = int(steps.times.searchsorted(until_ms))
+            return int(highest.item(last - 1)) if last else 0
         first, last = steps.times.searchsorted((from_ms + 1, until_ms)).tolist()
         return int(steps.levels[max(first - 1, 0) : last].max(initial=0))
 
-    def row_peaks(self, column: int) -> Steps:
-        """Return the times at which each row's upcoming bookings of a kind reach a new high."""
-        if column not in self._row_peaks:
-            found = self._upcoming(column)
-            steps = _load(found, found.row, found.amount)
-            # Offsetting the ranks by row restarts the running maximum at each row.
-            ranks = np.unique(steps.levels, return_inverse=True)[1] + steps.keys * len(steps.keys)
-            is_high = (np.diff(np.maximum.accumulate(ranks), prepend=-1) > 0) & (steps.keys >= 0)
-            self._row_peaks[column] = Steps(*(values[is_high] for values in steps))
-        return self._row_peaks[column]
+    def quota_peaks(self, parents: Sequence[int], wanted: NDArray[np.bool_]) -> Column:
+        """Return a cached, read-only `find_quota_peaks`. Cells that are not wanted may be -1."""
+        peaks = self._quota_peaks
+        if peaks is None or peaks.shape != wanted.shape:
+            peaks = self._quota_peaks = np.full(wanted.shape, -1)
+        for changed in work.counted(self._changed_quotas, 2):
+            quota = changed
+            while quota >= 0:
+                peaks[quota], quota = -1, parents[quota]
+        self._changed_quotas.clear()
+        unknown = (peaks < 0) & wanted
+        if unknown.any():
+            np.copyto(peaks, self.find_quota_peaks(parents, unknown), where=unknown)
+        return peaks
+
+    def find_quota_peaks(self, parents: Sequence[int], wanted: NDArray[np.bool_]) -> Column:
+        """Return each subtree's all-time peak of upcoming bookings, in the `wanted` cells.
+
+        Both arrays have shape `(quotas, kinds)`.
+        """
+        columns, parent_of = self.columns, np.array(parents)
+        entries = np.flatnonzero((columns.start_ms > 0) & (columns.slot >= 0))
+        quotas, slots = columns.quota[entries], columns.slot[entries]
+        depths, ancestors = np.zeros(len(parent_of), np.int64), parent_of
+        while (has_ancestor := ancestors >= 0).any():
+            depths += has_ancestor
+            ancestors = np.where(has_ancestor, parent_of[ancestors], -1)
+        peaks = np.zeros(wanted.shape, np.int64)
+        for depth in range(depths[quotas].max(initial=-1), -1, -1):
+            is_here = depths[quotas] == depth
+            needed = np.flatnonzero(is_here & wanted[quotas, slots])
+            work.spend(100 + len(entries) // 50 + len(needed) // 2)
+            found = self.select(entries[needed])
+            steps = _load(found, quotas[needed] * wanted.shape[1] + found.slot, found.amount)
+            np.maximum.at(peaks.reshape(-1), steps.keys, steps.levels)
+            quotas = np.where(is_here, parent_of[quotas], quotas)
+        return peaks
 
     def _upcoming(self, column: int) -> BookingColumns:
         columns = self.columns

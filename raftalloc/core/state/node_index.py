@@ -20,6 +20,7 @@ import numpy as np
 
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
+from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.matrix import Matrix
 
 LEAF_SIZE_MIN: Final = 32
@@ -38,6 +39,8 @@ _EMPTY: Final = np.zeros(0, np.int64)
 
 _DEMANDS_MAX: Final = 32
 """Demand cache size. Each entry adds to the cost of a node update."""
+_BOOKED_RUNS_PER_EVICTION: Final = 16
+"""Runs for which a full demand cache is kept among reservations, since `horizons` go with it."""
 _HASH_BUCKETS: Final = 64
 _UNKNOWN: Final = -1
 _INT64_MIN: Final = -(1 << 63)
@@ -55,6 +58,11 @@ class NodeTree(NamedTuple):
         max_free: (leaves, kinds) upper bound on any node's free capacity.
         is_loose: Whether `max_free` may be an overestimate.
         no_fit_bits: One bit per cached demand that fits no node in the leaf.
+        horizons: (leaves, demands) upper bound on when a cached demand must end on any node of the
+            leaf, to make way for a reservation. `fastpath.kernel_reservations` maintains it.
+        node_horizons: (demands, rows) the exact values for single nodes. It has no rows in a tree
+            built without reservations.
+        known_bits: (rows,) one bit per cached demand whose entry in `node_horizons` is valid.
         node_free: (rows, kinds) free capacity when each node was last positioned.
         leaf_by_row: (rows,) leaf of each node, or -1.
         kinds: The indexed matrix columns.
@@ -74,6 +82,9 @@ class NodeTree(NamedTuple):
     max_free: Column
     is_loose: Column
     no_fit_bits: Column
+    horizons: Column
+    node_horizons: Column
+    known_bits: Column
     node_free: Column
     leaf_by_row: Column
     kinds: Column
@@ -87,7 +98,13 @@ class NodeTree(NamedTuple):
 
 
 def build_node_tree(
-    rows: Column, score: Column, serial: Column, part_kinds: Column, free: Column
+    rows: Column,
+    score: Column,
+    serial: Column,
+    part_kinds: Column,
+    free: Column,
+    *,
+    is_booked: bool = False,
 ) -> NodeTree:
     """Allocate a tree for the given fleet rows and kind columns. The kernel fills the leaves."""
     slots = np.full(free.shape[1], -1)
@@ -111,6 +128,9 @@ def build_node_tree(
         max_free=np.zeros((leaf_count, len(kinds)), np.int64),
         is_loose=is_loose,
         no_fit_bits=no_fit_bits,
+        horizons=np.zeros((leaf_count, _DEMANDS_MAX), np.int64),
+        node_horizons=np.zeros((_DEMANDS_MAX, len(score) * is_booked), np.int64),
+        known_bits=np.zeros(len(score) * is_booked, np.int64),
         node_free=np.ascontiguousarray(free[: len(free) if leaf_count else 0, kinds]),
         leaf_by_row=np.full(len(score), -1, np.int64),
         kinds=kinds,
@@ -132,26 +152,38 @@ def initial_leaf_fill(size: int) -> int:
 class NodeIndex:
     """A `NodeTree` cached between batches. Discarding it never changes a decision."""
 
-    __slots__ = ("_eligible", "_matrix_version", "_score", "_tree", "full_scans")
+    __slots__ = (
+        "_eligible",
+        "_full_runs",
+        "_matrix_version",
+        "_score",
+        "_spare_version",
+        "_tree",
+        "full_scans",
+    )
 
     def __init__(self) -> None:
         self._tree: NodeTree | None = None
         self._eligible: Any = None
         self._score: Any = None
-        self._matrix_version = 0
+        self._matrix_version = self._spare_version = self._full_runs = 0
         self.full_scans = 0
         """Number of requests placed by a full scan since the last rebuild."""
 
-    def resume(self, eligible: Any, matrix: Matrix, part_kinds: Column) -> NodeTree | None:
+    def resume(
+        self, eligible: Any, matrix: Matrix, part_kinds: Column, spare_version: int
+    ) -> NodeTree | None:
         """Return the cached tree with changed nodes marked stale, or None if it needs a rebuild.
 
         The `eligible` node mask is compared by identity, so it must be a new array whenever
-        eligibility changes.
+        eligibility changes. `spare_version` is that of the spare capacity table, or 0 if unused.
         """
         tree = self._tree
         if tree is None or eligible is not self._eligible or matrix.score is not self._score:
             return None
         if len(part_kinds) and tree.slots[part_kinds].min() < 0:
+            return None
+        if spare_version and not len(tree.known_bits):
             return None
         if matrix.version != self._matrix_version:
             stale = np.flatnonzero(matrix.row_versions > self._matrix_version)
@@ -162,30 +194,36 @@ class NodeIndex:
                 len(stale),
                 1,
             )
-        if tree.demand_cache.entry_count.item(0) == len(
-            tree.demand_cache.sizes
-        ):  # Evict a full demand cache.
-            tree.demand_cache.entry_count[:] = tree.demand_cache.buckets[:] = tree.no_fit_bits[
-                :
-            ] = 0
+        cache = tree.demand_cache
+        self._full_runs += cache.entry_count.item(0) == len(cache.sizes)
+        evicts = self._full_runs >= (_BOOKED_RUNS_PER_EVICTION if spare_version else 1)
+        if evicts:
+            cache.entry_count[:] = cache.buckets[:] = tree.no_fit_bits[:] = self._full_runs = 0
+        if spare_version and (evicts or spare_version != self._spare_version):
+            tree.horizons[:], tree.known_bits[:] = FOREVER_MS, 0
         return tree
 
     def rebuild(
-        self, eligible: Any, serial: Column, matrix: Matrix, part_kinds: Column
+        self, eligible: Any, serial: Column, matrix: Matrix, part_kinds: Column, spare_version: int
     ) -> NodeTree:
         """Build a new tree in O(n log n), keeping previously indexed kinds if there are few."""
         if self._tree is not None:
             kinds = np.union1d(self._tree.kinds, part_kinds)
             part_kinds = kinds if len(kinds) <= _RETAINED_KINDS_MAX else part_kinds
         self._tree = build_node_tree(
-            np.flatnonzero(eligible), matrix.score, serial, part_kinds, matrix.free
+            np.flatnonzero(eligible),
+            matrix.score,
+            serial,
+            part_kinds,
+            matrix.free,
+            is_booked=spare_version > 0,
         )
         self._eligible, self._score, self.full_scans = eligible, matrix.score, 0
         return self._tree
 
-    def finish_batch(self, matrix: Matrix) -> None:
+    def finish_batch(self, matrix: Matrix, spare_version: int) -> None:
         """Record that the tree reflects every change made by the finished batch."""
-        self._matrix_version = matrix.version
+        self._matrix_version, self._spare_version = matrix.version, spare_version
 
 
 def first_fit(start: int, end: int, requests: Any, supply: Any, tree: NodeTree) -> int:
@@ -351,6 +389,8 @@ def fill_leaf(leaf: int, first: int, count: int, serial: Column, tree: NodeTree)
         )
         tree.leaf_by_row[row] = leaf
     tree.sizes[leaf], tree.no_fit_bits[leaf] = count, 0
+    for demand in range(_DEMANDS_MAX):
+        tree.horizons[leaf, demand] = FOREVER_MS
     tree.scores[leaf], tree.serials[leaf] = tree.keys[leaf, 0], serial[tree.rows[leaf, 0]]
     tighten_bound(leaf, tree)
 

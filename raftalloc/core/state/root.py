@@ -41,6 +41,7 @@ from raftalloc.core.state.quotas import Quotas
 from raftalloc.core.state.reservations import Reservation, Reservations
 from raftalloc.core.state.sessions import Sessions
 from raftalloc.core.state.shares import ShareCache
+from raftalloc.core.state.spare_capacity import SpareCapacity
 from raftalloc.core.state.strings import StringPool
 from raftalloc.core.state.throttle import Throttle
 
@@ -115,6 +116,7 @@ class State:
         self.freed = FreedResources()
         self.demand_cache: dict[Hashable, Any] = {}
         self.timeline_cache: dict[int, Any] = {}
+        self.spare_cache = SpareCapacity()
         self.weights_fleet_version = 0
         self.feasibility_cache: dict[Hashable, Any] = {}
         self.shares = ShareCache()
@@ -278,10 +280,11 @@ class State:
         Grants and releases use the incremental update in `placement.timeline` instead.
         """
         self.timeline_cache.pop(row, None)
+        self.spare_cache.invalidate(row)
         self.planned_starts.mark_unchecked(self.fleet.ids[row])
 
     def invalidate_timelines(self) -> None:
-        """Apply `invalidate_timeline` to every row."""
+        """Apply `invalidate_timeline` to every row. `spare_cache` notices wider arrays itself."""
         self.timeline_cache.clear()
         self.planned_starts.mark_all_unchecked()
 

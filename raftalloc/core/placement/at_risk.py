@@ -1,0 +1,41 @@
+"""Find the nodes and providers that could serve a reservation at risk."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.root import State
+
+
+def awaited_rows(state: State) -> Mask:
+    """Return a cached `(rows,)` mask of the rows on which a release may retry such a reservation.
+
+    It must include every row for which `evolve.reservations` would consider one. Do not modify it.
+    """
+    bookings = state.reservations.bookings
+    if bookings.awaited_rows is None or bookings.awaited_rows[0] != state.fleet.version:
+        bookings.awaited_rows = state.fleet.version, find_awaited_rows(state)
+    return bookings.awaited_rows[1]
+
+
+def find_awaited_rows(state: State) -> Mask:
+    """Compute `awaited_rows`: ready rows large enough to stand in for a missing supplier."""
+    fleet, capacity = state.fleet, state.fleet.matrix.capacity
+    awaited = np.zeros(len(capacity), np.bool_)
+    for reservation_id in work.counted(state.reservations.at_risk, 15 + len(capacity) // 200):
+        event, on_node = state.reservations.by_id[reservation_id].event, []
+        for (kind, amount), supplier in zip(event.demand, event.suppliers, strict=True):
+            if supplier:
+                continue
+            is_enough = capacity[:, state.kinds.column(kind)] >= amount
+            if kind_scope(kind) == NODE:
+                on_node.append(is_enough)
+            else:
+                awaited |= is_enough & ~fleet.is_node
+        if on_node:
+            matches = fleet.constraint_mask(event.constraints)
+            awaited |= np.all([fleet.is_node, matches, *on_node], axis=0)
+    return awaited & fleet.is_ready
