@@ -129,6 +129,7 @@ def apply_quota_deleted(state: State, event: QuotaDeleted) -> None:
     had_agent_limits = quotas.agent_usage.active
     row = quotas.row(event.name)
     quotas.remove(row)
+    state.reservations.bookings.invalidate()
     sync_budgets(state, row)
     quotas.set_version(-1, event.version)
     quotas.adjustments.wait_stats_version = -1

@@ -110,7 +110,7 @@ class Bookings:
         self.columns = BookingColumns(*self._table)
 
     def invalidate(self) -> None:
-        """Drop the cached sums. Call this when a quota gets another parent."""
+        """Drop the cached sums. Call this when a quota gets another parent or is deleted."""
         self._quota_steps.clear()
         self._quota_peaks = None
 

@@ -436,6 +436,17 @@ def test_cached_quota_peaks_equal_a_sum_at_every_start():
             assert peaks[row, slot] == max(sums)
 
 
+def test_a_deleted_quota_leaves_no_peak_behind():
+    replicas = Replicas()
+    window = reserve("old", cpu=6, start_ms=HOUR_MS, duration_ms=HOUR_MS)
+    made = replicas.ask(
+        [quota("old"), host(0, cpu=99), window, reserve(cpu=1, start_ms=HOUR_MS, duration_ms=1)]
+    )
+    cancel = commands.CancelReservation(made.outcomes[2].subject)
+    applied = replicas.ask([cancel, commands.DeleteQuota("old")])
+    assert [outcome.status for outcome in applied.outcomes] == [DONE, DONE]
+
+
 def test_stale_caches_are_reported():
     replicas = Replicas()
     book_all(replicas, 2)
