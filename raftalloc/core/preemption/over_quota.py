@@ -19,6 +19,7 @@ from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import Event
 from raftalloc.core.model.quota_spec import GRACE_MS, GRACE_UNSET, QuotaOverrun
 from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.model.saved_request import decode_saved_request
 from raftalloc.core.preemption.borrowers import BorrowerHeap, BorrowingOverlay
 from raftalloc.core.preemption.eligibility import (
     Gang,
@@ -123,8 +124,9 @@ def can_spare(state: State, allocation_row: int) -> bool:
     The rest of a gang that has already become too small is not spared.
     """
     if saved_request := state.allocations.get(allocation_row, "wish"):
-        gang = Gangs(state, column(state, "wish") == saved_request).of(allocation_row)
-        if gang is not None and len(gang.rows) < gang.minimum:
+        members = (column(state, "wish") == saved_request) & (column(state, "replaces") == 0)
+        minimum = decode_saved_request(state.strings.text(saved_request)).gang_min
+        if np.count_nonzero(members) < minimum:
             return False
     usage, overruns = _UsageOverlay(state), state.quotas.overruns
     chain = state.quotas.chain(state.allocations.get(allocation_row, "quota"))

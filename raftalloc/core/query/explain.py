@@ -177,12 +177,7 @@ def explain_queued(
 
 def _size_or_duration_blocker(state: State, demand: Demand, members: int, code: str) -> Blocker:
     """Explain a request of which one member fits now, but not all or not for the whole run."""
-    capacity = FreeCapacity(state)
-    capacity.planned_starts = None  # Ignore reservations.
-    placeable = len(place_gang(state, capacity, demand, members, 1, 0) or ())
-    if placeable == members and state.reservations.any_upcoming():
-        return Blocker(RESERVED, "", "", 1, 0)
-    fleet = state.fleet
+    fleet, capacity = state.fleet, FreeCapacity(state)
     providers = [row for row in fleet.providers() if fleet.is_ready[row]]
     for column, amount in demand.parts:
         is_on_node = (column, amount) in demand.node_parts
@@ -191,6 +186,10 @@ def _size_or_duration_blocker(state: State, demand: Demand, members: int, code: 
         if possible < members:
             requested, available = (min(amount * n, NUMBER_MAX) for n in (members, possible))
             return Blocker(code, "", state.kinds.names[column], requested, available)
+    capacity.planned_starts = None  # Ignore reservations.
+    placeable = len(place_gang(state, capacity, demand, members, 1, 0) or ())
+    if placeable == members and state.reservations.any_upcoming():
+        return Blocker(RESERVED, "", "", 1, 0)
     return Blocker(code, "count", "", members, placeable)
 
 
