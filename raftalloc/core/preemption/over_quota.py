@@ -19,8 +19,15 @@ from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import Event
 from raftalloc.core.model.quota_spec import GRACE_MS, GRACE_UNSET, QuotaOverrun
 from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.model.saved_request import decode_saved_request
 from raftalloc.core.preemption.borrowers import BorrowerHeap, BorrowingOverlay
-from raftalloc.core.preemption.eligibility import Gang, Gangs, column, hourly_victim_counts
+from raftalloc.core.preemption.eligibility import (
+    Gang,
+    Gangs,
+    column,
+    hourly_victim_counts,
+    with_other_half,
+)
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS, build_preempting_event
 from raftalloc.core.quota import burst
 from raftalloc.core.state.lending import NO_LIMIT, UNSET
@@ -73,6 +80,8 @@ class _UsageOverlay:
     def change(self, allocation_row: int, sign: int) -> None:
         """Remove an allocation (`sign` -1) or restore it (+1)."""
         work.spend(50)
+        if self._state.is_uncharged(allocation_row):
+            return
         quota = self._state.allocations.get(allocation_row, "quota")
         parts = [
             (kind, amount) for kind, amount, _ in self._state.allocations.parts(allocation_row)
@@ -115,8 +124,9 @@ def can_spare(state: State, allocation_row: int) -> bool:
     The rest of a gang that has already become too small is not spared.
     """
     if saved_request := state.allocations.get(allocation_row, "wish"):
-        gang = Gangs(state, column(state, "wish") == saved_request).of(allocation_row)
-        if gang is not None and len(gang.rows) < gang.minimum:
+        members = (column(state, "wish") == saved_request) & (column(state, "replaces") == 0)
+        minimum = decode_saved_request(state.strings.text(saved_request)).gang_min
+        if np.count_nonzero(members) < minimum:
             return False
     usage, overruns = _UsageOverlay(state), state.quotas.overruns
     chain = state.quotas.chain(state.allocations.get(allocation_row, "quota"))
@@ -167,6 +177,8 @@ def _select_victims(state: State, row: int) -> list[int]:
     needed += [
         each for unit in reversed(units.values()) for each in _keep_if_needed(usage, row, unit)
     ]
+    halves = {half: None for each in needed for half in with_other_half(state, each)}
+    needed = [each for each in halves if not allocations.get(each, "preempt_ms")]
     return sorted(needed, key=lambda each: allocations.get(each, "id"))
 
 
@@ -200,7 +212,7 @@ def _is_preemptible(state: State, allocation_row: int) -> bool:
     if (
         get(allocation_row, "protected")
         or get(allocation_row, "reservation_id")
-        or get(allocation_row, "replacement")
+        or (get(allocation_row, "replacement") and state.rules_version < RULES_2)
         or state.is_uncharged(allocation_row)
     ):
         return False
