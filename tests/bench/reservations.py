@@ -1,9 +1,11 @@
-"""What 4,000 future reservations add to the cost of a grant. Fails if a grant costs more than twice as much.
+"""What 100 pools and 4,000 future reservations add to the cost of a grant. Fails if it more than doubles.
 
 Two fleets of 1,000 nodes get the same requests, of 48 shapes, from 1,000 agents in a session. In one, nine nodes in ten
 have four or five reservations of 10 to 30% of their size, starting in 1 to 48 hours. Best fit fills those nodes up to
 their reservations, so most grants must pass over hundreds of them. After each round of grants, as many random
 allocations are released. The figures are processor time per grant, from the entry's bytes to those of its events.
+
+That fleet also defines 100 pools, of which 10 are elastic and 10, of one node each, are dedicated to another team.
 
 On a fleet so full that a reservation imposes an end on every grant, the ratios are reported but not checked: large
 batches cost two to three times as much there.
@@ -36,6 +38,8 @@ from raftalloc.core.model.commands import (
     SwitchRules,
 )
 from raftalloc.core.model.events import HOUR_MS
+from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.pools import SetPool
 from raftalloc.core.model.records import DONE, GRANTED, Outcome
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.state.root import State
@@ -50,6 +54,8 @@ if TYPE_CHECKING:
 NAME: Final = "reservations"
 NODES: Final = 1_000
 BOOKED_NODES: Final = 900
+POOLS: Final = 100
+DEDICATED: Final = 10
 RESERVATIONS: Final = 4_000
 RATIO_MAX: Final = 2.0
 TYPES: Final = 20
@@ -73,17 +79,19 @@ class Case:
     timed: bool = False
     gpus: bool = False
     imposed: bool = False
+    in_pools: bool = False
 
     @property
     def entry_sizes(self) -> tuple[int, ...]:
-        """GPU requests are never batched."""
-        return (1,) if self.gpus else tuple(ROUND_SIZES)
+        """Requests for GPUs or pools, and those of a dedicated pool's tenant, are never batched."""
+        return (1,) if self.gpus or self.in_pools else tuple(ROUND_SIZES)
 
 
 CASES: Final = (
     Case("with durations", 70, timed=True),
     Case("without durations", 70),
     Case("with GPUs", 70, gpus=True),
+    Case("naming a pool, as a tenant", 50, timed=True, in_pools=True),
     # No node has room indefinitely, so a reservation imposes an end on each grant.
     Case("with imposed ends", 85, imposed=True),
 )
@@ -99,10 +107,13 @@ def build_fleet(*, booked: bool) -> State:
     setup += [
         RegisterNode(
             f"n{at}", provider=False, capacity=capacity, devices=("G2",) * GPUS,
-            attributes=(("host", str(at)),),
+            attributes=(("host", str(at)), ("pool", _pool(at))),
         )
         for at in range(NODES)
     ]  # fmt: skip
+    for at in range(POOLS if booked else 0):
+        template = {"capacity": capacity, "max_nodes": 20} if at >= POOLS - 10 else {}
+        setup.append(SetPool(f"pool{at}", dedicated_to=("tenant",) * (at < DEDICATED), **template))
     for at in range(RESERVATIONS if booked else 0):
         percent, host = dice.choice(range(10, 31)), at * BOOKED_NODES // RESERVATIONS
         demand = (("cpu", CPU * percent // 100), ("gpu", 1000), ("memory", MEMORY * percent // 100))
@@ -120,18 +131,25 @@ def build_fleet(*, booked: bool) -> State:
     return state
 
 
+def _pool(node: int) -> str:
+    """Every tenth node has no reservations, so the dedicated pools take some of those."""
+    if node % 10 == 9 and node // 10 < DEDICATED:
+        return f"pool{node // 10}"
+    return f"pool{DEDICATED + node % (POOLS - DEDICATED)}"
+
+
 class Load:
     """A fleet under the steady load of one case."""
 
     def __init__(self, snapshot: bytes, case: Case) -> None:
         self._state, self._dice = entries.decode_state(snapshot), SeededDice(2)
         self._held: list[Release] = []
-        self._case = replace(case, gpus=False)
+        self._case = replace(case, gpus=False, in_pools=False)
         self._session = _enter(self._state, [OpenSession()])[0][0].subject
         mean_cpu = sum(dict(shape)["cpu"] for shape in SHAPES) // len(SHAPES)
         for _ in range(NODES * CPU * case.percent_full // 100 // mean_cpu // 100):
             self._grant(100)
-        if case.gpus or case.imposed:
+        if case.gpus or case.imposed or case.in_pools:
             self._case, self._held = case, []  # The allocations so far stay.
         for _ in range(4 if case.gpus else 0):
             self._grant(100)
@@ -164,7 +182,11 @@ class Load:
         duration_ms = dice.choice(range(60_000, 72 * HOUR_MS)) if case.timed else 0
         agent_type = f"type{dice.choice(range(TYPES))}"
         agent_id = f"{agent_type}_{dice.choice(range(50))}"
-        return Allocate(agent_id, agent_type, "flow", MEDIUM, demand, duration_ms=duration_ms)
+        request = Allocate(agent_id, agent_type, "flow", MEDIUM, demand, duration_ms=duration_ms)
+        if case.in_pools:
+            terms = PlacementSpec(f"pool{dice.choice(range(POOLS))}")
+            return replace(request, agent_type="tenant", terms=terms)
+        return request
 
 
 def _enter(
