@@ -41,7 +41,7 @@ class Simulation:
             provider("db", db_connections=4),
             *self.pick([], [node("fixed", cpu=2000)]),
         )
-        self.is_reliable = seed % 2 == 0
+        self.is_reliable, self.reserving = seed % 2 == 0, self.pick(0.3, 0.9)
         self.ordered, self.booting, self.managed = set(), {}, {}
         self.last_used_ms, self.checked = {}, 0
 
@@ -54,10 +54,11 @@ class Simulation:
         if agent == "b":
             resources |= self.pick({}, {"gpu": self.pick(400, 1000)})
         name = "gpu" if "gpu" in resources else "cpu"
-        if self.random.random() < 0.3:
-            start_ms = now_ms + self.pick(STARTUP + STEP, 20 * STEP)
+        if self.random.random() < self.reserving:
+            start_ms = now_ms + self.pick(5, 20, 24, 28) * STEP
             window = {"start_ms": start_ms, "duration_ms": self.pick(2, 8) * STEP}
-            return reserve(agent, pool=name, nodes=self.pick(1, 2), **window, **resources)
+            terms = {"nodes": self.pick(1, 1, 2), "priority": self.pick(*commands.PRIORITIES)}
+            return reserve(agent, pool=name, **terms, **window, **resources)
         count, gang = self.pick(1, 2, 3), self.pick(False, True)
         layout = self.pick(0, 0, GANG_STRICT_PACK, GANG_STRICT_SPREAD) if gang else 0
         if layout:  # Such a gang may queue although no fleet could hold it, so keep it possible.
