@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterable
 from dataclasses import fields, replace
 
 from raftalloc.core.decide.allocations import Decision, build_ended_event
-from raftalloc.core.decide.guarantees import check_supplier
+from raftalloc.core.decide.guarantees import check_supplier, serve_awaiting
 from raftalloc.core.decide.migration import start_drain
 from raftalloc.core.decide.reservations import relocate_reservation
 from raftalloc.core.model import rejections
@@ -109,6 +109,7 @@ def register_node(state: State, command: RegisterNode) -> Decision:
     managed = state.pools.managed.get(command.node_id)
     if managed is not None and managed.stage == ORDERED:
         yield replace(managed, stage=ACTIVE, deadline_ms=0)
+        yield from serve_awaiting(state, managed.pool)
     if existing is None and state.pools.is_retired(command.node_id):
         yield NodeStateChanged(command.node_id, DRAINING)  # Its machine is about to be deleted.
     if row >= 0 and state.fleet.states[row] == LOST:

@@ -61,6 +61,22 @@ def check_supplier(state: State, node_id: str, reason: str = "") -> Events:
         yield from _preempt(state, reservation)
 
 
+def serve_awaiting(state: State, pool: str) -> Events:
+    """Offer an ordered node to the reservations that wait for its pool, earliest start first.
+
+    A later one has time for another order, so it must not take the node whatever its priority.
+    """
+    at_risk = map(state.reservations.by_id.__getitem__, state.reservations.at_risk)
+    awaiting = [
+        each
+        for each in work.counted(at_risk, 2)
+        if each.event.pool == pool and not each.event.node_id
+    ]
+    awaiting.sort(key=lambda each: (each.event.start_ms, each.rank()))
+    for reservation in work.counted(awaiting):
+        yield from check_reservation(state, reservation)
+
+
 def check_reservation(state: State, reservation: Reservation) -> Events:
     """Retry or verify a reservation's placement, notify its victims, and set its timer."""
     reservation_id = reservation.event.reservation_id

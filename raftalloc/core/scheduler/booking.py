@@ -253,8 +253,9 @@ class Planner:
         packer = TemplatePacker(state, pool, growth_left(state, pool))
         for reservation, other, members in missing_nodes(state):
             overlaps = reservation.event.start_ms < end_ms and start_ms < reservation.until_ms
-            if overlaps and reservation.event.pool == pool.name:
-                packer.add(other, members, apart=True)
+            is_rival = overlaps and reservation.event.pool == pool.name
+            if is_rival and packer.add(other, members, apart=True) < members:
+                return []  # The room that the packing leaves may be theirs.
         slots: list[Slot] = []
         for _ in range(packer.add(demand, count, apart=True)):
             suppliers = reserve_providers(state, capacity, demand)

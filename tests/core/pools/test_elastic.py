@@ -187,6 +187,20 @@ def test_a_reservation_gets_its_nodes_one_startup_time_ahead():
     assert cluster.placed() == []
 
 
+def test_a_new_node_goes_to_the_reservation_that_starts_first():
+    cluster = PoolCluster(elastic("p"), tomorrow(priority=commands.CRITICAL))
+    soon = cluster.run(reserve(cpu=4000, pool="p", start_ms=STARTUP, duration_ms=DAY))
+    assert cluster.scale("p") == 1
+    assert cluster.values(events.ReservationMoved, "reservation_id") == [soon.subject]
+
+
+def test_growth_is_not_promised_twice():
+    cluster = PoolCluster(elastic("p", max_nodes=1))
+    cluster.run(reserve(cpu=2000, pool="p", start_ms=DAY + HOUR, duration_ms=HOUR), tomorrow())
+    across_both = reserve(cpu=1000, pool="p", start_ms=DAY, duration_ms=2 * HOUR)
+    assert code_of(cluster.run(across_both)) == "NO_CAPACITY"
+
+
 def test_a_distant_reservation_does_not_keep_an_idle_node():
     cluster, _ = idle_cluster(max_nodes=1)
     cluster.run(tomorrow())
