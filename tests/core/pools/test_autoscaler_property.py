@@ -20,7 +20,6 @@ from raftalloc.core.query import pools as pool_views
 from tests.core.support.commands import node, provider, quota, reserve
 from tests.core.support.pool_cluster import PoolCluster, elastic, machine, on, waiting
 from tests.core.support.timed_cluster import MINUTE
-from tests.marks import slow_after_first
 
 STEP = MINUTE
 STARTUP = COOLDOWN = 4 * STEP
@@ -158,7 +157,8 @@ def walk(seed, steps):
     return Counter(map(type, cluster.log))
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(4)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
 def test_all_work_is_served_within_the_maximum_and_the_pools_return_to_their_minimum(seed):
     counts = walk(seed, 12)
     assert counts[events.Granted]
