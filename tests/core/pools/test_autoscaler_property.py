@@ -20,7 +20,6 @@ from raftalloc.core.query import pools as pool_views
 from tests.core.support.commands import node, provider, quota, reserve
 from tests.core.support.pool_cluster import PoolCluster, elastic, machine, on, waiting
 from tests.core.support.timed_cluster import MINUTE
-from tests.marks import slow_after_first
 
 STEP = MINUTE
 STARTUP = COOLDOWN = 4 * STEP
@@ -41,7 +40,7 @@ class Simulation:
             provider("db", db_connections=4),
             *self.pick([], [node("fixed", cpu=2000)]),
         )
-        self.is_reliable = seed % 2 == 0
+        self.is_reliable, self.reserving = seed % 2 == 0, self.pick(0.3, 0.9)
         self.ordered, self.booting, self.managed = set(), {}, {}
         self.last_used_ms, self.checked = {}, 0
 
@@ -54,10 +53,11 @@ class Simulation:
         if agent == "b":
             resources |= self.pick({}, {"gpu": self.pick(400, 1000)})
         name = "gpu" if "gpu" in resources else "cpu"
-        if self.random.random() < 0.3:
-            start_ms = now_ms + self.pick(STARTUP + STEP, 20 * STEP)
+        if self.random.random() < self.reserving:
+            start_ms = now_ms + self.pick(5, 20, 24, 28) * STEP
             window = {"start_ms": start_ms, "duration_ms": self.pick(2, 8) * STEP}
-            return reserve(agent, pool=name, nodes=self.pick(1, 2), **window, **resources)
+            terms = {"nodes": self.pick(1, 1, 2), "priority": self.pick(*commands.PRIORITIES)}
+            return reserve(agent, pool=name, **terms, **window, **resources)
         count, gang = self.pick(1, 2, 3), self.pick(False, True)
         layout = self.pick(0, 0, GANG_STRICT_PACK, GANG_STRICT_SPREAD) if gang else 0
         if layout:  # Such a gang may queue although no fleet could hold it, so keep it possible.
@@ -157,7 +157,8 @@ def walk(seed, steps):
     return Counter(map(type, cluster.log))
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(4)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
 def test_all_work_is_served_within_the_maximum_and_the_pools_return_to_their_minimum(seed):
     counts = walk(seed, 12)
     assert counts[events.Granted]
