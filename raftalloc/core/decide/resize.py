@@ -4,17 +4,20 @@ The allocation keeps its node, providers, fencing token, end time and the device
 Decreases are freed immediately. Increases must be within quota and free until the end time, net of
 reservations and planned starts. Added devices must match the models already held. On a throttled
 node, only critical allocations may take more node resources.
+
+A draw from a shared reservation, which its agent did not ask for, grows within that reservation.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
+from dataclasses import replace
 
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import Decision, find_owned_allocation, to_queued
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CRITICAL, FIRST_FIT, Allocate, Origin, Resize
-from raftalloc.core.model.events import READY, Event, Resized
+from raftalloc.core.model.events import READY, Event, Queued, Resized
 from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector, kind_scope
 from raftalloc.core.model.records import DONE, Outcome
@@ -28,9 +31,16 @@ from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.scheduler import backfill, planned_quota
+from raftalloc.core.scheduler.feasibility import compile_request
+from raftalloc.core.scheduler.from_reservation import (
+    check_growth,
+    free_device_units,
+    is_left_behind,
+)
 from raftalloc.core.scheduler.held import held_rejection
 from raftalloc.core.scheduler.ordering import ProtectedStarts
 from raftalloc.core.scheduler.rejections import quota_rejection, throttled_rejection
+from raftalloc.core.scheduler.sharing import check_turn
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.planned_starts import PlannedStarts
 from raftalloc.core.state.quotas import NO_LIMIT
@@ -46,10 +56,11 @@ def resize(state: State, command: Resize, origin: Origin) -> Decision:
     )
     if isinstance(row, Rejection):
         return row
-    blocked = _check_resizable(state, row, command.demand) or _check_quotas(
-        state, row, command.demand
-    )
-    if blocked is not None:
+    if blocked := _check_resizable(state, row, command.demand):
+        return blocked
+    if state.allocations.get(row, "reservation_id"):
+        return (yield from _resize_draw(state, row, command))
+    if blocked := _check_quotas(state, row, command.demand):
         return blocked
     capacity = FreeCapacity(state)
     if state.rules_version < RULES_2:
@@ -69,6 +80,46 @@ def resize(state: State, command: Resize, origin: Origin) -> Decision:
     return Outcome(DONE, command.allocation_id, 1, command.token)
 
 
+def _resize_draw(state: State, row: int, command: Resize) -> Decision:
+    """Resize a draw from a shared reservation, on the suppliers and GPUs that are reserved."""
+    reservation = state.reservations.by_id[state.allocations.get(row, "reservation_id")]
+    if growth := _increases(state, row, command.demand):
+        ends_ms = state.allocations.get(row, "ends_ms")
+        queued = replace(
+            _as_request(state, row, growth),
+            reservation_id=reservation.group_id,
+            duration_ms=max(ends_ms - state.now_ms, 0),
+        )
+        demand = compile_request(state, queued)
+        assert isinstance(demand, Demand), "a resize has an unknown resource kind"
+        rejection = check_growth(state, reservation, queued, demand)
+        if rejection := rejection or check_turn(state, reservation, queued):
+            return rejection
+    gpu = dict(command.demand).get(GPU, 0)
+    free = free_device_units(state, reservation, reservation.devices).clip(min=0)
+    devices = _choose_among_devices(state, free, row, gpu) if gpu else ()
+    if devices is None:
+        numbers = (("asked.gpu", gpu), ("free_most.gpu", int(free.max(initial=0))))
+        return Rejection(rejections.NO_CAPACITY, "gpu_models", GPU, numbers)
+    if command.demand != _current_resources(state, row):
+        suppliers = tuple(reservation.supplier(kind) for kind, _ in command.demand)
+        yield _build_resized_event(state, row, command.demand, suppliers, devices)
+    return Outcome(DONE, command.allocation_id, 1, command.token)
+
+
+def _as_request(state: State, row: int, growth: Iterable[tuple[int, int]]) -> Queued:
+    """Return a new request of an allocation's agent for its `(column, increase)` pairs."""
+    get, text = state.allocations.get, state.strings.text
+    request = Allocate(
+        agent_id=text(get(row, "agent")),
+        agent_type=text(get(row, "agent_type")),
+        workflow_id="",
+        priority=get(row, "priority"),
+        demand=state.kinds.vector(dict(growth)),
+    )
+    return to_queued(state, request, Origin())
+
+
 def _yield_to_queue(
     state: State, capacity: FreeCapacity, row: int, demand: Vector
 ) -> Generator[Event, None, Rejection | None]:
@@ -76,19 +127,12 @@ def _yield_to_queue(
     growth = tuple(_increases(state, row, demand))
     if not (growth and state.queue.requests and _fits(state, capacity, row, demand)):
         return None
-    get, text = state.allocations.get, state.strings.text
-    agent, agent_type = text(get(row, "agent")), text(get(row, "agent_type"))
-    request = Allocate(
-        agent_id=agent,
-        agent_type=agent_type,
-        workflow_id="",
-        priority=get(row, "priority"),
-        demand=state.kinds.vector(dict(growth)),
-    )
-    queued = to_queued(state, request, Origin())
+    queued = _as_request(state, row, growth)
     yield from backfill.plan_starts_ahead(state, queued)
     protected = ProtectedStarts(state, queued)
-    charge = Charge(agent_type, agent, growth, 1, get(row, "ends_ms"))
+    charge = Charge(
+        queued.agent_type, queued.agent_id, growth, 1, state.allocations.get(row, "ends_ms")
+    )
     conflict = planned_quota.find_conflict(
         state, charge, protected.without_claims(), is_resize=True
     )
@@ -137,7 +181,8 @@ def _check_resizable(state: State, row: int, demand: Vector) -> Rejection | None
     for kind, _ in demand:
         if state.kinds.column(kind) < 0:
             return Rejection(rejections.UNKNOWN_KIND, f"resources.{kind}", kind)
-    if allocations.get(row, "reservation_id"):
+    reservation = state.reservations.by_id.get(allocations.get(row, "reservation_id"))
+    if reservation and (not reservation.event.shared_with or is_left_behind(state, row)):
         return Rejection(rejections.NOT_RESIZABLE, "reservation_id", subject)
     if allocations.get(row, "preempt_ms"):
         return Rejection(rejections.NOT_RESIZABLE, "preempt_ms", subject)
@@ -259,9 +304,15 @@ def _choose_devices(state: State, capacity: FreeCapacity, row: int, gpu: int) ->
         return ()
     allocations, node = state.allocations, state.allocations.get(row, "node")
     free = free_until(state, capacity, node, allocations.get(row, "ends_ms"))[1].copy()
-    held = allocations.devices(row)
     if state.rules_version >= RULES_2:
         free = free.clip(min=0)  # A hold on its devices does not take them from the allocation.
+    return _choose_among_devices(state, free, row, gpu)
+
+
+def _choose_among_devices(state: State, free: Column, row: int, gpu: int) -> Devices | None:
+    """Select from the units in `free`, to which this adds the allocation's own."""
+    allocations, node = state.allocations, state.allocations.get(row, "node")
+    held = allocations.devices(row)
     for device in held:
         free[device] += allocations.get(row, "device_amount")
     candidates = _candidate_devices(state, node, held)

@@ -126,6 +126,9 @@ def evolve(state: State, event: Event) -> None:
             apply_renewed(state, event)
         case Resized():
             apply_resized(state, event)
+            row = state.allocations.row(event.allocation_id)
+            if reservation_id := state.allocations.get(row, "reservation_id"):
+                reservations.on_draws_changed(state, reservation_id)
         case Queued():
             _apply_queued(state, event)
         case Withdrawn():

@@ -28,6 +28,7 @@ from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.quota import checks, commitments
 from raftalloc.core.scheduler.feasibility import required_members
 from raftalloc.core.scheduler.rejections import constraint_rejection
+from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.reservations import SERVING_STATES, Group, Reservation
 from raftalloc.core.state.root import State
 
@@ -186,19 +187,37 @@ def _check_draw(
     if not reservation.open:
         window = (("start_ms", reservation.event.start_ms), ("end_ms", reservation.event.end_ms))
         return Rejection(rejections.RESERVATION_NOT_OPEN, "reservation_id", subject, window)
+    return (
+        _check_remaining(reservation, queued)
+        or _check_available(state, reservation, demand, queued.count)
+        or _check_rows(state, reservation, demand, queued.count)
+        or check_draw_quota(state, reservation, queued, demand, queued.count)
+    )
+
+
+def check_growth(
+    state: State, reservation: Reservation, growth: Queued, demand: Demand
+) -> Rejection | None:
+    """Return a rejection unless a reservation can add amounts to a draw. Devices are not checked."""
+    return (
+        _check_remaining(reservation, growth)
+        or _check_available(state, reservation, demand, 1)
+        or _check_suppliers(state, reservation, demand)
+        or _check_agent_limits(state, reservation, growth, demand)
+        or _check_rate_budgets(state, reservation, growth, demand)
+    )
+
+
+def _check_remaining(reservation: Reservation, queued: Queued) -> Rejection | None:
     for kind, amount in queued.demand:
         remaining = reservation.remaining.get(kind, 0)
         if remaining < amount * queued.count:
-            requested = min(amount * queued.count, NUMBER_MAX)
+            requested, subject = min(amount * queued.count, NUMBER_MAX), str(queued.reservation_id)
             numbers = ((f"asked.{kind}", requested), (f"left.{kind}", remaining))
             return Rejection(
                 rejections.RESERVATION_EXHAUSTED, f"resources.{kind}", subject, numbers
             )
-    return (
-        _check_available(state, reservation, demand, queued.count)
-        or _check_rows(state, reservation, demand, queued.count)
-        or check_draw_quota(state, reservation, queued, demand, queued.count)
-    )
+    return None
 
 
 def is_left_behind(state: State, row: int) -> bool:
@@ -264,7 +283,8 @@ def _check_agent_limits(
         return None
     charge = checks.Charge(booking.agent_type, queued.agent_id, demand.parts, queued.count, 0)
     chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
-    shortfall = next(checks.check_agent_limits(state, charge, chain), None)
+    shortfalls = checks.check_agent_limits(state, charge, chain)
+    shortfall = next((each for each in shortfalls if each.rule == checks.AGENT), None)
     return checks.to_rejection(state, shortfall) if shortfall else None
 
 
@@ -347,10 +367,16 @@ def _choose_reserved_devices(
     """Select one member's devices from the reservation's remaining units."""
     if not demand.gpu:
         return ()
+    models = state.fleet.model_mask(demand.models)[state.fleet.row(reservation.event.node_id)]
+    return choose_devices(free_device_units(state, reservation, remaining), models, demand.gpu)
+
+
+def free_device_units(state: State, reservation: Reservation, remaining: dict[int, int]) -> Column:
+    """Return how much of the `remaining` units on each GPU of a reservation's node can be drawn."""
     row = state.fleet.row(reservation.event.node_id)
-    free = np.zeros_like(state.fleet.device_free[row])
+    free: Column = np.zeros_like(state.fleet.device_free[row])
     for device, amount in remaining.items():
         # Preempted allocations may still be using the device.
         vacant = DEVICE_UNITS - state.fleet.device_used.item(row, device)
         free[device] = amount - max(0, reservation.devices[device] - vacant)
-    return choose_devices(free, state.fleet.model_mask(demand.models)[row], demand.gpu)
+    return free

@@ -25,7 +25,7 @@ from raftalloc.core.scheduler.from_reservation import (
 )
 from raftalloc.core.scheduler.sharing_order import Turns, WaitingMembers
 from raftalloc.core.state.queue import PendingRequest
-from raftalloc.core.state.reservations import DISTANT_MS, Group
+from raftalloc.core.state.reservations import DISTANT_MS, Group, Reservation
 from raftalloc.core.state.root import State
 
 Option = tuple[int, Queued, Demand]
@@ -80,17 +80,19 @@ def draw_new(
 def plan_named_draw(state: State, queued: Queued, demand: Demand) -> list[int] | Rejection:
     """Plan a request that names a reservation. Naming a shared one does not pass other members."""
     planned = plan_draw(state, queued, demand)
-    if isinstance(planned, Rejection) or not state.shares_reservation(queued.agent_type):
+    if isinstance(planned, Rejection):
         return planned
-    group, tenants = (
-        state.reservations.find_group(planned[0]),
-        state.tenant_names(queued.agent_type),
-    )
-    assert group is not None, "a planned draw has no reservation"
-    is_member = any(name in group.first.event.shared_with for name in tenants)
-    if is_member and (request_id := _kept_for(state, group, WaitingMembers(state), queued)):
-        return Rejection(NO_CAPACITY, HELD_FOR, "", (("request", request_id),))
-    return planned
+    return check_turn(state, state.reservations.by_id[planned[0]], queued) or planned
+
+
+def check_turn(state: State, reservation: Reservation, queued: Queued) -> Rejection | None:
+    """Return a rejection if a member asks for capacity that is kept for a waiting request."""
+    shared_with = reservation.event.shared_with
+    if not (shared_with and any(n in shared_with for n in state.tenant_names(queued.agent_type))):
+        return None
+    group = state.reservations.groups[reservation.group_id]
+    request_id = _kept_for(state, group, WaitingMembers(state), queued)
+    return Rejection(NO_CAPACITY, HELD_FOR, "", (("request", request_id),)) if request_id else None
 
 
 def serve_pending(state: State) -> Generator[Event, None, None]:

@@ -35,6 +35,7 @@ def booked_start(cluster, command):
     ],
     ids=["cpu", "gpu", "provider", "booking", "quota", "agent limit", "own open reservation"],
 )
+@pytest.mark.slow
 def test_the_rejection_names_the_window_that_earliest_books(obstacle):
     cluster = TimedCluster(*FLEET, *obstacle)
     stored = cluster.run(WANTED).rejection

@@ -42,6 +42,7 @@ def test_occurrences_do_not_add_up_against_a_limit(limit):
     assert cluster.values(ReservationMade, "start_ms") == [DAY, 2 * DAY, 3 * DAY]
 
 
+@pytest.mark.slow
 def test_a_conflict_is_reported_once_ahead_of_time_and_booked_when_it_ends():
     cluster = TimedCluster(N1, daily(cpu=8), reserve(start_ms=DAY, duration_ms=MINUTE, cpu=1))
     cluster.run(ExtendSeries(1, (DAY, 2 * DAY)))

@@ -5,12 +5,20 @@ from collections import Counter
 import pytest
 
 from raftalloc.core.model import commands, rejections
-from raftalloc.core.model.commands import HIGH, LOW, LOWER_PRIORITY, Drain, SetQueue, SetQuota
-from raftalloc.core.model.events import Granted, Withdrawn
+from raftalloc.core.model.commands import (
+    HIGH,
+    LOW,
+    LOWER_PRIORITY,
+    Drain,
+    Resize,
+    SetQueue,
+    SetQuota,
+)
+from raftalloc.core.model.events import Granted, Resized, Withdrawn
 from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD, Alternative, PlacementSpec
 from raftalloc.core.model.records import FITS_NOW, GRANTED, MUST_WAIT, QUEUED
 from raftalloc.core.query.explain import explain, explain_pending
-from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve
+from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve, vector
 from tests.core.support.timed_cluster import DAY, HOUR, MINUTE, TimedCluster, quota_with
 
 N1, N2 = node("n1", cpu=8), node("n2", cpu=8)
@@ -164,6 +172,7 @@ def test_nothing_is_kept_for_a_request_that_the_reservation_can_never_serve(sett
     assert cluster.run(allocate(cpu=1)).status == GRANTED
 
 
+@pytest.mark.slow
 def test_requests_that_do_not_suit_the_reservation_hide_none_that_does():
     elsewhere = (commands.Constraint("zone", commands.IN, ("eu",)),)
     fleet = node("n1", cpu=20), node("n2", cpu=20, attributes=(("zone", "eu"),))
@@ -182,6 +191,28 @@ def test_members_start_as_soon_as_a_victim_leaves():
     cluster = TimedCluster(*setup, shared(), waiting("a", 8, priority=LOW))
     cluster.release(1)
     assert holdings(cluster) == {"a": 1}
+
+
+def test_a_draw_is_resized_within_the_reservation():
+    cluster = TimedCluster(node("n1", ("A",) * 3, cpu=16), shared(gpu=2000))
+    drawn = cluster.run(allocate(cpu=2, gpu=500))
+
+    def resize(**amounts):
+        return cluster.run(Resize(drawn.subject, drawn.token, "a", vector(amounts)))
+
+    assert code_of(resize(cpu=9)) == code_of(resize(cpu=2, gpu=3000)) == "RESERVATION_EXHAUSTED"
+    resize(cpu=8, gpu=2000)
+    cluster.run(allocate("other", cpu=8), waiting("b", 4, count=2))
+    resize(cpu=2)
+    assert cluster.values(Resized, "devices") == [(("0", 1000), ("1", 1000)), ()]
+    assert holdings(cluster) == {"a": 1, "other": 1, "b": 1}
+
+
+def test_a_draw_does_not_grow_into_capacity_that_is_kept_for_another_member():
+    cluster = TimedCluster(N1, shared())
+    drawn = cluster.run(allocate(cpu=4))
+    outcome = cluster.run(waiting("b", 8), Resize(2, drawn.token, "a", vector({"cpu": 5})))
+    assert outcome.rejection.number("request") == 3
 
 
 def test_draws_follow_the_reservation_off_a_drained_node():

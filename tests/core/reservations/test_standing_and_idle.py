@@ -1,5 +1,7 @@
 """Reservations without an end, and the release of unused ones."""
 
+import pytest
+
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import (
     CRITICAL,
@@ -53,6 +55,7 @@ def test_it_keeps_capacity_and_quota_from_every_later_window():
     assert cluster.run(allocate(cpu=1, duration_ms=HOUR)).status == GRANTED
 
 
+@pytest.mark.slow
 def test_it_preempts_and_is_never_preempted():
     cluster = TimedCluster(N1, SetQueue(preemption=LOWER_PRIORITY), allocate(cpu=8, priority=LOW))
     draw = allocate(cpu=8, priority=LOW, reservation_id=cluster.run(standing()).subject)

@@ -122,6 +122,7 @@ def test_a_workflow_that_still_waits_has_not_ended():
     assert fired(cluster) == [4]
 
 
+@pytest.mark.slow
 def test_neither_requeueing_nor_migration_ends_a_workflow():
     cluster = TimedCluster(N1, SetQueue(preemption=LOWER_PRIORITY, grace_ms=1000, min_run_ms=0))
     cluster.run(conditional(ON_WORKFLOW_END), step(cpu=8, priority=LOW, requeue=True, wait_ms=HOUR))

@@ -14,6 +14,7 @@ from raftalloc.core.model.commands import (
     MarkReturned,
     Migrate,
     RemoveNode,
+    Resize,
     SetQueue,
     TakeLead,
     Terminate,
@@ -22,7 +23,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD, Alternative, PlacementSpec
 from raftalloc.core.model.quota_spec import Budget
 from raftalloc.core.model.reservation_templates import TRIGGER_NAMES, ExtendSeries, FireTrigger
-from tests.core.support.commands import allocate, node, provider, quota, reserve
+from tests.core.support.commands import allocate, node, provider, quota, reserve, vector
 from tests.core.support.plain_cluster import PlainCluster
 from tests.core.support.timed_cluster import MINUTE, quota_with
 from tests.simulation.rng import Dice
@@ -111,6 +112,12 @@ def random_extension(rng, template, now_ms):
     return ExtendSeries(template.event.reservation_id, tuple(starts))
 
 
+def random_resize(rng, state, row):
+    get = state.allocations.get
+    agent_id, demand = state.strings.text(get(row, "agent")), vector(random_demand(rng))
+    return Resize(get(row, "id"), get(row, "token"), agent_id, demand)
+
+
 def random_command(rng, state, now_ms):
     name, live = rng.choice(NODES + PROVIDERS), rng.choice([0, *state.allocations.rows])
     known = [0, *state.reservations.by_id, *state.templates.by_id]
@@ -134,6 +141,8 @@ def random_command(rng, state, now_ms):
         CancelReservation(rng.choice(known)),
         replace(random_request(rng), reservation_id=rng.choice(known), wait_ms=0, requeue=False),
     ]
+    if live:
+        choices += [random_resize(rng, state, state.allocations.row(live))] * 2
     series = [each for each in state.templates.by_id.values() if each.event.cron]
     if series:
         choices += [random_extension(rng, rng.choice(series), now_ms)] * 2
