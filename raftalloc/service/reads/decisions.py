@@ -114,6 +114,7 @@ def _explain_admission(
         request = to_queued(state, envelope.command, envelope.origin)
     if request is None:
         return None
+    is_gang = request.gang
     if isinstance(event, Granted):
         # Earlier members have already started, so explain only the next one.
         request = replace(request, count=1, gang=False)
@@ -121,6 +122,9 @@ def _explain_admission(
             return _explain_draw(state, event, request)
         _hide_shared_reservations(state)
     explanation = explain_queued(state, request)
+    if isinstance(event, Granted) and is_gang and explanation.verdict != FITS_NOW:
+        # The gang was placed as a whole, under a claim that its first member has used up.
+        return Decision(event, request, _as_granted(state, event), BlockerSets((), ()))
     result = Decision(event, request, explanation, find_blocker_sets(state, request))
     return _with_runner_up(state, result, lambda: explain_queued(state, request).chosen, None)
 
@@ -128,10 +132,13 @@ def _explain_admission(
 def _explain_draw(state: State, event: Granted, request: Queued) -> Decision:
     """Explain a grant from a named or shared reservation, which needed no search of the fleet."""
     group_id = state.reservations.by_id[event.reservation_id].group_id
+    fits = replace(_as_granted(state, event), reservation_id=group_id)
+    return Decision(event, replace(request, reservation_id=group_id), fits, BlockerSets((), ()))
+
+
+def _as_granted(state: State, event: Granted) -> Explanation:
     node_id, nodes = event.node_id, state.fleet.node_count
-    fits = Explanation(FITS_NOW, (), nodes, (), int(bool(node_id)), node_id, 0, event.alternative)
-    request = replace(request, reservation_id=group_id)
-    return Decision(event, request, replace(fits, reservation_id=group_id), BlockerSets((), ()))
+    return Explanation(FITS_NOW, (), nodes, (), int(bool(node_id)), node_id, 0, event.alternative)
 
 
 def _hide_shared_reservations(state: State) -> None:

@@ -5,7 +5,7 @@ import pytest
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import LOW, LOWER_PRIORITY, SetQueue
+from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, LOWER_PRIORITY, SetQueue
 from raftalloc.core.model.events import Granted, Preempting, Queued
 from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.pools import PREEMPT, MoveNodes, SetPool
@@ -16,7 +16,6 @@ from tests.core.support import reservation_walk
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.plain_cluster import PlainCluster
 from tests.core.support.timed_cluster import HOUR
-from tests.marks import slow_after_first
 
 IN_POOL = node("n1", cpu=8, attributes=(("pool", "p"),))
 SHARED = reserve("owner", start_ms=0, duration_ms=0, cpu=4, shared_with=("a",))
@@ -72,6 +71,17 @@ def test_the_victim_of_a_pool_move_is_told_which_pool_excludes_it(dedicated_to, 
     assert [(each.code, each.subject) for each in found.explanation.blockers] == [expected]
 
 
+def test_every_member_of_a_gang_that_preempted_is_explained_as_fitting():
+    settings = SetQueue(preemption=LOWER_PRIORITY, min_run_ms=0, ageing_ms=5000)
+    cluster = PlainCluster(node("n1", cpu=10), settings)
+    cluster.run(allocate("b", cpu=8, priority=LOW), allocate("d", cpu=2, priority=CRITICAL))
+    cluster.run(allocate("c", cpu=10, priority=CRITICAL, wait_ms=2 * HOUR, duration_ms=HOUR))
+    cluster.run(allocate(cpu=4, count=2, gang=True, priority=HIGH, wait_ms=HOUR))
+    cluster.advance_to(90_000)
+    found = [each for each in decisions(cluster, Granted) if each.event.agent_id == "a"]
+    assert [each.explanation.verdict for each in found] == [FITS_NOW] * 2
+
+
 def check_walk(seed):
     found = decisions(reservation_walk.walk(seed, 60), Granted | Queued | Preempting)
     assert found
@@ -81,6 +91,7 @@ def check_walk(seed):
             assert bool(each.request.reservation_id) == bool(each.event.reservation_id)
 
 
-@pytest.mark.parametrize("seed", slow_after_first([0, 1, 2]))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_every_decision_of_a_random_history_can_be_explained(seed):
     check_walk(seed)
