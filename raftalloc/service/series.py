@@ -49,7 +49,12 @@ def extension(state: State, template: Template, now_ms: int) -> ExtendSeries | N
     room = AHEAD_MAX - len(_starts_ahead(state, template, now_ms))
     later = cron.starts_after(event.cron, event.timezone, next_ms - 1)
     starts = tuple(takewhile(lambda start_ms: start_ms <= until_ms, islice(later, max(room, 0))))
-    return ExtendSeries(event.reservation_id, starts) if starts else None
+    if not starts:
+        return None
+    # After a long outage, the core reports the first missed occurrence on behalf of the rest.
+    first_ms = _first_after(event.cron, event.timezone, template.through_ms or next_ms - 1)
+    missed = (first_ms,) if first_ms < next_ms else ()
+    return ExtendSeries(event.reservation_id, missed + starts)
 
 
 def _starts_ahead(state: State, template: Template, now_ms: int) -> list[int]:

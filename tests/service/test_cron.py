@@ -6,6 +6,7 @@ from itertools import islice
 import pytest
 
 from raftalloc.core.model.events import ReservationMade
+from raftalloc.core.model.reservation_templates import ReservationNotBooked
 from raftalloc.errors import InvalidRequest
 from raftalloc.service import cron, series
 from tests.core.support.commands import node, reserve
@@ -95,9 +96,10 @@ def test_horizon(schedule, booked):
     assert len(series_cluster(schedule).values(ReservationMade, "start_ms")) == booked
 
 
-def test_after_an_outage_only_the_current_and_future_occurrences_are_booked():
+def test_after_an_outage_a_missed_occurrence_is_reported_and_the_rest_are_booked():
     cluster = series_cluster("0 0 1 * *")
     cluster.now_ms = (31 + 28 + 31) * DAY + 1000
     cluster.run(*series.due_extensions(cluster.state, cluster.now_ms))
     extend(cluster)
     assert cluster.values(ReservationMade, "end_ms") == [n * DAY + MINUTE for n in (31, 90, 120)]
+    assert cluster.values(ReservationNotBooked, "start_ms") == [59 * DAY]

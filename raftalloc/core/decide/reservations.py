@@ -33,9 +33,9 @@ from raftalloc.core.placement.reservations import (
 )
 from raftalloc.core.preemption.for_reservation import evictable_rows
 from raftalloc.core.scheduler.admission import ensure_quota
-from raftalloc.core.scheduler.booking import Plan, Planner, limit_rejection
+from raftalloc.core.scheduler.booking import Plan, Planner, check_reservation_limit
 from raftalloc.core.state.bookings import FOREVER_MS
-from raftalloc.core.state.reservations import RESERVATIONS_MAX, SERVING_STATES, Reservation
+from raftalloc.core.state.reservations import SERVING_STATES, Reservation
 from raftalloc.core.state.root import State
 
 
@@ -44,8 +44,8 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
     if 0 < command.start_ms < state.now_ms and not command.earliest:
         late = (("late_ms", state.now_ms - command.start_ms),)
         return Rejection(rejections.WINDOW_PAST, "start_ms", "", late)
-    if len(state.reservations.by_id) >= RESERVATIONS_MAX:
-        return limit_rejection()
+    if rejection := check_reservation_limit(state, 1):
+        return rejection
     planner = build_planner(state, command)
     if isinstance(planner, Rejection):
         return planner

@@ -14,7 +14,6 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import ALL_NODES, Reserve
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, Vector, kind_scope
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import (
     matching_nodes,
@@ -74,8 +73,8 @@ class Planner:
         """Plan the window from `start_ms`, which by default has the requested duration."""
         state, command = self._state, self._command
         end_ms = end_ms or (start_ms + command.duration_ms if command.duration_ms else FOREVER_MS)
-        if len(state.reservations.by_id) + self._nodes > RESERVATIONS_MAX:
-            return limit_rejection()
+        if rejection := check_reservation_limit(state, self._nodes):
+            return rejection
         rejection = check_agent_type(state, command.agent_type) or self._check_quota(
             [command.demand] * self._nodes, start_ms, end_ms
         )
@@ -156,7 +155,7 @@ class Planner:
         return checks.to_rejection(self._state, shortfall)
 
     def _shortage(self, placed: int) -> Rejection:
-        if self._state.rules_version < RULES_2:
+        if self._nodes == 1 and self._demand.parts:
             return capacity_rejection(self._state, self._demand, 1)
         numbers = (("members", self._nodes), ("nodes_able", placed))
         return Rejection(rejections.NO_CAPACITY, "nodes", "", numbers)
@@ -267,7 +266,9 @@ class Planner:
         return slots
 
 
-def limit_rejection() -> Rejection:
+def check_reservation_limit(state: State, added: int) -> Rejection | None:
+    if len(state.reservations.by_id) + added <= RESERVATIONS_MAX:
+        return None
     limit = (("limit", RESERVATIONS_MAX),)
     return Rejection(rejections.LIMIT_REACHED, "workflow_id", "reservations", limit)
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftalloc.core.decide import admin, idempotency, reservations
+from raftalloc.core.decide import admin, idempotency
 from raftalloc.core.model import commands, pools, rejections, throttle
 from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin, ReturnBudget
 from raftalloc.core.model.events import Refused
@@ -16,7 +16,7 @@ from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.rejections import CODES, Rejection, describe, suggest_remedy
 from raftalloc.core.model.reservation_templates import FireTrigger
-from raftalloc.core.scheduler import admission
+from raftalloc.core.scheduler import admission, booking
 from raftalloc.core.state import queue
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import Talk, allocate, node, provider, quota, reserve
@@ -320,7 +320,7 @@ LIMITS = {
         queue, "PENDING_MAX", 0, allocate("a", cpu=3500, wait_ms=9), ("wait_ms", "waiting requests"),
     ),
     "reservations": (
-        reservations, "RESERVATIONS_MAX", 1, reserve("a", cpu=1, start_ms=9000, duration_ms=1),
+        booking, "RESERVATIONS_MAX", 1, reserve("a", cpu=1, start_ms=9000, duration_ms=1),
         ("workflow_id", "reservations"),
     ),
     "cpu": (admin, "FLEET_AMOUNT_MAX", 6000, node("n3", cpu=3000), ("capacity.cpu", "cpu")),
