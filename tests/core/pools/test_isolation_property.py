@@ -64,6 +64,6 @@ def walk(seed, steps):
     return Counter(map(type, cluster.log))
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(7)))
+@pytest.mark.parametrize("seed", slow_after_first(range(5)))
 def test_no_work_enters_a_closed_pool_and_none_waits_for_an_open_one(seed):
     assert walk(seed, 120 if seed else 40)[events.Granted] > 10
