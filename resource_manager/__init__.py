@@ -15,6 +15,8 @@ from raftalloc import (
     Allocation,
     ConfigError,
     InvalidRequest,
+    KindUtilization,
+    Pool,
     Priority,
     QuotaUsage,
     RaftallocError,
@@ -26,12 +28,14 @@ from raftalloc import (
 from raftalloc.manager.backend import ENDPOINTS_VARIABLE
 
 if TYPE_CHECKING:
+    from raftalloc.api.v1 import pools_pb2
     from raftalloc.values.times import Timestamp
 
 __all__ = [
     "Allocation",
     "ConfigError",
     "InvalidRequest",
+    "Pool",
     "Priority",
     "QuotaUsage",
     "RaftallocError",
@@ -60,13 +64,21 @@ class ResourceManager(raftalloc.ResourceManager):
     async def get_utilization_metrics(self, **options: Any) -> UtilizationMetrics:
         """Get the fleet's usage by resource kind, with `utilization` from 0 to 100."""
         metrics = await super().get_utilization_metrics(**options)
-        return metrics.map_values(lambda kind: replace(kind, utilization=kind.percent))
+        return metrics.map_values(_in_percent)
 
     async def reserve_resources(
-        self, workflow_id: str, start_time: Timestamp, *args: Any, **options: Any
+        self, workflow_id: str, start_time: Timestamp | None = None, *args: Any, **options: Any
     ) -> Reservation:
         """Reserve capacity for a time window. Raises InvalidRequest if it starts in the past."""
         reservation = await super().reserve_resources(workflow_id, start_time, *args, **options)
         if reservation.refusal and reservation.refusal.code == "WINDOW_PAST":
             raise InvalidRequest("start_time", f"{start_time} is in the past", "use a future time")
         return reservation
+
+    def _to_pool(self, message: pools_pb2.Pool) -> Pool:
+        pool = super()._to_pool(message)
+        return replace(pool, utilization=pool.utilization.map_values(_in_percent))
+
+
+def _in_percent(kind: KindUtilization) -> KindUtilization:
+    return replace(kind, utilization=kind.percent)

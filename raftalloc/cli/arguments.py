@@ -165,6 +165,11 @@ def parse_attributes(words: Sequence[str]) -> dict[str, str]:
     return parsed
 
 
+def split_names(words: Sequence[str]) -> list[str]:
+    """Split `["a,b", "c"]` into `["a", "b", "c"]`."""
+    return [name.strip() for word in words for name in word.split(",")]
+
+
 def parse_devices(words: Sequence[str]) -> list[str]:
     """Expand `["A100:4", "T4"]` into one model name per device."""
     models: list[str] = []

@@ -110,6 +110,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "usage": CommandSpec("usage", "app", "Show resource usage and cost reports."),
         "allocation": CommandSpec("allocation", "app", "Manage allocations and pending requests."),
         "node": CommandSpec("node", "app", "Manage nodes and cluster-wide providers."),
+        "pool": CommandSpec("pool", "app", "Manage shared, dedicated and elastic pools."),
         "quota": CommandSpec("quota.main", "app", "Manage quotas and budgets."),
         "limit": CommandSpec("limit", "app", "Manage rate limits and circuit breakers."),
         "queue": CommandSpec("queue", "app", "List pending requests and configure scheduling."),

@@ -1,4 +1,4 @@
-"""Suggest the intended name when a node or quota is not found."""
+"""Suggest the intended name when a node, quota, pool or trigger is not found."""
 
 from __future__ import annotations
 
@@ -12,28 +12,54 @@ from raftalloc.api.v1 import fleet_pb2, quotas_pb2
 from raftalloc.errors import RaftallocError, Rejected
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftalloc.client.client import Client
 
 LOOKUP_SECONDS: Final = 2.0
-_MISSING_NAME: Final = re.compile(r'"?([^\s"]+)"? (?:not found|does not exist)')
+_NOT_FOUND: Final = re.compile(r'"?([^\s"]+)"? (?:not found|does not exist)')
+_MISSING_NAME: Final = {
+    "UNKNOWN_NODE": _NOT_FOUND,
+    "UNKNOWN_QUOTA": _NOT_FOUND,
+    "UNKNOWN_POOL": _NOT_FOUND,
+    "UNKNOWN_TRIGGER": re.compile(r"waiting for trigger (.+)"),
+}
 
 
 async def add_name_suggestion(client: Client, error: Rejected) -> None:
     """Put the closest existing name in the remedy. A failed lookup leaves the error unchanged."""
-    missing = _MISSING_NAME.search(error.message)
-    if error.code not in ("UNKNOWN_NODE", "UNKNOWN_QUOTA") or missing is None:
-        return
+    pattern = _MISSING_NAME.get(error.code)
+    if missing := pattern and pattern.search(error.message):
+        for name in (await _closest_names(client, error.code, [missing[1]])).values():
+            error.remedy = f'did you mean "{name}"? Otherwise {error.remedy}'
+
+
+async def closest_quota_names(client: Client, missing: Sequence[str]) -> dict[str, str]:
+    """Return the closest existing quota for each missing name that has one."""
+    return await _closest_names(client, "UNKNOWN_QUOTA", missing)
+
+
+async def _closest_names(client: Client, code: str, missing: Sequence[str]) -> dict[str, str]:
+    names = []
     with suppress(RaftallocError, TimeoutError):
         async with asyncio.timeout(LOOKUP_SECONDS):
-            names = await _existing_names(client, error.code)
-        by_lowercase = {name.lower(): name for name in names if name != missing[1]}
-        if matches := get_close_matches(missing[1].lower(), by_lowercase, n=1):
-            error.remedy = f'did you mean "{by_lowercase[matches[0]]}"? Otherwise {error.remedy}'
+            names = await _existing_names(client, code)
+    by_lowercase = {name.lower(): name for name in names if name and name not in missing}
+    return {
+        name: by_lowercase[match]
+        for name in missing
+        for match in get_close_matches(name.lower(), by_lowercase, n=1)
+    }
 
 
 async def _existing_names(client: Client, code: str) -> list[str]:
     if code == "UNKNOWN_NODE":
         nodes = client.fleet.list_all_nodes(fleet_pb2.ListNodesRequest())
         return [node.node_id async for node in nodes]
+    if code == "UNKNOWN_POOL":
+        return [pool.spec.name for pool in (await client.pools.list_pools()).pools]
+    if code == "UNKNOWN_TRIGGER":
+        found = (await client.reservations.list()).reservations
+        return [each.template.on_trigger for each in found if each.state == each.STATE_CONDITIONAL]
     response = await client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
     return [quota.agent_type for quota in response.quotas]

@@ -15,6 +15,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.manager.allocations import AllocationMixin
 from raftalloc.manager.diagnostics import DiagnosticsMixin
 from raftalloc.manager.fleet import FleetMixin
+from raftalloc.manager.pools import PoolMixin
 from raftalloc.manager.quotas import QuotaMixin
 from raftalloc.manager.rate_limits import RateLimitMixin
 from raftalloc.manager.scheduling import SchedulingMixin
@@ -27,13 +28,14 @@ if TYPE_CHECKING:
 class ResourceManager(
     AllocationMixin,
     FleetMixin,
+    PoolMixin,
     SchedulingMixin,
     QuotaMixin,
     RateLimitMixin,
     UsageMixin,
     DiagnosticsMixin,
 ):
-    """Allocate resources and manage nodes, quotas, rate limits and reservations.
+    """Allocate resources and manage nodes, pools, quotas, rate limits and reservations.
 
     The manager connects on first use. Use `async with`, or call `close` when done. Any number of
     tasks may share it. RPCs without a method here are available through `client`.

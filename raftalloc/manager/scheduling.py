@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import (
     admin_pb2,
+    reservations_pb2,
 )
 from raftalloc.client.handles.reservation import Reservation
+from raftalloc.client.model.names import check_name
 from raftalloc.client.model.queue import QueueSettings, build_set_queue_request
 from raftalloc.client.model.requests import (
     Constraint,
     Priority,
-    build_reserve_request,
 )
+from raftalloc.client.model.reservations import build_reserve_request
 from raftalloc.client.model.results import Refusal
 from raftalloc.errors import Rejected
 from raftalloc.manager.base import ManagerBase
@@ -25,6 +28,8 @@ from raftalloc.values.times import (
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+
+_log = logging.getLogger(__name__)
 
 
 class SchedulingMixin(ManagerBase):
@@ -69,34 +74,60 @@ class SchedulingMixin(ManagerBase):
     async def reserve_resources(
         self,
         workflow_id: str,
-        start_time: Timestamp,
-        duration: Duration,
-        resources: Mapping[str, Amount],
+        start_time: Timestamp | None = None,
+        duration: Duration | None = None,
+        resources: Mapping[str, Amount] | None = None,
         priority: Priority = Priority.MEDIUM,
         *,
         agent_id: str = "",
         agent_type: str = "",
         gpu_models: Sequence[str] = (),
         constraints: Sequence[Constraint] = (),
+        nodes: int | str | None = None,
+        pool: str = "",
+        cron: str | None = None,
+        timezone: str | None = None,
+        on_trigger: str | None = None,
+        on_workflow_start: str | None = None,
+        on_workflow_end: str | None = None,
+        expires_after: Duration | None = None,
+        shared_with: Sequence[str] = (),
+        standing: bool = False,
+        idle_timeout: Duration | None = None,
     ) -> Reservation:
-        """Reserve capacity for a future time window.
+        """Reserve capacity for a time window, on a schedule or on a condition.
 
-        To use the capacity during the window, set `ResourceRequest.reservation_id`.
+        To use the capacity during the window, set `ResourceRequest.reservation_id`. See
+        docs/concepts/reservations.md.
 
         Args:
             workflow_id: The workflow that the reservation is for.
-            start_time: Timestamp at which the window opens.
-            duration: Duration of the window. Must be positive.
-            resources: Amounts by resource kind, such as `{"cpu": 4, "memory": 16}`.
+            start_time: Timestamp at which the window opens, "now", or "earliest" for the first
+                window that fits. Optional with `cron` or `standing`; omit it with a condition.
+            duration: Duration of the window. Must be positive; omit it with `standing`.
+            resources: Amounts per node, such as `{"cpu": 4, "memory": 16}`. With `nodes`, omit them
+                to reserve whole nodes.
             priority: Priority class of the reservation.
             agent_id: The agent making the reservation, if any.
             agent_type: The agent type, which selects the quota.
             gpu_models: Acceptable GPU models. Empty accepts any model.
             constraints: Conditions that the node's attributes must satisfy.
+            nodes: Number of distinct nodes, up to 1,000, or "all" for every node that matches.
+            pool: The pool to reserve in.
+            cron: A crontab schedule on which the window repeats. Occurrences that cannot be booked
+                are logged as warnings, listed in `Reservation.occurrences` and retried.
+            timezone: IANA time zone of `cron`. Defaults to UTC.
+            on_trigger: Book when `trigger_reservations` is called with this name.
+            on_workflow_start: Book when this workflow gets its first allocation.
+            on_workflow_end: Book when this workflow has run, and neither holds nor awaits any.
+            expires_after: Duration to wait for the condition. Defaults to 7 days.
+            shared_with: Agent types or teams whose requests draw from it without naming it.
+            standing: Whether it has no end. It is then shared with its own agent type by default.
+            idle_timeout: Duration without a draw after which an open window ends.
 
         Returns:
             The reservation. A rejection does not raise: `success` is False, and `reason` and
-            `refusal` give the cause.
+            `refusal` give the cause. If a later window fits, `earliest_start` is its start.
         """
         message = build_reserve_request(
             workflow_id=workflow_id,
@@ -108,12 +139,46 @@ class SchedulingMixin(ManagerBase):
             agent_type=agent_type,
             gpu_models=gpu_models,
             constraints=constraints,
+            nodes=nodes,
+            pool=pool,
+            cron=cron,
+            timezone=timezone,
+            on_trigger=on_trigger,
+            on_workflow_start=on_workflow_start,
+            on_workflow_end=on_workflow_end,
+            expires_after=expires_after,
+            shared_with=shared_with,
+            standing=standing,
+            idle_timeout=idle_timeout,
         )
         try:
             response = await self.client.reservations.reserve(message)
         except Rejected as error:
             return Reservation(self.client, None, Refusal.of_error(error))
-        return Reservation(self.client, response.reservation)
+        reservation = Reservation(self.client, response.reservation)
+        for each in reservation.occurrences:
+            if not each.reservation_id:
+                _log.warning(
+                    "reservation %d could not book its window at %s: %s",
+                    reservation.id,
+                    each.start_time or "the earliest time",
+                    each.code,
+                )
+        return reservation
+
+    async def trigger_reservations(self, name: str) -> int:
+        """Fire the reservations that were made with `on_trigger=name`, whoever owns them.
+
+        Each fires once, and books the earliest window that fits.
+
+        Returns:
+            The number of reservations that fired.
+
+        Raises:
+            Rejected: `UNKNOWN_TRIGGER` if none is waiting for the name.
+        """
+        request = reservations_pb2.TriggerRequest(name=check_name(name, field="name"))
+        return (await self.client.reservations.trigger(request)).fired_count
 
     async def raise_rules(self) -> int:
         """Switch the cluster to the newest rules version. This cannot be undone.

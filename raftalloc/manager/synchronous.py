@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from raftalloc.client.handles.reservation import Reservation
     from raftalloc.client.handles.tracking import Move
     from raftalloc.client.model.requests import ResourceRequest
+    from raftalloc.client.model.reservations import Occurrence
     from raftalloc.client.model.results import Refusal
     from raftalloc.errors import RaftallocError
     from raftalloc.security.files import TlsFiles
@@ -135,6 +136,14 @@ class SyncResourceManager:
     rebalance = _blocking(ResourceManager.rebalance)
     get_allocation_history = _blocking(ResourceManager.get_allocation_history)
     register_node = _blocking(ResourceManager.register_node)
+    create_pool = _blocking(ResourceManager.create_pool)
+    update_pool = _blocking(ResourceManager.update_pool)
+    get_pool = _blocking(ResourceManager.get_pool)
+    get_pool_members = _blocking(ResourceManager.get_pool_members)
+    list_pools = _blocking(ResourceManager.list_pools)
+    delete_pool = _blocking(ResourceManager.delete_pool)
+    move_nodes = _blocking(ResourceManager.move_nodes)
+    trigger_reservations = _blocking(ResourceManager.trigger_reservations)
     reserve_resources = _blocking_reservation(ResourceManager.reserve_resources)
 
     def initialize(self) -> None:
@@ -346,6 +355,12 @@ class SyncReservation:
     suppliers: Mapping[str, str]
     start_time: datetime | None
     end_time: datetime | None
+    earliest_start: datetime | None
+    expires_at: datetime | None
+    node_ids: tuple[str, ...]
+    pool: str
+    shared_with: tuple[str, ...]
+    occurrences: tuple[Occurrence, ...]
 
     def __init__(self, manager: SyncResourceManager, reservation: Reservation) -> None:
         self._manager = manager

@@ -9,13 +9,14 @@ import typer
 from raftalloc.api.v1 import (
     allocator_pb2,
     fleet_pb2,
+    pools_pb2,
     queue_pb2,
     quotas_pb2,
     reservations_pb2,
     usage_pb2,
 )
 from raftalloc.cli.at_option import AtOptions, IndexOption, TimeOption
-from raftalloc.cli.commands import allocation, node, reservation, usage
+from raftalloc.cli.commands import allocation, node, pool, reservation, usage
 from raftalloc.cli.commands.allocation import LIST_ROWS, State
 from raftalloc.cli.commands.queue import PAGE_SIZE
 from raftalloc.cli.commands.queue import show_list as show_queue
@@ -29,6 +30,7 @@ HistoricalRequest = TypeVar(
     "HistoricalRequest",
     allocator_pb2.ListRequest,
     fleet_pb2.ListNodesRequest,
+    pools_pb2.ListPoolsRequest,
     queue_pb2.ListQueueRequest,
     quotas_pb2.ListQuotasRequest,
     reservations_pb2.ListReservationsRequest,
@@ -103,6 +105,14 @@ def nodes(
     node.show_list(connection, _apply_at_options(connection, context, moment, request), limit)
 
 
+@app.command("pools")
+@cluster_command
+def pools(connection: Connection, context: typer.Context, moment: AtOptions) -> None:
+    """List the pools at that point, with their size and usage."""
+    request = _apply_at_options(connection, context, moment, pools_pb2.ListPoolsRequest())
+    pool.show_list(connection, request)
+
+
 @app.command("quotas")
 @cluster_command
 def quotas(
@@ -123,7 +133,7 @@ def quotas(
 def reservations(
     connection: Connection, context: typer.Context, moment: AtOptions, workflow: Workflow = ""
 ) -> None:
-    """List the reservations that were booked or open at that point."""
+    """List the reservations that had not ended at that point."""
     request = reservations_pb2.ListReservationsRequest(workflow_id=workflow)
     reservation.show_list(connection, _apply_at_options(connection, context, moment, request))
 

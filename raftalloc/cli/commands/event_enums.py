@@ -13,6 +13,7 @@ from raftalloc.core.model import (
     placement_spec,
     quota_spec,
     records,
+    reservation_templates,
 )
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ _NAMES: Final[Mapping[str, Mapping[int, str]]] = {
     "target": adjustments.TARGET_NAMES,
     "gang_layout": placement_spec.GANG_LAYOUT_NAMES,
     "operator": commands.OPERATOR_NAMES,
+    "trigger_on": reservation_templates.TRIGGER_NAMES,
     "Answered.status": {
         records.GRANTED: "granted",
         records.QUEUED: "queued",

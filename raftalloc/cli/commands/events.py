@@ -10,7 +10,7 @@ import typer
 
 from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands import limit_events
+from raftalloc.cli.commands import limit_events, pool_events
 from raftalloc.cli.commands.event_enums import with_enum_names
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.client.model.adjustments import format_change, format_reasons
@@ -57,6 +57,7 @@ EVENT_LABELS = {
     "PastReset": "historical usage reset",
     "PromiseDropped": "planned start cancelled",
     "Promised": "start planned",
+    "ReservationChecked": "next check scheduled",
     "RulesSwitched": "rules version changed",
     "Sought": "searched for preemption victims",
     "Spared": "preemption cancelled",
@@ -274,28 +275,25 @@ def show_event(event: events_pb2.Event, *, as_json: bool) -> None:
         del line["detail_json"]
         output.show_json(line, line=True)
         return
-    summary = " ".join(
-        part
-        for part in (
-            str(event.subject or ""),
-            event.agent_id,
-            event.workflow_id,
-            event.node_id,
-            format_details(event),
-        )
-        if part
-    )
     position = f"{event.index}/{event.sequence}"
     output.print_line(
-        f"{output.format_time(event.at_ms)} {position:>10} {event.type:<16} {summary}",
+        f"{output.format_time(event.at_ms)} {position:>10} {event.type:<16} {summarize_event(event)}",
         note=EVENT_LABELS.get(event.type, ""),
     )
+
+
+def summarize_event(event: events_pb2.Event) -> str:
+    """Return an event's subject, agent, workflow, node and details."""
+    names = (str(event.subject or ""), event.agent_id, event.workflow_id, event.node_id)
+    return " ".join(filter(None, (*names, format_details(event))))
 
 
 def format_details(event: events_pb2.Event) -> str:
     """Summarize the type-specific fields of an event."""
     detail = json.loads(event.detail_json)
     if text := limit_events.describe_event(event.type, detail):
+        return text
+    if text := pool_events.describe_event(event.type, detail):
         return text
     amounts = detail.get("demand") or detail.get("capacity") or detail.get("limits") or {}
     parts = [str(detail[name]) for name in ("quota", "name") if detail.get(name)]

@@ -92,6 +92,9 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
             output.print_line(
                 f"it would be placed on {response.chosen_node_id}{_alternative_suffix(response.alternative)}"
             )
+    if response.reservation_id:
+        verb = "draws" if response.HasField("decision") else "would draw"
+        output.print_line(f"it {verb} from reservation {response.reservation_id}")
     if response.imposed_end_ms:
         output.print_line(f"it {describe_imposed_end(response.imposed_end_ms)}")
     for burst in response.bursts:
@@ -155,6 +158,8 @@ def _print_decision(response: allocator_pb2.ExplainResponse) -> None:
         is_spent = any(each.code == BUDGET_EXCEEDED for each in response.blockers)
         cause = "exhausted a budget" if is_spent else "exceeded its limits"
         name, where = f"{name}{where}, because quota {decision.quota} {cause}", ""
+    elif decision.event == "Preempting":
+        name, where = f"{name}, because {decision.node_id} was moved to another pool", ""
     output.print_line(
         f"{name}: {output.format_amounts(decision.resources)} for {decision.agent_id}{where}{waited}",
         note=f"index {decision.index}, {output.format_time(decision.at_ms)}; state at the time of the decision:",

@@ -10,6 +10,7 @@ from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.migrate import follow_drain, list_migrations, print_migrations
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
+from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU, display_unit, format_quantity, unit_scale
 from raftalloc.errors import InvalidRequest, Rejected
 
@@ -171,6 +172,19 @@ def register(
         explicit_fields.append("static")
     response = connection.call(lambda client: merge_and_register(client, request, explicit_fields))
     connection.show(response, lambda: _print_node(response.node))
+    if attribute:
+        _note_overridden_pool(request.attributes.get(POOL_ATTRIBUTE), response.node)
+
+
+def _note_overridden_pool(given: str | None, node: fleet_pb2.Node) -> None:
+    actual = node.attributes.get(POOL_ATTRIBUTE, "")
+    if given is not None and given != actual:
+        place = f"in pool {actual}" if actual else "outside any pool"
+        output.print_line(
+            f"note: pool={given} is ignored: `pool move` or the autoscaler put {node.node_id} {place}",
+            note=f"use `raftalloc pool move {node.node_id} --to {given}`",
+            error=True,
+        )
 
 
 @app.command("heartbeat")
@@ -312,12 +326,14 @@ def _print_change(message: str, response: fleet_pb2.NodeChangeResponse) -> None:
 def _node_table(nodes: Iterable[fleet_pb2.Node]) -> Table:
     nodes = list(nodes)
     measured = any(node.measured for node in nodes)
+    has_pools = any(POOL_ATTRIBUTE in node.attributes for node in nodes)
     rows = (
         (
             node.node_id,
             "provider" if node.provider else "node",
             output.enum_name(fleet_pb2.Node.State.Name(node.state))
             + (",THROTTLED" if node.throttled else ""),
+            *((node.attributes.get(POOL_ATTRIBUTE, "-"),) if has_pools else ()),
             str(node.allocations_count),
             _format_usage(node),
             *((output.format_shares(node.measured),) if measured else ()),
@@ -325,7 +341,7 @@ def _node_table(nodes: Iterable[fleet_pb2.Node]) -> Table:
         )
         for node in nodes
     )
-    columns = ("NODE", "TYPE", "STATE", "LIVE#", "USED/CAPACITY")
+    columns = ("NODE", "TYPE", "STATE", *(("POOL",) if has_pools else ()), "LIVE#", "USED/CAPACITY")
     extra_columns = ("MEASURED", "GPUS") if measured else ("GPUS",)
     return output.table("", (*columns, *extra_columns), rows)
 

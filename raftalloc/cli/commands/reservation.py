@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftalloc.api.v1 import reservations_pb2, types_pb2
-from raftalloc.cli import arguments, output
+from raftalloc.api.v1 import reservations_pb2
+from raftalloc.cli import output
+from raftalloc.cli.commands.reservation_output import (
+    print_reservation,
+    reservation_table,
+    warn_unbooked,
+)
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
+from raftalloc.cli.reservation_options import ReservationOptions
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from rich.table import Table
-
     from raftalloc.client.client import Client
 
 app = typer.Typer(no_args_is_help=True, help="Reserve capacity for a future time window.")
 
-MIN_LEAD_TIME_MS: Final = 1000
-"""Minimum lead time, so that a start of `now` is not in the past when the cluster decides."""
 ReservationId = Annotated[int, typer.Argument(metavar="ID", min=1, help="Reservation ID.")]
 
 
@@ -30,7 +30,7 @@ def list_reservations(
     connection: Connection,
     workflow: Annotated[str, typer.Option(help="Filter by workflow ID.")] = "",
 ) -> None:
-    """List booked and open reservations."""
+    """List the reservations that have not ended."""
     show_list(connection, reservations_pb2.ListReservationsRequest(workflow_id=workflow))
 
 
@@ -38,135 +38,65 @@ def show_list(connection: Connection, request: reservations_pb2.ListReservations
     """Fetch and print the reservations."""
     response = connection.call(lambda client: client.reservations.list(request))
     connection.show(
-        response, lambda: output.console().print(_reservation_table(response.reservations))
+        response, lambda: output.console().print(reservation_table(response.reservations))
     )
 
 
 @app.command("show")
 @read_command
 def show_reservation(connection: Connection, reservation_id: ReservationId) -> None:
-    """Show the details of a reservation."""
+    """Show a reservation with its nodes or occurrences."""
     request = reservations_pb2.GetReservationRequest(id=reservation_id)
     response = connection.call(lambda client: client.reservations.get(request))
-    connection.show(response, lambda: _print_reservation(response.reservation))
+    connection.show(response, lambda: print_reservation(response.reservation))
 
 
 @app.command("create")
 @cluster_command
-def create(
-    connection: Connection,
-    workflow: Annotated[
-        str, typer.Argument(metavar="WORKFLOW", help="ID of the workflow to reserve for.")
-    ],
-    resources: Annotated[
-        list[str],
-        typer.Argument(
-            metavar="KIND=AMOUNT", help="Resources to reserve, such as cpu=8 memory=16 gpu=1."
-        ),
-    ],
-    start: Annotated[
-        str,
-        typer.Option(metavar="TIME", help="Start time, such as 2026-12-01T09:00:00Z, +10m or now."),
-    ],
-    duration: Annotated[
-        str, typer.Option(metavar="DURATION", help="Duration of the window, such as 2h.")
-    ],
-    agent: Annotated[str, typer.Option(help="ID of the agent to reserve for.")] = "",
-    agent_type: Annotated[
-        str, typer.Option("--type", help="Agent type whose quota is charged.")
-    ] = "",
-    priority: Annotated[
-        arguments.Priority, typer.Option(case_sensitive=False, help="Reservation priority.")
-    ] = arguments.Priority.MEDIUM,
-    gpu_model: Annotated[
-        list[str] | None, typer.Option(metavar="MODEL", help="Acceptable GPU model; repeatable.")
-    ] = None,
-    constraint: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--constraint",
-            "-c",
-            metavar="KEY=A,B",
-            help="Required node attribute, such as zone=a,b or generation>3; repeatable.",
-        ),
-    ] = None,
-) -> None:
-    """Reserve resources for a time window.
+def create(connection: Connection, options: ReservationOptions) -> None:
+    """Reserve resources for a time window, on a schedule or on a condition.
 
-    While the window is open, allocate from it with `raftalloc submit
-    --reservation ID`.
+    While a window is open, allocate from it with `raftalloc submit
+    --reservation ID`. Requests of the quotas in --shared-with, or of the --type
+    of a standing reservation, draw from it without the ID.
     """
-    request = reservations_pb2.ReserveRequest(
-        workflow_id=workflow,
-        agent_id=agent,
-        agent_type=agent_type,
-        priority=priority.message,
-        resources=arguments.parse_resources(resources),
-        gpu_models=gpu_model or [],
-        constraints=arguments.parse_constraints(constraint or []),
-        duration_ms=arguments.parse_duration(duration, field="duration"),
-    )
 
     async def call(client: Client) -> reservations_pb2.ReserveResponse:
-        now_ms = await cluster_now_ms(client)
-        start_ms = arguments.parse_time(start, field="start", now_ms=now_ms)
-        begins_now = now_ms <= start_ms < now_ms + MIN_LEAD_TIME_MS
-        request.start_ms = now_ms + MIN_LEAD_TIME_MS if begins_now else start_ms
-        return await client.reservations.reserve(request)
+        now_ms = await cluster_now_ms(client) if options.start else 0
+        return await client.reservations.reserve(options.to_request(now_ms))
 
     response = connection.call(call)
-    connection.show(response, lambda: _print_reservation(response.reservation))
+    connection.show(response, lambda: print_reservation(response.reservation))
+    warn_unbooked(response.reservation)
+
+
+@app.command("trigger")
+@cluster_command
+def trigger(
+    connection: Connection,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The name given to --on-trigger.")],
+) -> None:
+    """Fire the conditional reservations that wait for a name.
+
+    Each fires once, and books the earliest window that fits.
+    """
+    request = reservations_pb2.TriggerRequest(name=name)
+    response = connection.call(lambda client: client.reservations.trigger(request))
+    message = f"{name} fired {output.pluralize(response.fired_count, 'reservation')}"
+    note = f"index {response.index}; `raftalloc reservation list` shows the windows"
+    connection.show(response, lambda: output.print_line(message, note=note))
 
 
 @app.command("cancel")
 @cluster_command
 def cancel(connection: Connection, reservation_id: ReservationId) -> None:
-    """Cancel a reservation and end the allocations made from it."""
+    """Cancel a reservation and end the allocations made from it.
+
+    The ID of a recurring reservation cancels all its occurrences.
+    """
     request = reservations_pb2.CancelReservationRequest(id=reservation_id)
     response = connection.call(lambda client: client.reservations.cancel(request))
     note = f"index {response.index}"
     connection.show(
         response, lambda: output.print_line(f"{reservation_id} is cancelled", note=note)
     )
-
-
-def _format_state(reservation: reservations_pb2.Reservation) -> str:
-    name = output.enum_name(reservations_pb2.Reservation.State.Name(reservation.state))
-    return f"{name}, at risk" if reservation.risk_reason else name
-
-
-def _reservation_table(reservations: Iterable[reservations_pb2.Reservation]) -> Table:
-    rows = (
-        (
-            str(reservation.id),
-            _format_state(reservation),
-            reservation.workflow_id,
-            output.format_amounts(reservation.resources),
-            reservation.node_id or "-",
-            output.format_time(reservation.start_ms),
-            output.format_duration(reservation.end_ms - reservation.start_ms),
-        )
-        for reservation in reservations
-    )
-    columns = ("ID#", "STATE", "WORKFLOW", "RESOURCES", "NODE", "START", "DURATION")
-    return output.table("", columns, rows)
-
-
-def _print_reservation(reservation: reservations_pb2.Reservation) -> None:
-    priority = output.enum_name(types_pb2.Priority.Name(reservation.priority))
-    rows = [
-        ("reservation", str(reservation.id)),
-        ("state", f"{_format_state(reservation)} {reservation.end_reason}".strip()),
-        ("cause", f"{reservation.risk_reason} {reservation.risk_node_id}".strip()),
-        ("workflow", reservation.workflow_id),
-        ("agent", reservation.agent_id),
-        ("charged to", reservation.agent_type),
-        ("priority", priority),
-        ("resources", output.format_amounts(reservation.resources)),
-        ("remaining", output.format_amounts(reservation.remaining)),
-        ("node", reservation.node_id),
-        ("start", output.format_time(reservation.start_ms)),
-        ("end", output.format_time(reservation.end_ms)),
-        ("index", str(reservation.index or "")),
-    ]
-    output.console().print(output.table("", ("", ""), [row for row in rows if row[1]]))

@@ -20,33 +20,51 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 from typer.main import get_command
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, reservations_pb2, simulation_pb2, usage_pb2
+from raftalloc.api.v1 import (
+    allocator_pb2,
+    fleet_pb2,
+    pools_pb2,
+    reservations_pb2,
+    simulation_pb2,
+    usage_pb2,
+)
 from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands import limit_events
-from raftalloc.cli.commands.events import EVENT_LABELS, format_details
+from raftalloc.cli.commands.events import EVENT_LABELS, format_details, summarize_event
 from raftalloc.cli.commands.explain import describe_imposed_end, print_blockers
 from raftalloc.cli.commands.node import parse_capacity
+from raftalloc.cli.commands.pool_output import print_move_effects
 from raftalloc.cli.commands.queue import QueueOptions
 from raftalloc.cli.commands.quota import options
 from raftalloc.cli.commands.quota.options import QuotaOptions
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
-from raftalloc.cli.option_groups import command_parameters, group_arguments, with_flat_signature
+from raftalloc.cli.option_groups import (
+    command_parameters,
+    group_arguments,
+    option_for_field,
+    with_flat_signature,
+)
+from raftalloc.cli.pool_options import MoveOptions, PoolName, PoolOptions, RemoveTemplate
 from raftalloc.cli.registry import strip_error_prefix
 from raftalloc.cli.request_options import RequestOptions, build_request
+from raftalloc.cli.reservation_options import ReservationOptions
 from raftalloc.client.model import quotas
 from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.core.model.quantities import display_unit, format_quantity
+from raftalloc.core.model.quota_spec import ANY_VERSION
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from raftalloc.api.v1 import events_pb2
+
 TIMEOUT_SECONDS = 60.0
 EVENTS_SHOWN = 12
 _HIDDEN_EVENTS: Final = (
     *("Answered", "Refused", "Queued", "Sought", "Unpromised", "ReservationChecked"),
-    *("WeightsSet", "WorkloadSet", "SessionOpened", "SessionsExpired"),
+    *("WeightsSet", "WorkloadSet", "SessionOpened", "SessionsExpired", "SeriesExtended"),
     *limit_events.BOOKKEEPING,
 )
 """Event types that repeat a step's outcome or are only bookkeeping."""
@@ -76,8 +94,9 @@ def what_if(
 
     These steps are written like the commands of the same name: submit, renew,
     resize, migrate, release, terminate, cancel, register, cordon, uncordon, drain
-    and remove. The steps reserve, quota, rule and queue follow `reservation
-    create`, `quota set`, `quota rule try` and `queue set`.
+    and remove. The steps reserve, trigger, pool, move, quota, rule and queue follow
+    `reservation create`, `reservation trigger`, `pool update` (which here also
+    creates), `pool move`, `quota set`, `quota rule try` and `queue set`.
 
     Use `lose NODE` and `return NODE` to simulate a failure and recovery, `measure
     NODE KIND=PERCENT` to set measured load, and `advance DURATION` to move the
@@ -89,8 +108,9 @@ def what_if(
         raise InvalidRequest("STEP", f"{lines[0]} has no arguments", remedy)
     if file:
         lines += _read_lines(file)
-    steps = parse_steps(lines, now_ms=_now_ms(connection, lines))
     at_index, at_time_ms = moment.resolve(connection)
+    pools = _read_pools(connection, lines, at_index, at_time_ms)
+    steps = parse_steps(lines, now_ms=_now_ms(connection, lines), pools=pools)
     request = simulation_pb2.WhatIfRequest(steps=steps, at_index=at_index, at_time_ms=at_time_ms)
     timeout = max(connection.timeout, TIMEOUT_SECONDS)
     response = connection.call(lambda client: client.simulation.what_if(request, timeout=timeout))
@@ -114,6 +134,17 @@ def _now_ms(connection: Connection, lines: Sequence[str]) -> int:
     return connection.call(cluster_now_ms) if needs_clock else 0
 
 
+def _read_pools(
+    connection: Connection, lines: Sequence[str], at_index: int, at_time_ms: int
+) -> list[pools_pb2.PoolSpec]:
+    """Return the definitions that `pool` steps change, without a call if there is no such step."""
+    if not any(line.split()[:1] == ["pool"] for line in lines):
+        return []
+    request = pools_pb2.ListPoolsRequest(at_index=at_index, at_time_ms=at_time_ms)
+    response = connection.call(lambda client: client.pools.list_pools(request))
+    return [each.spec for each in response.pools]
+
+
 def _print_simulation(lines: Sequence[str], response: simulation_pb2.WhatIfResponse) -> None:
     start_time = output.format_time(response.at_ms)
     output.print_line(
@@ -124,6 +155,8 @@ def _print_simulation(lines: Sequence[str], response: simulation_pb2.WhatIfRespo
         output.print_line(f"{number}. {line}")
         output.print_line(f"   {describe_outcome(outcome)}")
         _print_events(outcome)
+        if outcome.HasField("moved"):
+            print_move_effects(outcome.moved)
         if outcome.HasField("why"):
             print_blockers(outcome.why)
     _print_usage(response.before, response.after)
@@ -176,15 +209,20 @@ def _print_events(outcome: simulation_pb2.WhatIfOutcome) -> None:
         and not (outcome.HasField("allocated") and event.type == "Granted")
     ]
     for event in side_effects[:EVENTS_SHOWN]:
-        summary = event.agent_id or event.node_id or format_details(event)
-        subject = f" {event.subject}" if event.subject else ""
         note = ", ".join(
             filter(None, (EVENT_LABELS.get(event.type), output.format_time(event.at_ms)))
         )
-        output.print_line(f"   {event.type}{subject} {summary}", note=note)
+        output.print_line(f"   {event.type} {_summarize(event)}", note=note)
     hidden = max(0, len(side_effects) - EVENTS_SHOWN) + outcome.events_count - len(outcome.events)
     if hidden:
         output.print_line("", note=f"   and {hidden} more events")
+
+
+def _summarize(event: events_pb2.Event) -> str:
+    if event.type.startswith(("Pool", "Reservation", "NodeMoved")):
+        return summarize_event(event)
+    summary = event.agent_id or event.node_id or format_details(event)
+    return f"{event.subject} {summary}" if event.subject else summary
 
 
 def _print_usage(
@@ -223,15 +261,22 @@ TargetId = Annotated[int, typer.Argument(metavar="ID", min=1)]
 Deadline = Annotated[str, typer.Option(metavar="TIME")]
 
 _app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
+_steps: dict[str, Callable[..., None]] = {}
 
 
-def parse_steps(lines: Iterable[str], *, now_ms: int) -> list[Step]:
+def parse_steps(
+    lines: Iterable[str], *, now_ms: int, pools: Iterable[pools_pb2.PoolSpec] = ()
+) -> list[Step]:
     """Parse one step per line, ignoring blank lines and comments.
+
+    `pools` has the definitions before the first step.
 
     Raises:
         InvalidRequest: A step is invalid. The field names the step.
     """
     _clock["now_ms"] = now_ms
+    _pools.clear()
+    _pools.update((spec.name, spec) for spec in pools)
     steps = []
     for number, line in enumerate(lines, 1):
         try:
@@ -249,7 +294,7 @@ def _parse_step(number: int, words: list[str]) -> Step:
     try:
         step = get_command(_app).main(words, prog_name="step", standalone_mode=False)
     except InvalidRequest as error:
-        field = f"step {number} ({words[0]}): {error.field}"
+        field = f"step {number} ({words[0]}): {option_for_field(error.field, _steps[words[0]])}"
         raise InvalidRequest(field, error.problem, error.remedy) from error
     except Exception as error:
         # Click's exception types are internal to Typer, so detect them by `format_message`.
@@ -278,7 +323,8 @@ def _register_step(name: str) -> Callable[[Callable[..., Step]], Callable[..., S
             return build(**group_arguments(parameters, values))
 
         # Steps return a value.
-        _app.command(name)(with_flat_signature(run, build, parameters, []))  # type: ignore[arg-type]
+        _steps[name] = with_flat_signature(run, build, parameters, [])  # type: ignore[arg-type]
+        _app.command(name)(_steps[name])
         return build
 
     return add
@@ -286,6 +332,8 @@ def _register_step(name: str) -> Callable[[Callable[..., Step]], Callable[..., S
 
 _clock: dict[str, int] = {"now_ms": 0}
 """Reference time for relative timestamps such as `+10m`."""
+_pools: dict[str, pools_pb2.PoolSpec] = {}
+"""Pool definitions after the steps parsed so far."""
 
 
 @_register_step("submit")
@@ -346,32 +394,29 @@ def cancel(request_id: TargetId) -> Step:
 
 
 @_register_step("reserve")
-def reserve(
-    workflow: Annotated[str, typer.Argument(metavar="WORKFLOW")],
-    resources: Resources,
-    start: Annotated[str, typer.Option(metavar="TIME")],
-    duration: Annotated[str, typer.Option(metavar="DURATION")],
-    agent_type: Annotated[str, typer.Option("--type")] = "",
-    agent: Annotated[str, typer.Option()] = "",
-    priority: Annotated[
-        arguments.Priority, typer.Option(case_sensitive=False)
-    ] = arguments.Priority.MEDIUM,
-    gpu_model: Annotated[list[str] | None, typer.Option()] = None,
-    constraint: Annotated[list[str] | None, typer.Option("--constraint", "-c")] = None,
-) -> Step:
-    """Reserve resources for a time window."""
-    request = reservations_pb2.ReserveRequest(
-        workflow_id=workflow,
-        agent_id=agent,
-        priority=priority.message,
-        gpu_models=gpu_model or [],
-        constraints=arguments.parse_constraints(constraint or []),
-        agent_type=agent_type,
-        resources=arguments.parse_resources(resources),
-        start_ms=arguments.parse_time(start, field="start", now_ms=_clock["now_ms"]),
-        duration_ms=arguments.parse_duration(duration, field="duration"),
-    )
-    return Step(reserve=request)
+def reserve(options: ReservationOptions) -> Step:
+    """Reserve resources for a time window, on a schedule or on a condition."""
+    return Step(reserve=options.to_request(_clock["now_ms"]))
+
+
+@_register_step("trigger")
+def trigger(name: Annotated[str, typer.Argument(metavar="NAME")]) -> Step:
+    """Fire the conditional reservations that wait for a name."""
+    return Step(trigger=reservations_pb2.TriggerRequest(name=name))
+
+
+@_register_step("pool")
+def pool(name: PoolName, options: PoolOptions, remove_template: RemoveTemplate = False) -> Step:
+    """Create a pool, or change the given settings of one."""
+    change = options.to_change(remove_template=remove_template)
+    _pools[name] = change.apply(_pools.get(name, pools_pb2.PoolSpec(name=name)))
+    return Step(set_pool=pools_pb2.SetPoolRequest(spec=_pools[name], version=ANY_VERSION))
+
+
+@_register_step("move")
+def move(options: MoveOptions) -> Step:
+    """Move nodes and providers to a pool."""
+    return Step(move_nodes=options.to_request())
 
 
 @_register_step("register")
@@ -491,4 +536,4 @@ def advance(length: Annotated[str, typer.Argument(metavar="DURATION")]) -> Step:
     return Step(advance_ms=arguments.parse_duration(length, field="length"))
 
 
-STEP_NAMES: Final = tuple(str(command.name) for command in _app.registered_commands)
+STEP_NAMES: Final = tuple(_steps)

@@ -8,19 +8,28 @@ below `GAIN_MIN_PPM`.
 A plan is computed at one log index and validated with `Simulation.WhatIf`. Moves rejected by
 constraints, devices, quotas or reservations are excluded and the plan is recomputed. Allocations
 that are non-preemptible, drawn from a reservation, being preempted or already migrating never move.
-Throttled nodes are never targets.
+Throttled nodes, and those in pools that are dedicated to other quotas, are never targets.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, simulation_pb2, types_pb2
+from raftalloc.api.v1 import (
+    allocator_pb2,
+    fleet_pb2,
+    pools_pb2,
+    quotas_pb2,
+    simulation_pb2,
+    types_pb2,
+)
+from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from raftalloc.client.client import Client
 
@@ -102,11 +111,13 @@ class _Fleet:
     used: dict[str, dict[str, int]] = field(default_factory=dict)
     peak_used: dict[str, dict[str, int]] = field(default_factory=dict)
     throttled: set[str] = field(default_factory=set)
+    pools: dict[str, str] = field(default_factory=dict)
 
     def add(self, node: fleet_pb2.Node) -> None:
         used = {k: node.used.get(k, 0) + node.reserved.get(k, 0) for k in node.capacity}
         self.capacity[node.node_id] = dict(node.capacity)
         self.used[node.node_id], self.peak_used[node.node_id] = used, dict(used)
+        self.pools[node.node_id] = node.attributes.get(POOL_ATTRIBUTE, "")
         if node.throttled:
             self.throttled.add(node.node_id)
 
@@ -153,9 +164,11 @@ async def plan(client: Client, *, max_moves: int = 10) -> Plan:
         at_index=index, state=types_pb2.Allocation.STATE_LIVE
     )
     live = [allocation async for allocation in client.allocator.list_all(allocations_request)]
+    has_pools = any(POOL_ATTRIBUTE in node.attributes for node in nodes)
+    closed = await _find_closed_pools(client, index, live) if has_pools else {}
     rejected: set[tuple[int, str]] = set()
     for _ in range(PLAN_ATTEMPTS_MAX):
-        moves, before, after = _plan_greedily(nodes, live, rejected, max_moves)
+        moves, before, after = _plan_greedily(nodes, live, rejected, max_moves, closed)
         newly_rejected = await _find_rejected_moves(client, index, moves)
         if not newly_rejected:
             return Plan(index, before, after, tuple(moves))
@@ -182,6 +195,28 @@ async def apply(
     return results
 
 
+async def _find_closed_pools(
+    client: Client, index: int, live: Sequence[types_pb2.Allocation]
+) -> dict[str, frozenset[str]]:
+    """Return the dedicated pools that each agent type in `live` may not use."""
+    pools = (await client.pools.list_pools(pools_pb2.ListPoolsRequest(at_index=index))).pools
+    dedicated = [pool.spec for pool in pools if pool.spec.dedicated_to]
+    if not dedicated:
+        return {}
+    request = quotas_pb2.ListQuotasRequest(with_implicit=True, at_index=index)
+    quotas = (await client.quotas.list_quotas(request)).quotas
+    parents = {quota.agent_type: quota.parent for quota in quotas}
+    closed = {}
+    for agent_type in {allocation.agent_type for allocation in live}:
+        chain = [agent_type]
+        while parent := parents.get(chain[-1]):
+            chain.append(parent)
+        closed[agent_type] = frozenset(
+            spec.name for spec in dedicated if set(spec.dedicated_to).isdisjoint(chain)
+        )
+    return closed
+
+
 def _is_movable(allocation: types_pb2.Allocation) -> bool:
     busy = (
         allocation.replacement_id
@@ -197,6 +232,7 @@ def _plan_greedily(
     live: Sequence[types_pb2.Allocation],
     rejected: set[tuple[int, str]],
     max_moves: int,
+    closed: Mapping[str, frozenset[str]],
 ) -> tuple[list[Move], int, int]:
     """Return greedily chosen moves, and the imbalance before and after them."""
     fleet, moved = _Fleet(), set[int]()
@@ -213,7 +249,7 @@ def _plan_greedily(
     while len(moves) < max_moves:
         options = (
             option
-            for option in _candidate_moves(fleet, by_node, rejected)
+            for option in _candidate_moves(fleet, by_node, rejected, closed)
             if option[1].id not in moved and option[0] > min_gain
         )
         best = max(options, key=lambda option: (option[0], -option[1].id), default=None)
@@ -241,15 +277,21 @@ def _candidate_moves(
     fleet: _Fleet,
     by_node: dict[str, list[types_pb2.Allocation]],
     rejected: set[tuple[int, str]],
+    closed: Mapping[str, frozenset[str]],
 ) -> Iterator[tuple[int, types_pb2.Allocation, str]]:
     """Yield (reduction in the sum of squares, allocation, target node) for candidate moves."""
     order = sorted(fleet.capacity, key=lambda node_id: (fleet.squared_load(node_id, {}), node_id))
-    targets = [node_id for node_id in order if node_id not in fleet.throttled][:CANDIDATE_NODES]
+
+    @cache
+    def targets(closed_pools: frozenset[str]) -> list[str]:
+        usable = (each for each in order if each not in fleet.throttled)
+        return [each for each in usable if fleet.pools[each] not in closed_pools][:CANDIDATE_NODES]
+
     for source in (node_id for node_id in order[: -CANDIDATE_NODES - 1 : -1] if node_id in by_node):
         for allocation in by_node[source]:
             amounts = _node_demand(allocation)
             freed = fleet.squared_load(source, {}) - fleet.squared_load(source, amounts, -1)
-            for target in targets:
+            for target in targets(closed.get(allocation.agent_type, frozenset())):
                 if target == source or (allocation.id, target) in rejected:
                     continue
                 if fleet.fits(target, amounts):

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
 from raftalloc.client.model.requests import Priority
+from raftalloc.client.model.reservations import Occurrence
+from raftalloc.core.model.rejections import EARLIEST_START
 from raftalloc.values.quantities import vector_to_whole_units
 from raftalloc.values.times import to_datetime
 
@@ -18,10 +20,10 @@ if TYPE_CHECKING:
 
 
 class Reservation:
-    """The result of reserving resources for a time window.
+    """The result of reserving resources for a time window, on a schedule or on a condition.
 
     Attributes:
-        success: Whether the reservation was booked.
+        success: Whether the reservation was accepted. For a series, also check `occurrences`.
         reason: Why it was rejected; otherwise empty.
         refusal: The structured form of `reason`, or None.
     """
@@ -34,6 +36,7 @@ class Reservation:
     ) -> None:
         self._client = client
         self._message = message or reservations_pb2.Reservation()
+        self._id = self._message.id  # A triggered reservation's booking has another ID.
         self.success = message is not None
         self.refusal = refusal
         self.reason = "" if refusal is None else str(refusal)
@@ -41,11 +44,20 @@ class Reservation:
     @property
     def id(self) -> int:
         """The ID to pass as `ResourceRequest.reservation_id`; 0 if rejected."""
-        return self._message.id
+        return self._id
+
+    @property
+    def earliest_start(self) -> datetime | None:
+        """If it was rejected but a later window fits, the start of that window; otherwise None."""
+        return to_datetime(self.refusal.numbers.get(EARLIEST_START, 0)) if self.refusal else None
 
     @property
     def state(self) -> str:
-        """BOOKED, OPEN, ENDED or BROKEN as of booking or `refresh`; empty if rejected."""
+        """The state as of booking or `refresh`; empty if rejected.
+
+        A window is BOOKED, OPEN, ENDED or BROKEN. A series is RECURRING. A reservation with a
+        condition is CONDITIONAL until it fires, then TRIGGERED until a window is booked.
+        """
         name = reservations_pb2.Reservation.State.Name(self._message.state)
         return name.removeprefix("STATE_") if self.success else ""
 
@@ -66,27 +78,56 @@ class Reservation:
 
     @property
     def resources(self) -> dict[str, int | float]:
-        """Reserved amounts in whole units (cores, GB), by resource kind."""
+        """Whole units (cores, GB) by kind: the total of all nodes once booked, otherwise per node."""
         return vector_to_whole_units(self._message.resources)
 
     @property
     def node_id(self) -> str:
-        """The assigned node; empty if all resources come from providers."""
+        """The assigned node; empty if there is none or there are several. See `node_ids`."""
         return self._message.node_id
 
     @property
+    def node_ids(self) -> tuple[str, ...]:
+        """All nodes that are assigned so far."""
+        parts = self._message.nodes or [self._message]
+        return tuple(part.node_id for part in parts if part.node_id)
+
+    @property
+    def pool(self) -> str:
+        """The pool that it is restricted to, if any."""
+        return self._message.pool
+
+    @property
+    def shared_with(self) -> tuple[str, ...]:
+        """The quota subtrees whose requests draw from it without naming it."""
+        return tuple(self._message.shared_with)
+
+    @property
+    def occurrences(self) -> tuple[Occurrence, ...]:
+        """The windows of a series within the horizon, or the failed booking of a trigger."""
+        return tuple(
+            Occurrence(to_datetime(each.start_ms), each.reservation_id, each.code)
+            for each in self._message.template.occurrences
+        )
+
+    @property
+    def expires_at(self) -> datetime | None:
+        """When a conditional reservation that is not booked yet expires; otherwise None."""
+        return to_datetime(self._message.template.expires_ms)
+
+    @property
     def suppliers(self) -> Mapping[str, str]:
-        """The node or provider that will supply each resource kind."""
+        """The node or provider that will supply each resource kind; empty with several nodes."""
         return dict(self._message.suppliers)
 
     @property
     def start_time(self) -> datetime | None:
-        """When the window opens; None if rejected."""
+        """When the window opens; None if rejected, recurring or waiting for its condition."""
         return to_datetime(self._message.start_ms)
 
     @property
     def end_time(self) -> datetime | None:
-        """When the window closes and its allocations end; None if rejected."""
+        """When the window closes and its allocations end; None if it is standing or has no start."""
         return to_datetime(self._message.end_ms)
 
     def __bool__(self) -> bool:
@@ -95,7 +136,10 @@ class Reservation:
     def __repr__(self) -> str:
         if not self.success:
             return f"Reservation(success=False, reason={self.reason!r})"
-        return f"Reservation(id={self.id}, {self.start_time} .. {self.end_time}, {self.resources})"
+        when = (
+            f"{self.start_time} .. {self.end_time or 'no end'}" if self.start_time else self.state
+        )
+        return f"Reservation(id={self.id}, {when}, {self.resources or 'whole nodes'})"
 
     async def refresh(self) -> None:
         """Fetch the current state, placement and risk. Does nothing if it was rejected."""
@@ -105,6 +149,8 @@ class Reservation:
 
     async def cancel(self) -> None:
         """Cancel the reservation and end its allocations. Does nothing if it was rejected.
+
+        Cancelling a series cancels all its occurrences.
 
         Raises:
             Rejected: The cluster rejected the cancellation.

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, TypeVar
 
-from raftalloc.api.v1 import reservations_pb2, types_pb2
+from raftalloc.api.v1 import types_pb2
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.placement import Terms
@@ -21,7 +21,7 @@ from raftalloc.values.keywords import parse_enum, parse_keyword
 from raftalloc.values.quantities import Amount, parse_resources
 from raftalloc.values.selectors import OPERATORS, parse_selector
 from raftalloc.values.text import quote, show
-from raftalloc.values.times import Duration, Timestamp, to_duration_ms, to_epoch_ms
+from raftalloc.values.times import Duration, to_duration_ms
 
 Item = TypeVar("Item")
 
@@ -186,13 +186,13 @@ class ResourceRequest:
             agent_id=check_name(self.agent_id, field="agent_id"),
             agent_type=check_name(self.agent_type, field="agent_type", optional=True),
             workflow_id=check_name(self.workflow_id, field="workflow_id", optional=True),
-            priority=_parse_priority(self.priority),
-            resources=_parse_demand(self.resources),
+            priority=parse_priority(self.priority),
+            resources=parse_demand(self.resources),
             gpu_models=check_names(self.gpu_models, "gpu_models"),
             constraints=parse_constraints(self.constraints),
-            count=_check_int(self.count, "count", 1, COUNT_MAX),
-            gang=_check_bool(self.gang, "gang"),
-            non_preemptible=_check_bool(self.non_preemptible, "non_preemptible"),
+            count=check_int(self.count, "count", 1, COUNT_MAX),
+            gang=check_bool(self.gang, "gang"),
+            non_preemptible=check_bool(self.non_preemptible, "non_preemptible"),
             on_preempt=_parse_on_preempt(self.on_preempt),
             duration_ms=to_duration_ms(self.duration, field="duration"),
             lease_ttl_ms=ttl_ms,
@@ -200,44 +200,13 @@ class ResourceRequest:
             policy=types_pb2.Policy.ValueType(
                 parse_enum(Policy, self.policy or Policy.DEFAULT, field="policy")
             ),
-            reservation_id=_check_int(self.reservation_id or 0, "reservation_id", 0, (1 << 63) - 1),
+            reservation_id=check_int(self.reservation_id or 0, "reservation_id", 0, (1 << 63) - 1),
             terms=self.terms.to_message() if self.terms else None,
             idempotency=types_pb2.Idempotency(key=key) if key else None,
         )
 
 
-def build_reserve_request(
-    *,
-    workflow_id: str,
-    start_time: Timestamp,
-    duration: Duration,
-    resources: Mapping[str, Amount],
-    priority: Priority,
-    agent_id: str,
-    agent_type: str,
-    gpu_models: Sequence[str],
-    constraints: Constraints,
-) -> reservations_pb2.ReserveRequest:
-    """Build a request for one reservation window, or raise `InvalidRequest`."""
-    duration_ms = to_duration_ms(duration, field="duration")
-    if not duration_ms:
-        raise InvalidRequest(
-            "duration", "must be greater than 0", "specify the length of the reservation in seconds"
-        )
-    return reservations_pb2.ReserveRequest(
-        workflow_id=check_name(workflow_id, field="workflow_id"),
-        agent_id=check_name(agent_id, field="agent_id", optional=True),
-        agent_type=check_name(agent_type, field="agent_type", optional=True),
-        priority=_parse_priority(priority),
-        resources=_parse_demand(resources),
-        gpu_models=check_names(gpu_models, "gpu_models"),
-        constraints=parse_constraints(constraints),
-        start_ms=to_epoch_ms(start_time, field="start_time"),
-        duration_ms=duration_ms,
-    )
-
-
-def _parse_demand(resources: Mapping[str, Amount]) -> dict[str, int]:
+def parse_demand(resources: Mapping[str, Amount]) -> dict[str, int]:
     """Convert a demand. GPUs must be a fraction of one device or a whole number."""
     demand = parse_resources(resources)
     gpu = demand.get(GPU, 0)
@@ -250,7 +219,8 @@ def _parse_demand(resources: Mapping[str, Amount]) -> dict[str, int]:
     return demand
 
 
-def _parse_priority(value: object) -> types_pb2.Priority.ValueType:
+def parse_priority(value: object) -> types_pb2.Priority.ValueType:
+    """Convert a `Priority` or its name."""
     return types_pb2.Priority.ValueType(parse_enum(Priority, value, field="priority"))
 
 
@@ -307,7 +277,8 @@ def _check_list(values: Sequence[Item] | None, path: str) -> Sequence[Item]:
     return values
 
 
-def _check_int(value: int, path: str, low: int, high: int) -> int:
+def check_int(value: int, path: str, low: int, high: int) -> int:
+    """Require an integer from `low` to `high`."""
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         raise InvalidRequest(path, "is not an integer in the allowed range", f"use {low} to {high}")
     return value
@@ -318,7 +289,8 @@ def _parse_on_preempt(name: str) -> AllocateRequest.OnPreempt.ValueType:
     return _ON_PREEMPT[parse_keyword(name, _ON_PREEMPT, field="on_preempt")]
 
 
-def _check_bool(value: bool, path: str) -> bool:
+def check_bool(value: bool, path: str) -> bool:
+    """Require True or False."""
     if not isinstance(value, bool):
         raise InvalidRequest(
             path, f"must be a bool, not {type(value).__name__}", "use True or False"

@@ -294,6 +294,18 @@ class UtilizationMetrics(ByKind[KindUtilization]):
         return KindUtilization(0, 0, 0, 0, 0.0, display_unit(kind))
 
 
+class PoolUtilization(ByKind[KindUtilization]):
+    """A pool's utilization, as a mapping from resource kind to `KindUtilization`."""
+
+    @classmethod
+    def of(cls, kinds: Iterable[usage_pb2.KindUtilization]) -> PoolUtilization:
+        """Convert from the protobuf messages."""
+        return cls({kind.kind: _utilization_from_proto(kind) for kind in kinds})
+
+    def _default_stats(self, kind: str) -> KindUtilization:
+        return KindUtilization(0, 0, 0, 0, 0.0, display_unit(kind))
+
+
 @dataclass(frozen=True, slots=True)
 class HistoryRecord:
     """A past or live allocation.

@@ -21,29 +21,18 @@ from raftalloc.server import validation
 from raftalloc.server.convert import requests, responses
 from raftalloc.server.convert.requests import DEFAULT_QUOTA, infer_agent_type
 from raftalloc.service import cron
+from raftalloc.values.reservation_options import NODES_MAX, check_combination
 
 if TYPE_CHECKING:
     from raftalloc.core.model import records
     from raftalloc.core.state.root import State
 
-NODES_MAX: Final = 1_000
 EXPIRY_DEFAULT_MS: Final = 7 * DAY_MS
 _CONDITIONS: Final = {
     "on_trigger": ON_NAME,
     "on_workflow_start": ON_WORKFLOW_START,
     "on_workflow_end": ON_WORKFLOW_END,
 }
-_CONFLICTS: Final = (
-    ("nodes", "all_nodes"),
-    ("duration_ms", "standing"),
-    ("standing", "cron"),
-    ("earliest", "cron"),
-    *(
-        (field, condition)
-        for field in ("cron", "start_ms", "earliest")
-        for condition in _CONDITIONS
-    ),
-)
 _Reservation: Final = reservations_pb2.Reservation
 
 
@@ -54,7 +43,7 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
     agent_type = validation.optional_name("agent_type", request.agent_type)
     agent_type = agent_type or infer_agent_type(agent_id)
     condition = request.WhichOneof("condition") or ""
-    _check_combination(request, condition)
+    check_combination({field.name for field, _ in request.ListFields()}, {})
     demand, models = _parse_resources(request)
     shared_with = requests.parse_quota_names("shared_with", request.shared_with)
     if request.standing and agent_type and not shared_with:
@@ -83,21 +72,6 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
         trigger_on=_CONDITIONS.get(condition, ON_NAME),
         wait_ms=(wait_ms or EXPIRY_DEFAULT_MS) if condition else 0,
     )
-
-
-def _check_combination(request: reservations_pb2.ReserveRequest, condition: str) -> None:
-    for field, other in _CONFLICTS:
-        if getattr(request, field) and getattr(request, other):
-            raise InvalidRequest(field, f"cannot be combined with {other}", "omit one of them")
-    if not (request.start_ms or request.earliest or request.standing or request.cron or condition):
-        raise InvalidRequest("start_ms", "is required", "use a time in the future")
-    if not (request.duration_ms or request.standing):
-        raise InvalidRequest("duration_ms", "is required", "use a positive duration")
-    if request.timezone and not request.cron:
-        raise InvalidRequest("timezone", "is set, but cron is not", "give a schedule, or omit it")
-    if request.expires_after_ms and not condition:
-        problem = "is set, but the reservation has no trigger"
-        raise InvalidRequest("expires_after_ms", problem, "give a trigger, or omit it")
 
 
 def _parse_resources(request: reservations_pb2.ReserveRequest) -> tuple[Vector, tuple[str, ...]]:

@@ -84,7 +84,7 @@ def test_every_verb_is_read_as_the_command_of_its_name_would_be():
     )
     verbs = (
         "submit renew resize release cancel reserve register cordon uncordon measure migrate drain remove lose return "
-        "quota rule queue advance terminate"
+        "quota rule queue advance terminate trigger pool move"
     )
     assert set(whatif.STEP_NAMES) == set(verbs.split())
 
