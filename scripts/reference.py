@@ -14,8 +14,11 @@ from raftalloc.api.v1 import options_pb2
 from raftalloc.cli.output import EXIT_MEANINGS
 from raftalloc.cli.registry import load_all
 from raftalloc.core.model import events, rejections
+from raftalloc.core.model.pools import PoolSet
 from raftalloc.core.model.records import KindUse
+from raftalloc.core.query.pools import PoolView
 from raftalloc.core.query.throttle import ProviderSample
+from raftalloc.core.scheduler.pool_sizes import PoolSize
 from raftalloc.raft import membership
 from raftalloc.server import status
 from raftalloc.server.rpc import SERVICES
@@ -251,6 +254,9 @@ def metrics_page() -> Iterator[str]:
         nodes=(("", 0),),
         kinds=(KindUse("", 0, 0, 0, 0),),
         rate_limits=(ProviderSample("", 0, False, False, 0),),
+        pools=(
+            PoolView(PoolSet("", 0), (), (), (KindUse("", 0, 0, 0, 0),), PoolSize(0, 0, 0, 0, 0)),
+        ),
     )
     metrics = Metrics(replica_id="", cluster_id="", version="")
     metrics.register_gauges(lambda: sample)

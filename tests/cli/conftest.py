@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable
+import shlex
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 from typer.testing import CliRunner, Result
 
+from raftalloc import ResourceManager, SyncResourceManager
 from raftalloc.api.v1 import admin_pb2, allocator_pb2, events_pb2
 from raftalloc.cli import connection
 from raftalloc.cli.main import app
@@ -95,6 +98,34 @@ def group(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeGroup:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RAFTALLOC_ENDPOINTS", raising=False)
     return fake
+
+
+@pytest.fixture
+def replica(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SyncResourceManager]:
+    """Send every command to a real embedded replica, and yield a manager of it."""
+    data_dir = str(tmp_path / "data")
+
+    @asynccontextmanager
+    async def open_client(*_: object, **__: object) -> AsyncIterator[Client]:
+        async with ResourceManager(data_dir=data_dir) as manager:
+            yield manager.client
+
+    monkeypatch.setattr(connection, "open_client", open_client)
+    monkeypatch.chdir(tmp_path)
+    with SyncResourceManager(data_dir=data_dir) as manager:
+        yield manager
+
+
+@pytest.fixture
+def cli(replica: SyncResourceManager) -> Callable[..., Result]:
+    """Run a command line against `replica`, and check its exit code."""
+
+    def run(line: str, exit_code: int = 0) -> Result:
+        result = CliRunner().invoke(app, shlex.split(line), catch_exceptions=False)
+        assert result.exit_code == exit_code, result.output
+        return result
+
+    return run
 
 
 @pytest.fixture

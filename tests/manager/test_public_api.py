@@ -204,12 +204,12 @@ def test_a_configuration_names_the_group(run: Run, group: LocalCluster) -> None:
     run(scene())
 
 
-@pytest.mark.parametrize("number", range(7))
+@pytest.mark.parametrize("number", range(8))
 @pytest.mark.slow
 def test_the_examples_of_the_python_page_run(number: int, tmp_path: Path) -> None:
     page = (Path(__file__).parents[2] / "docs/guides/python.md").read_text(encoding="utf-8")
     examples = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-    assert len(examples) == 7
+    assert len(examples) == 8
     done = subprocess.run(
         [sys.executable, "-c", examples[number]],
         cwd=tmp_path,

@@ -12,9 +12,12 @@ from raftalloc.core.encoding.results import EVENTS, EventColumns
 from raftalloc.core.model import events
 from raftalloc.core.model.adjustments import QuotaAdjusted
 from raftalloc.core.model.events import BudgetReached
+from raftalloc.core.model.pools import PoolNodeChanged, PoolSet
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
 from raftalloc.core.model.records import KindUse
+from raftalloc.core.query.pools import PoolView
 from raftalloc.core.query.throttle import ProviderSample
+from raftalloc.core.scheduler.pool_sizes import PoolSize
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
 from tests.core.throttle.harness import Cluster, Holder, cost, rate
 
@@ -33,6 +36,15 @@ SAMPLE = GaugeSample(
     submit_waiting_commands=4,
     allocations_live=2,
     requests_waiting=1,
+    pools=(
+        PoolView(
+            PoolSet("burst", 4),
+            ("burst-1",),
+            (),
+            (KindUse("cpu", 8000, 2000, 0, 6000),),
+            PoolSize(desired=3, needed=2, ready=1, ordered=2, total=3),
+        ),
+    ),
     nodes=(("READY", 2), ("LOST", 1)),
     kinds=(KindUse("cpu", 8000, 2000, 1000, 5000), KindUse("gpu", 0, 0, 0, 0)),
     quotas_over=2,
@@ -86,6 +98,7 @@ def everything() -> Metrics:
         QuotaAdjusted("team", "busy", 1, 9, 4, (), ()),
         BudgetReached("team", "cpu", 3, 0, 800, 10, 8, 0, 9),
         BudgetReached("team", "cpu", 3, 0, 1000, 10, 10, 0, 9),
+        PoolNodeChanged("burst-2", "burst", 2, "ORDERED"),
         *throttle_events(),
     ]
     metrics.record_entry(3, [events.EventRecord(event, 0) for event in happened])
@@ -102,6 +115,14 @@ def families(text: str) -> dict[str, str]:
     """Name -> type of each metric of ours."""
     found = dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.M))
     return {name: kind for name, kind in found.items() if name.startswith("raftalloc_")}
+
+
+def test_pools_are_measured():
+    found = values(everything().render().decode())
+    assert found['raftalloc_pool_capacity_units{kind="cpu",pool="burst"}'] == 8000
+    assert found['raftalloc_pool_used_units{kind="cpu",pool="burst"}'] == 2000
+    assert found['raftalloc_pool_nodes_desired{pool="burst"}'] == 3
+    assert found['raftalloc_pool_node_changes_total{stage="ORDERED"}'] == 1
 
 
 def test_what_happened_is_counted():

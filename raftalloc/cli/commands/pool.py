@@ -9,8 +9,8 @@ import typer
 from raftalloc.api.v1 import pools_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands import pool_output
+from raftalloc.cli.commands.pool_options import MoveOptions, PoolName, PoolOptions, RemoveTemplate
 from raftalloc.cli.connection import Connection, cluster_command, read_command
-from raftalloc.cli.pool_options import MoveOptions, PoolName, PoolOptions, RemoveTemplate
 from raftalloc.cli.suggestions import closest_quota_names
 from raftalloc.client.handles import pools
 from raftalloc.client.model.pools import PoolChange

@@ -8,13 +8,13 @@ import typer
 
 from raftalloc.api.v1 import reservations_pb2
 from raftalloc.cli import output
+from raftalloc.cli.commands.reservation_options import ReservationOptions
 from raftalloc.cli.commands.reservation_output import (
     print_reservation,
     reservation_table,
     warn_unbooked,
 )
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
-from raftalloc.cli.reservation_options import ReservationOptions
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client

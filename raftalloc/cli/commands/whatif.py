@@ -34,10 +34,12 @@ from raftalloc.cli.commands import limit_events
 from raftalloc.cli.commands.events import EVENT_LABELS, format_details, summarize_event
 from raftalloc.cli.commands.explain import describe_imposed_end, print_blockers
 from raftalloc.cli.commands.node import parse_capacity
+from raftalloc.cli.commands.pool_options import MoveOptions, PoolName, PoolOptions, RemoveTemplate
 from raftalloc.cli.commands.pool_output import print_move_effects
 from raftalloc.cli.commands.queue import QueueOptions
 from raftalloc.cli.commands.quota import options
 from raftalloc.cli.commands.quota.options import QuotaOptions
+from raftalloc.cli.commands.reservation_options import ReservationOptions
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
 from raftalloc.cli.option_groups import (
     command_parameters,
@@ -45,10 +47,8 @@ from raftalloc.cli.option_groups import (
     option_for_field,
     with_flat_signature,
 )
-from raftalloc.cli.pool_options import MoveOptions, PoolName, PoolOptions, RemoveTemplate
 from raftalloc.cli.registry import strip_error_prefix
 from raftalloc.cli.request_options import RequestOptions, build_request
-from raftalloc.cli.reservation_options import ReservationOptions
 from raftalloc.client.model import quotas
 from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.core.model.quantities import display_unit, format_quantity

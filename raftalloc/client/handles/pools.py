@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import pools_pb2, simulation_pb2
-from raftalloc.core.model.rejections import POOL_CHANGED, POOL_EXISTS
 from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
@@ -32,7 +31,7 @@ async def update(client: Client, name: str, change: PoolChange) -> pools_pb2.Set
             return await client.pools.set_pool(request)
         except Rejected as error:
             attempts += 1
-            if error.code not in (POOL_CHANGED, POOL_EXISTS) or attempts == UPDATE_ATTEMPTS_MAX:
+            if error.code not in ("POOL_CHANGED", "POOL_EXISTS") or attempts == UPDATE_ATTEMPTS_MAX:
                 raise
 
 

@@ -25,7 +25,6 @@ from raftalloc.api.v1 import (
     simulation_pb2,
     types_pb2,
 )
-from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.errors import Rejected
 
 if TYPE_CHECKING:
@@ -42,6 +41,7 @@ PLAN_ATTEMPTS_MAX: Final = 4
 CANDIDATE_NODES: Final = 16
 """Number of fullest nodes considered as sources, and of emptiest nodes as targets."""
 GRACE_MS: Final = 300_000
+POOL_ATTRIBUTE: Final = "pool"
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import reservations_pb2
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.model.reservations import Occurrence
-from raftalloc.core.model.rejections import EARLIEST_START
 from raftalloc.values.quantities import vector_to_whole_units
 from raftalloc.values.times import to_datetime
 
@@ -49,7 +48,7 @@ class Reservation:
     @property
     def earliest_start(self) -> datetime | None:
         """If it was rejected but a later window fits, the start of that window; otherwise None."""
-        return to_datetime(self.refusal.numbers.get(EARLIEST_START, 0)) if self.refusal else None
+        return to_datetime(self.refusal.numbers.get("earliest_start", 0)) if self.refusal else None
 
     @property
     def state(self) -> str:

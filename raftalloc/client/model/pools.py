@@ -10,7 +10,6 @@ from raftalloc.client.model.names import check_name
 from raftalloc.client.model.requests import Policy, check_int, check_names
 from raftalloc.client.model.reservations import positive_ms
 from raftalloc.client.model.results import PoolUtilization
-from raftalloc.core.model.pools import POOL_NODES_MAX, RUNNING_WORK_NAMES
 from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_keyword
@@ -24,6 +23,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import events_pb2
     from raftalloc.values.times import Duration
 
+POOL_NODES_MAX: Final = 10_000
 _TEMPLATE_SETTINGS: Final = (
     *("capacity", "devices", "attributes"),
     *("min_nodes", "max_nodes", "cooldown", "startup_timeout"),
@@ -230,7 +230,9 @@ class PoolChange:
         return pools_pb2.Elasticity(
             capacity={kind: amount for kind, amount in capacity.items() if amount},
             devices=old.devices if self.devices is None else check_names(self.devices, "devices"),
-            attributes=dict(old.attributes if self.attributes is None else self.attributes),
+            attributes=_check_attributes(
+                old.attributes if self.attributes is None else self.attributes
+            ),
             min_nodes=_node_count(self.min_nodes, old.min_nodes, "min_nodes"),
             max_nodes=_node_count(self.max_nodes, old.max_nodes, "max_nodes"),
             cooldown_ms=positive_ms(self.cooldown, "cooldown") or old.cooldown_ms,
@@ -243,7 +245,7 @@ def build_move_request(
     node_ids: Sequence[str], to: str | None, running: str, deadline: Duration | None
 ) -> pools_pb2.MoveNodesRequest:
     """Build a request to move nodes to a pool, or out of any if `to` is None."""
-    choice = parse_keyword(running, list(RUNNING_WORK_NAMES.values()), field="running")
+    choice = parse_keyword(running, ("keep", "drain", "preempt"), field="running")
     if deadline is not None and choice == "keep":
         remedy = "drain or preempt the running work, or omit the deadline"
         raise InvalidRequest("deadline", "has no effect on running work that is kept", remedy)
@@ -253,6 +255,13 @@ def build_move_request(
         running=pools_pb2.MoveNodesRequest.Running.Value(f"RUNNING_{choice.upper()}"),
         timeout_ms=positive_ms(deadline, "deadline"),
     )
+
+
+def _check_attributes(attributes: Mapping[str, str]) -> dict[str, str]:
+    return {
+        check_name(key, field="attributes"): check_name(value, field="attributes", optional=True)
+        for key, value in attributes.items()
+    }
 
 
 def _node_count(given: int | None, current: int, field: str) -> int:

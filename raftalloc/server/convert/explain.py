@@ -56,7 +56,7 @@ _QUOTA_RULE_REMEDIES: Final = {
 _ROOT_REMEDY: Final = "raise the nominal quota of {subject} by {amount}"
 """The root quota cannot borrow, so raising its borrowing limit would not help."""
 _POOL_BLOCKERS: Final = {
-    POOL_DEDICATED: "nodes in pools that are dedicated to other quotas are closed to this request",
+    POOL_DEDICATED: "some nodes are in pools that are dedicated to other quotas",
     AWAITING_NODE: "elastic pool {subject} can add a node for it, if `raftalloc autoscale` is running",
 }
 

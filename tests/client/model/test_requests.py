@@ -13,8 +13,8 @@ from raftalloc.client.model.requests import (
     Policy,
     Priority,
     ResourceRequest,
-    build_reserve_request,
 )
+from raftalloc.client.model.reservations import build_reserve_request
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.times import to_datetime, to_duration_ms, to_epoch_ms
 
@@ -197,6 +197,11 @@ def test_a_window_has_a_length() -> None:
         "agent_type": "",
         "gpu_models": (),
         "constraints": (),
+        "pool": "",
+        "shared_with": (),
+        "standing": False,
+        **dict.fromkeys(("nodes", "cron", "timezone", "expires_after", "idle_timeout")),
+        **dict.fromkeys(("on_trigger", "on_workflow_start", "on_workflow_end")),
     }
     assert build_reserve_request(**given).duration_ms == 7_200_000
     with pytest.raises(InvalidRequest, match="duration"):

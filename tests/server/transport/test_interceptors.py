@@ -175,6 +175,8 @@ def test_what_changes_something_goes_to_the_leader_and_reads_may_be_asked_for_el
         "Allocator/List",
         "Events/History",
         "Fleet/ListNodes",
+        "Pools/GetPool",
+        "Pools/ListPools",
         "Quotas/GetQuotaUsage",
         "Quotas/ListQuotas",
         "Throttle/ExplainThrottle",

@@ -186,6 +186,8 @@ def test_every_list_may_name_a_moment():
         "Usage/Utilization",
         "Reservations/List",
         "Fleet/ListNodes",
+        "Pools/GetPool",
+        "Pools/ListPools",
         "Quotas/ListQuotas",
         "Quotas/GetQuotaUsage",
         "Queue/GetQueue",

@@ -10,8 +10,7 @@ import typer
 
 from raftalloc.cli import arguments
 from raftalloc.cli.commands.node import NONE, parse_capacity
-from raftalloc.client.model.pools import PoolChange, build_move_request
-from raftalloc.core.model.pools import POOL_NODES_MAX
+from raftalloc.client.model.pools import POOL_NODES_MAX, PoolChange, build_move_request
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_keyword
 
