@@ -6,11 +6,12 @@ import pytest
 
 from raftalloc import InvalidRequest, Rejected, ResourceRequest, SyncResourceManager
 from tests.manager.test_usage_report import balanced
+from tests.waiting import PATIENCE_S
 
 
 @pytest.fixture
 def manager(tmp_path):
-    with SyncResourceManager(data_dir=str(tmp_path)) as manager:
+    with SyncResourceManager(data_dir=str(tmp_path), timeout=PATIENCE_S) as manager:
         for node_id in ("n1", "n2"):
             manager.register_node(node_id, {"cpu": 8})
         yield manager
@@ -60,6 +61,7 @@ def test_a_conditional_reservation_keeps_its_id(manager):
 
 @pytest.mark.parametrize("by", ["team", "agent_type"])
 def test_idle_reserved_time_is_charged_to_the_owner(manager, by):
+    manager.set_quota("owner", {"cpu": 4})
     made = manager.reserve_resources(
         "w", None, None, {"cpu": 2}, agent_type="owner", nodes=2, standing=True, shared_with=["web"]
     )

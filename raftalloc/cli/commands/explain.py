@@ -115,7 +115,8 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         _print_estimate(response.estimate)
     filtered = ", ".join(f"{count} by {name}" for name, count in response.filtered.items() if count)
     nodes = f"{response.feasible_count} of {response.nodes_count} nodes are feasible"
-    output.print_line(f"{nodes}; filtered out: {filtered}" if filtered else nodes)
+    if not _is_pool_victim(response.decision):  # A move does not search for nodes.
+        output.print_line(f"{nodes}; filtered out: {filtered}" if filtered else nodes)
     print_blockers(response)
     for number, blocker_set in enumerate(response.sets, 1):
         words = " and ".join(blocker.message for blocker in blocker_set.blockers)
@@ -127,6 +128,10 @@ def _print_explanation(response: allocator_pb2.ExplainResponse) -> None:
         changes = ", and ".join(change.message for change in response.changes)
         suffix = _alternative_suffix(response.changes[0].alternative)
         output.print_line(f"smallest change that would let it start{suffix}: {changes}")
+
+
+def _is_pool_victim(decision: allocator_pb2.Decision) -> bool:
+    return decision.event == "Preempting" and not (decision.preemptor_id or decision.quota)
 
 
 def describe_imposed_end(end_ms: int) -> str:
@@ -158,8 +163,8 @@ def _print_decision(response: allocator_pb2.ExplainResponse) -> None:
         is_spent = any(each.code == BUDGET_EXCEEDED for each in response.blockers)
         cause = "exhausted a budget" if is_spent else "exceeded its limits"
         name, where = f"{name}{where}, because quota {decision.quota} {cause}", ""
-    elif decision.event == "Preempting":
-        name, where = f"{name}, because {decision.node_id} was moved to another pool", ""
+    elif _is_pool_victim(decision):
+        name, where = f"{name}{where}, because of a pool move", ""
     output.print_line(
         f"{name}: {output.format_amounts(decision.resources)} for {decision.agent_id}{where}{waited}",
         note=f"index {decision.index}, {output.format_time(decision.at_ms)}; state at the time of the decision:",

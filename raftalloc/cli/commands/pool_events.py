@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.cli import output
 from raftalloc.core.model import pools
 from raftalloc.core.model.commands import ALL_NODES, POLICY_NAMES
+from raftalloc.core.model.rejections import WINDOW_PAST
 from raftalloc.core.model.reservation_templates import ON_NAME, ON_WORKFLOW_END, ON_WORKFLOW_START
 
 if TYPE_CHECKING:
@@ -101,6 +102,8 @@ def _scope(detail: Detail) -> list[str]:
 
 def _not_booked(detail: Detail) -> list[str]:
     window = _time("the window at", detail["start_ms"]) or "the window"
+    if detail["code"] == WINDOW_PAST:
+        return [f"{window} was missed"]
     return [f"{window} could not be booked ({detail['code']})", "will be retried"]
 
 

@@ -6,16 +6,12 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.core import machine
-from raftalloc.core.codec.entries import Block, decode_block, decode_events
-from raftalloc.core.decide.allocations import build_ended_event, to_queued
-from raftalloc.core.decide.migration import build_replacement_request
-from raftalloc.core.evolve.dispatch import evolve
+from raftalloc.core.codec.entries import decode_block
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import POLICY_NAMES, Origin
-from raftalloc.core.model.events import AWAITING_NODE, PREEMPTED, Preempting
+from raftalloc.core.model.events import AWAITING_NODE, Preempting
 from raftalloc.core.model.periods import budget_unit, format_unit_seconds
-from raftalloc.core.model.pools import PoolEviction
 from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.core.model.rejections import POOL_DEDICATED
 from raftalloc.core.query import explain, views
@@ -56,9 +52,10 @@ _QUOTA_RULE_REMEDIES: Final = {
 _ROOT_REMEDY: Final = "raise the nominal quota of {subject} by {amount}"
 """The root quota cannot borrow, so raising its borrowing limit would not help."""
 _POOL_BLOCKERS: Final = {
-    POOL_DEDICATED: "some nodes are in pools that are dedicated to other quotas",
+    POOL_DEDICATED: "pool {subject} is dedicated to other quotas",
     AWAITING_NODE: "elastic pool {subject} can add a node for it, if `raftalloc autoscale` is running",
 }
+_SOME_DEDICATED: Final = "some nodes are in pools that are dedicated to other quotas"
 
 
 def for_request(
@@ -100,46 +97,12 @@ def explain_decision(state: State, block: bytes, sequence: int) -> bytes:
 
     `state` is the state before the block, and is modified. Raises InvalidRequest.
     """
-    decoded = decode_block(block)
-    if response := _explain_pool_victim(state, decoded, sequence):
-        return response.SerializeToString()
-    record = decisions.explain_decision(state, decoded, sequence)
+    record = decisions.explain_decision(state, decode_block(block), sequence)
     response = build_response(record.explanation, record.blockers, record.index)
     response.decision.CopyFrom(_decision_to_proto(record))
+    if state.pools.is_eviction(response.decision.preemptor_id):
+        response.decision.preemptor_id = 0  # An eviction is not a request that could be looked up.
     return response.SerializeToString()
-
-
-def _explain_pool_victim(
-    state: State, block: Block, sequence: int
-) -> allocator_pb2.ExplainResponse | None:
-    """Explain a preemption by a pool move, as if the victim were resubmitted; else return None.
-
-    The decision has the moved node, and neither a preemptor nor a quota.
-    """
-    items = decode_events(block.events)
-    event = items[sequence].event if sequence < len(items) else None
-    if not isinstance(event, Preempting):
-        return None
-    # Each attempt to clear a node records its eviction in the same entry.
-    evictions = (item.event for item in items if isinstance(item.event, PoolEviction))
-    eviction = next((each for each in evictions if each.eviction_id == event.preemptor), None)
-    if eviction is None:
-        return None
-    machine.fold(state, items[:sequence], index=block.index, at_ms=block.at_ms)
-    row = state.allocations.row(event.allocation_id)
-    request = build_replacement_request(state, row)
-    evolve(state, build_ended_event(state, row, PREEMPTED))
-    explanation, blockers = (
-        explain.explain_queued(state, request),
-        find_blocker_sets(state, request),
-    )
-    record = decisions.Decision(
-        event, request, explanation, blockers, index=block.index, at_ms=block.at_ms
-    )
-    response = build_response(explanation, blockers, block.index)
-    response.decision.CopyFrom(_decision_to_proto(record))
-    response.decision.preemptor_id, response.decision.node_id = 0, eviction.node_id
-    return response
 
 
 def build_response(
@@ -153,7 +116,8 @@ def build_response(
         response.sets.add(blockers=[responses.blocker_to_proto(each) for each in blockers])
     for blocker in chain(response.blockers, *(each.blockers for each in response.sets)):
         if blocker.code in _POOL_BLOCKERS:
-            blocker.message = _POOL_BLOCKERS[blocker.code].format(subject=blocker.subject)
+            message = _POOL_BLOCKERS[blocker.code] if blocker.subject else _SOME_DEDICATED
+            blocker.message = message.format(subject=blocker.subject)
     response.changes.extend(_change_to_proto(each) for each in blocker_sets.changes)
     return response
 

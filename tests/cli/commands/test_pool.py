@@ -146,9 +146,12 @@ def test_explain_names_the_move_that_preempts(cli, work):
     cli("pool move n1 n2 --to secure --running preempt")
     assert "n1 preempting misplaced work" in cli("events read").stdout
     text = cli(f"explain {work}", Exit.FAILURE).stdout
-    assert f"Preempting {work}, because n1 was moved to another pool" in text
+    assert f"Preempting {work} on n1, because of a pool move" in text
+    assert re.search("POOL_DEDICATED .* pool secure is dedicated to other quotas", text)
+    assert "feasible" not in text
+    text = cli("explain cpu=1 -a web_2", Exit.FAILURE).stdout
     assert "2 by dedicated" in text
-    assert re.search("POOL_DEDICATED .* dedicated to other quotas", text)
+    assert re.search("POOL_DEDICATED .* pools that are dedicated to other quotas", text)
 
 
 def test_an_elastic_pool_shows_its_orders(cli, replica):

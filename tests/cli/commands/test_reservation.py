@@ -103,7 +103,7 @@ def test_the_reserve_step_takes_the_same_options(cli):
         ("--start +1h --duration 1h --cron ''", "--cron: is empty"),
         ("--start +1h --duration 1h --pool ''", "--pool: is empty"),
         ("--start +1h --duration 1h --on-trigger ''", "--on-trigger: is empty"),
-        ("--start +1h --duration 1h --shared-with ''", "--shared-with: is empty"),
+        ("--start +1h --duration 1h --shared-with ''", "--shared-with: is required"),
         ("--start '' --standing", "--start: "),
         ("--start +1h --duration 0", "--duration: must be greater than 0"),
         ("--start +1h --duration 1h --idle-timeout 0", "--idle-timeout: must be greater than 0"),
