@@ -204,7 +204,8 @@ def events_page() -> Iterator[str]:
     )
     yield (
         f"A reservation ends as `{events.COMPLETED}` when its window closes, as `{events.CANCELLED}`, "
-        f"or as `{events.BROKEN}` when its capacity is lost."
+        f"as `{events.BROKEN}` when its capacity is lost, as `{events.UNUSED}` after its idle timeout, "
+        f"or as `{events.EXPIRED}` if it is conditional and was not booked in time."
     )
 
 

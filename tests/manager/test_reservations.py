@@ -73,7 +73,7 @@ def test_idle_reserved_time_is_charged_to_the_owner(manager, by):
     assert balanced(report)
     (idle,) = (line for line in report.lines if line.account == "reserved")
     assert idle.group == "owner"
-    assert idle.cost > 0
+    assert report.costs["owner", "reserved"] > 0
 
 
 @pytest.mark.parametrize(

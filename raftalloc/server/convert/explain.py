@@ -13,7 +13,11 @@ from raftalloc.core.model.commands import POLICY_NAMES, Origin
 from raftalloc.core.model.events import AWAITING_NODE, Preempting
 from raftalloc.core.model.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.quantities import display_unit, format_quantity
-from raftalloc.core.model.rejections import POOL_DEDICATED
+from raftalloc.core.model.rejections import (
+    POOL_DEDICATED,
+    RESERVATION_EXHAUSTED,
+    RESERVATION_NOT_OPEN,
+)
 from raftalloc.core.query import explain, views
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain_migration import explain_move
@@ -51,11 +55,11 @@ _QUOTA_RULE_REMEDIES: Final = {
 """Remedies for quota rules other than the resource limit and the budget."""
 _ROOT_REMEDY: Final = "raise the nominal quota of {subject} by {amount}"
 """The root quota cannot borrow, so raising its borrowing limit would not help."""
-_POOL_BLOCKERS: Final = {
+_BLOCKER_MESSAGES: Final = {
     POOL_DEDICATED: "pool {subject} is dedicated to other quotas",
     AWAITING_NODE: "elastic pool {subject} can add a node for it, if `raftalloc autoscale` is running",
+    RESERVATION_NOT_OPEN: "reservation {subject} is not open",
 }
-_SOME_DEDICATED: Final = "some nodes are in pools that are dedicated to other quotas"
 
 
 def for_request(
@@ -115,11 +119,20 @@ def build_response(
     for blockers in blocker_sets.sets:
         response.sets.add(blockers=[responses.blocker_to_proto(each) for each in blockers])
     for blocker in chain(response.blockers, *(each.blockers for each in response.sets)):
-        if blocker.code in _POOL_BLOCKERS:
-            message = _POOL_BLOCKERS[blocker.code] if blocker.subject else _SOME_DEDICATED
-            blocker.message = message.format(subject=blocker.subject)
+        blocker.message = _describe_blocker(blocker)
     response.changes.extend(_change_to_proto(each) for each in blocker_sets.changes)
     return response
+
+
+def _describe_blocker(blocker: allocator_pb2.Blocker) -> str:
+    """Say what the subject is if it is a pool or a reservation."""
+    if blocker.code == POOL_DEDICATED and not blocker.subject:
+        return "some nodes are in pools that are dedicated to other quotas"
+    if blocker.code == RESERVATION_EXHAUSTED and blocker.subject.isdecimal():
+        return f"reservation {blocker.message}"
+    if blocker.code in _BLOCKER_MESSAGES:
+        return _BLOCKER_MESSAGES[blocker.code].format(subject=blocker.subject)
+    return blocker.message
 
 
 def _format_amount(change: records.Change) -> str:

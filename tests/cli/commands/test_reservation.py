@@ -87,6 +87,16 @@ def test_a_standing_reservation_is_drawn_from_without_its_id(cli, create):
     assert "UNUSED" in cli("what-if 'advance 2h'").stdout
 
 
+def test_explain_names_the_shared_reservation_that_a_request_waits_for(cli, create):
+    made = create("w --nodes all --standing --type risk")
+    cli("submit cpu=8 -a risk_1 --count 2")
+    text = cli("explain cpu=1 -a risk_2", Exit.FAILURE).stdout
+    assert f"reservation {made['id']}: not enough cpu" in text
+    later = create("w cpu=1 --on-trigger go --duration 1h")
+    text = cli(f"explain cpu=1 --reservation {later['id']}", Exit.FAILURE).stdout
+    assert f"reservation {later['id']} is not open" in text
+
+
 def test_the_reserve_step_takes_the_same_options(cli):
     text = cli("what-if 'reserve w --nodes 2 --pool main --start earliest --duration 1h'").stdout
     assert len(re.findall("ReservationMade .* cpu=8 from .* pool main", text)) == 2
