@@ -25,7 +25,7 @@ class Hold:
         self.epoch = 0
         self._ceiling = ZERO  # `admitted` plus the stock.
         self._ended = ZERO  # The part of `admitted` that is no longer in flight.
-        self._used = ZERO
+        self._correction = ZERO  # The use to report, less `_ended`.
         self._overrun = ZERO  # Use above the estimates that no draw has confirmed.
         self._overrun_sent = ZERO
         self._grants: deque[tuple[float, Cost]] = deque()
@@ -50,20 +50,28 @@ class Hold:
         """Take a call's estimate from the stock, if it is all there."""
         if now >= self._next_expiry:
             self.expire(now)
-        admitted = add(self.admitted, cost)
-        if not fits(admitted, self._ceiling):
+        # `add` and `fits` are inlined, because this runs for every call.
+        before, ceiling = self.admitted, self._ceiling
+        if (
+            (requests := before[0] + cost[0]) > ceiling[0]
+            or (tokens := before[1] + cost[1]) > ceiling[1]
+            or (input_tokens := before[2] + cost[2]) > ceiling[2]
+            or (output_tokens := before[3] + cost[3]) > ceiling[3]
+        ):
             return False
-        self.admitted = admitted
+        self.admitted = requests, tokens, input_tokens, output_tokens
         return True
 
     def settle(self, epoch: int, estimate: Cost, actual: Cost) -> None:
         """Replace the estimate of a call admitted in `epoch` with its actual cost."""
         if epoch == self.epoch:
             self._ended = add(self._ended, estimate)
-            self._used = add(self._used, actual)
+            if actual is estimate:
+                return
+            self._correction = add(self._correction, subtract(actual, estimate))
         else:
-            self._used = add(self._used, excess(actual, estimate))
-        if actual != estimate and not fits(actual, estimate):
+            self._correction = add(self._correction, excess(actual, estimate))
+        if not fits(actual, estimate):
             self._overrun = add(self._overrun, excess(actual, estimate))
 
     def expire(self, now: float) -> None:
@@ -80,7 +88,8 @@ class Hold:
     def report(self) -> tuple[Cost, Cost]:
         """Return the cumulative use and the amount to keep, for a draw."""
         self._overrun_sent = self._overrun
-        return (self.admitted[0], *self._used[1:]), add(self.stock, self.in_flight)
+        used = add(self._ended, self._correction)
+        return (self.admitted[0], *used[1:]), add(self.stock, self.in_flight)
 
     def confirm(self, *, had_expired: bool) -> bool:
         """Record that the last report arrived, and return whether part of it must be repeated."""
@@ -88,15 +97,11 @@ class Hold:
         if not had_expired:
             return False
         # The cluster charged the old hold instead of the reported use, which leaves out overruns.
-        self._start_epoch()
-        self._used = add(self._used, self._overrun_sent)
+        self._correction = add(subtract(self._correction, self.in_flight), self._overrun_sent)
+        self.charge_in_flight()
         return any(self._overrun_sent)
 
     def charge_in_flight(self) -> None:
-        """Count every unsettled call at its estimate."""
-        self._used = add(self._used, self.in_flight)
-        self._start_epoch()
-
-    def _start_epoch(self) -> None:
+        """Count every unsettled call at its estimate, drop the stock and start a new epoch."""
         self.epoch += 1
         self._ceiling = self._ended = self.admitted

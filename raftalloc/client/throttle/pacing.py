@@ -18,16 +18,15 @@ class Pacer:
 
     Spent tokens take up room in a bucket until they are reported. Refill is therefore lost unless
     every limiter reports well within the time that the bucket takes to fill.
+
+    Attributes:
+        ready_at: The earliest time for the next draw.
+        report_interval: The longest time for which use goes unreported.
     """
 
     def __init__(self) -> None:
         self.ready_at = -math.inf
-        self._spacing = SPACING_S
-
-    @property
-    def report_interval(self) -> float:
-        """The longest time for which use goes unreported."""
-        return 2 * self._spacing
+        self.set_refill_time(math.inf)
 
     @property
     def horizon(self) -> float:
@@ -36,6 +35,7 @@ class Pacer:
 
     def set_refill_time(self, seconds: float) -> None:
         self._spacing = min(max(seconds / DRAWS_PER_REFILL, SPACING_S_MIN), SPACING_S)
+        self.report_interval = 2 * self._spacing
 
     def record_draw(self, now: float) -> None:
         self.ready_at = self._spacing + max(self.ready_at, now - (BACK_TO_BACK - 1) * self._spacing)
