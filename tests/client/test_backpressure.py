@@ -146,6 +146,12 @@ def test_urgent_calls_bypass_a_low_backlog(backlog):
     assert [rank_write(each) for each in sent] == [LOW, LOW, ESSENTIAL, CRITICAL]
 
 
+def test_a_critical_call_does_not_wait_for_renewals_in_flight():
+    critical = [pb.AllocateRequest(priority=CRITICAL)]
+    sent = send_unanswered([RENEW], [RENEW], critical, critical, critical)
+    assert [rank_write(each) for each in sent] == [ESSENTIAL, ESSENTIAL, CRITICAL, CRITICAL]
+
+
 def test_lanes_share_a_batch_until_a_call_is_shed():
     calls = [pb.AllocateRequest(priority=LOW), RENEW]
     assert len(send_unanswered(calls)) == 1

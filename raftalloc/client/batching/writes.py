@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from raftalloc.api.ranks import ESSENTIAL, LOW, rank_write
+from raftalloc.api.ranks import CRITICAL, ESSENTIAL, LOW, rank_write
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.batching.columns import (
     ROWS_MAX,
@@ -149,7 +149,9 @@ class WriteBatcher:
             or asyncio.get_running_loop().time() < self._caller.shed_at + SEPARATE_LANES_S
         )
         for rank, lane in waiting.items():
-            slots_used = sum(other == rank if under_load else other >= rank for other in in_flight)
+            # Releases and renewals in flight must not add a round trip to a CRITICAL call.
+            has_own_slots = under_load or rank == CRITICAL
+            slots_used = sum(each == rank if has_own_slots else each >= rank for each in in_flight)
             if slots_used < BATCHES_IN_FLIGHT_MAX:
                 shared = not under_load and len(in_flight) < BATCHES_IN_FLIGHT_MAX
                 self._start_batch(rank, waiting.values() if shared else [lane])
