@@ -1,6 +1,7 @@
 """Load shedding and loss of quorum, through gRPC."""
 
 import asyncio
+import gc
 import json
 import sys
 from pathlib import Path
@@ -16,7 +17,9 @@ from raftalloc.api.v1 import allocator_pb2_grpc, fleet_pb2, options_pb2, throttl
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.batching.columns import pack
 from raftalloc.errors import NoLeader, OutcomeUnknown, Overloaded, Unavailable
-from raftalloc.server.rpc import SERVICES, Route
+from raftalloc.memory import gc_paused
+from raftalloc.server.convert import batch_request
+from raftalloc.server.rpc import SERVICES, Call, Route
 from raftalloc.server.transport.interceptors import CALL_SHARES
 from raftalloc.service.leader.backlog import QUEUE_SHARES
 from tests.server.support.calls import allocate_request, ask, opened, register
@@ -103,6 +106,71 @@ def test_essential_calls_pass_while_all_new_work_is_shed(tmp_path, run, monkeypa
             await ask(transport, "Allocator/Apply", pack([pb.ReleaseRequest(**lease)]))
 
     run(scenario())
+
+
+@pytest.mark.parametrize("method", ["Apply", "AllocateBatch"])
+def test_a_batch_is_shed_before_it_is_parsed(tmp_path, run, monkeypatch, method):
+    monkeypatch.setitem(QUEUE_SHARES, LOW, 0)
+    parsed, parse = [], batch_request.parse_columnar
+    monkeypatch.setattr(
+        batch_request, "parse_columnar", lambda *args: parsed.append(args) or parse(*args)
+    )
+
+    async def send(transport, requests):
+        batch = pack(requests) if method == "Apply" else pb.AllocateBatchRequest(requests=requests)
+        await ask(transport, f"Allocator/{method}", batch)
+
+    async def scenario():
+        async with opened(tmp_path) as transport:
+            with pytest.raises(Overloaded, match="LOW"):
+                await send(transport, [LOW_REQUEST] * 10)
+            assert not parsed
+            await send(transport, [LOW_REQUEST] * 10 + [allocate_request()])
+            assert len(parsed) == 1
+
+    run(scenario())
+
+
+@pytest.mark.slow
+def test_shed_calls_are_freed_without_the_garbage_collector(tmp_path, run, free_ports, monkeypatch):
+    monkeypatch.setitem(QUEUE_SHARES, LOW, 0)
+
+    def count_calls():
+        return sum(type(each) is Call for each in gc.get_objects())
+
+    async def scenario():
+        async with group(tmp_path, free_ports) as cluster:
+            leader = await cluster.leader()
+            with gc_paused():
+                before = count_calls()
+                for _ in range(20):
+                    with pytest.raises(Overloaded):
+                        await ask(leader.transport, "Allocator/Apply", pack([LOW_REQUEST] * 10))
+                assert count_calls() - before <= 1  # The last may still be finishing.
+
+    run(scenario())
+
+
+def test_a_burst_of_batches_is_parsed_over_several_loop_iterations(tmp_path, run, monkeypatch):
+    events, parse = [], batch_request.parse_columnar
+    monkeypatch.setattr(
+        batch_request, "parse_columnar", lambda *args: events.append("p") or parse(*args)
+    )
+
+    async def mark_iterations():
+        while True:
+            events.append(" ")
+            await asyncio.sleep(0)
+
+    async def scenario():
+        async with opened(tmp_path) as transport:
+            marking, batch = asyncio.create_task(mark_iterations()), pack([LOW_REQUEST] * 10)
+            await asyncio.gather(*(ask(transport, "Allocator/Apply", batch) for _ in range(100)))
+            marking.cancel()
+
+    run(scenario())
+    assert events.count("p") == 100
+    assert max(map(len, "".join(events).split())) <= 25
 
 
 def test_a_stream_applies_nothing_after_a_shed_message(tmp_path, run, monkeypatch):

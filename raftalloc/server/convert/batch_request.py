@@ -50,6 +50,8 @@ _COMMAND_BY_SIGN: Final = np.array([_RELEASE, _ALLOCATE, _RENEW], np.uint8)
 _AGENT_LISTS_MAX: Final = 8
 _CONTINUATION_BYTES: Final = bytes(range(128, 256))
 """Bytes that do not end a varint. Deleting them leaves one byte per value."""
+BATCH_COST: Final = 500
+"""The `core.work` cost of parsing a batch, or of building its response, on top of its rows."""
 RELEASE: Final = 0
 RENEW: Final = -1
 _COLUMNS: Final = (
@@ -161,6 +163,7 @@ def _parse_rows(
 
 def parse_columnar(request: Any, principal: str, cache: RequestCache) -> ParsedBatch | None:
     """Decode a batch into arrays, or return None if it needs row-by-row conversion."""
+    work.spend(BATCH_COST)
     if not _is_canonical(request):
         return None
     try:

@@ -31,7 +31,7 @@ from raftalloc.core.query.allocation_columns import (
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.state.fleet import LOCATIONS_MAX, Location
 from raftalloc.server.convert import responses
-from raftalloc.server.convert.batch_request import ParsedBatch
+from raftalloc.server.convert.batch_request import BATCH_COST, ParsedBatch
 from raftalloc.server.convert.responses import allocate_response
 from raftalloc.server.status import ERROR, error_details, error_to_status, rejection_to_error
 
@@ -84,6 +84,7 @@ def build_response(
     `state` is the current state. A retried renewal of an allocation that has since ended is left
     without its allocation; see `incomplete_renewals`.
     """
+    work.spend(BATCH_COST)
     message = allocator_pb2.ApplyResponse(principal=rows.principal, agent_types=rows.agent_types)
     table = _ResponseColumns(rows.count)
     others = {row: _failed_row(row, error) for row, error in rows.failures.items()}

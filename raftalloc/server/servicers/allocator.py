@@ -35,6 +35,8 @@ from raftalloc.service.reads.estimates import get_estimate
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from google.protobuf.message import Message
+
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.records import PendingRequestView
     from raftalloc.core.state.root import State
@@ -106,6 +108,7 @@ class AllocatorServicer:
         self, request: allocator_pb2.AllocateBatchRequest, call: Call
     ) -> object:
         """Submit many requests in one log entry. See `convert.allocate_batch`."""
+        self._writer.shed_early(request)
         requests = allocate_batch.parse(request, call.principal, self._request_cache, self._roles)
         rows = requests.rows
         if request.largest_first:
@@ -115,8 +118,9 @@ class AllocatorServicer:
             requests, batch_response.build_response(self._engine.state, rows, result)
         )
 
-    async def Apply(self, request: object, call: Call) -> allocator_pb2.ApplyResponse:
+    async def Apply(self, request: Message, call: Call) -> allocator_pb2.ApplyResponse:
         """Submit a columnar batch in one log entry. See `convert.batch_request`."""
+        self._writer.shed_early(request)
         rows = batch_request.parse(request, call.principal, self._request_cache, self._roles)
         result = await self._writer.submit(rows.envelopes, call) if rows.envelopes else None
         message = batch_response.build_response(self._engine.state, rows, result)

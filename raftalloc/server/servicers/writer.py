@@ -17,6 +17,7 @@ from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Rejected
 from raftalloc.server.convert import requests
+from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
 from raftalloc.server.rpc import SERVICES, STREAM
 from raftalloc.server.status import INDEX, rejection_to_error
@@ -65,6 +66,10 @@ class Writer:
     ) -> CommandEnvelope:
         """Attach the caller's principal and idempotency fields to a command."""
         return CommandEnvelope(command, requests.parse_origin(call.principal, idempotency))
+
+    def shed_early(self, batch: Message) -> None:
+        """Raise Overloaded before a batch is parsed. See `Proposer.shed_early`."""
+        self._proposer.shed_early(lambda: rank_unparsed(batch))
 
     async def submit(self, envelopes: Sequence[CommandEnvelope], call: Call) -> ProposalResult:
         """Submit commands and return their outcomes, including rejections."""

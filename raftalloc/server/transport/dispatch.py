@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from google.protobuf.message import Message
 
 from raftalloc.api import unparsed
-from raftalloc.api.ranks import ESSENTIAL, MEDIUM, rank_write
+from raftalloc.api.ranks import ESSENTIAL, MEDIUM
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import (
     InvalidRequest,
@@ -22,6 +22,7 @@ from raftalloc.errors import (
     ReplicaFailed,
     Unavailable,
 )
+from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.batch_request import normalize_and_count
 from raftalloc.server.rpc import HOP, READ, STREAM, Call, Route, Rpc, parse_message
 from raftalloc.server.status import LEADER
@@ -40,10 +41,6 @@ STREAM_CALLS_MAX: Final = 1_024
 STREAM_ROWS_MAX: Final = 10_000
 _ALLOCATE: Final = "/raftalloc.api.v1.Allocator/Allocate"
 _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
-_BATCH_TYPES: Final[Mapping[type[Message], type[Message]]] = {
-    unparsed.ApplyRequest: allocator_pb2.ApplyRequest,
-    unparsed.BatchRequest: allocator_pb2.AllocateBatchRequest,
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,8 +243,8 @@ def _rank_call(rpc: Rpc, request: bytes | Message) -> int:
     if rpc.audit == "read":
         return ESSENTIAL if rpc.always_available else MEDIUM
     if isinstance(request, bytes):
-        request = parse_message(_BATCH_TYPES.get(rpc.request_type, rpc.request_type), request)
-    return rank_write(request)
+        request = parse_message(rpc.request_type, request)
+    return rank_unparsed(request)
 
 
 async def _next_response(responses: AsyncIterator[Message]) -> Message | None:

@@ -190,7 +190,8 @@ class GrpcServer:
             try:
                 response = await self._dispatcher.unary(rpc, data, call)
             except Exception as error:  # noqa: BLE001 - the RPC boundary; bugs were logged by the gate
-                await _abort(context, call, error)
+                await _fail_unary(context, call, error)
+                return b""
             _set_trailing(context, call)
             return response
 
@@ -255,6 +256,21 @@ def _set_trailing(context: _Context, call: Call) -> None:
 def _trailing(call: Call) -> tuple[tuple[str, str | bytes], ...]:
     """Return the trailing metadata without empty values, such as an unknown leader."""
     return tuple((key, value) for key, value in call.trailing.items() if value)
+
+
+async def _fail_unary(context: _Context, call: Call, error: Exception) -> None:
+    """Abort the call, or set the status that a shed call gets when its handler returns.
+
+    `abort` keeps the call and its request in a reference cycle. Under a flood, collecting those
+    pauses the event loop for long enough to endanger leadership.
+    """
+    status = error_to_status(error)
+    if status.code is not grpc.StatusCode.RESOURCE_EXHAUSTED:
+        await _abort(context, call, error)
+    call.trailing.update(status.trailing)
+    context.set_code(status.code)
+    context.set_details(status.text)
+    _set_trailing(context, call)
 
 
 async def _abort(context: _Context, call: Call, error: Exception) -> None:

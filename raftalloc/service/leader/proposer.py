@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import CommandColumns, concat_commands
 from raftalloc.core.encoding.results import Outcomes
-from raftalloc.core.model.commands import CommandEnvelope, Entry, SwitchRules, TakeLead
+from raftalloc.core.model.commands import LOW, CommandEnvelope, Entry, SwitchRules, TakeLead
 from raftalloc.core.model.rules import drop_newer_fields
 from raftalloc.core.state.root import GENESIS_RULES
 from raftalloc.errors import (
@@ -72,7 +72,7 @@ and then for its own, so smaller entries trade some throughput for its latency.
 """
 OVERLOAD_MS: Final = 1_000
 RETRY_AFTER_MS_MIN: Final = 250
-"""A shed batch has already been received and parsed, so quick retries reduce goodput."""
+"""A shed batch has already been received, so quick retries reduce goodput."""
 RETRY_AFTER_MS_MAX: Final = 1_000
 
 
@@ -197,6 +197,14 @@ class Proposer:
             return await proposal.future
         finally:
             self._pending_commands -= len(commands)
+
+    def shed_early(self, get_rank: Callable[[], int]) -> None:
+        """Raise Overloaded if a call of any size would be shed, so that it need not be parsed.
+
+        `get_rank` is called only under load.
+        """
+        if should_shed(LOW, count=1, pending=self._pending_commands, limit=self._queue_commands):
+            self._admit(get_rank(), 1)
 
     async def close(self) -> None:
         """Fail queued calls and stop. An in-flight entry may still commit. Idempotent."""

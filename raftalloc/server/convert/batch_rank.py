@@ -1,0 +1,60 @@
+"""Rank a batch without parsing its requests, so that shedding it costs little.
+
+Concatenated protobuf messages parse as one, in which a repeated field collects the values of all
+of them (Protocol Buffers, "Encoding"). One call into C therefore reads every priority.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf.message import DecodeError
+
+from raftalloc.api import unparsed
+from raftalloc.api.ranks import CRITICAL, ESSENTIAL, LOW, MEDIUM, rank_write
+from raftalloc.api.v1.allocator_pb2 import AllocateRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from google.protobuf.message import Message
+
+
+def _build_priorities_type() -> Any:
+    field = descriptor_pb2.FieldDescriptorProto
+    file = descriptor_pb2.FileDescriptorProto(name="priorities.proto", syntax="proto3")
+    file.message_type.add(name="Priorities").field.add(
+        name="values",
+        number=AllocateRequest.PRIORITY_FIELD_NUMBER,
+        type=field.TYPE_INT32,
+        label=field.LABEL_REPEATED,
+    )
+    pool = descriptor_pool.DescriptorPool()
+    pool.AddSerializedFile(file.SerializeToString())
+    return message_factory.GetMessageClass(pool.FindMessageTypeByName("Priorities"))
+
+
+_Priorities: Final = _build_priorities_type()
+
+
+def rank_unparsed(request: Message) -> int:
+    """Rank a write like `rank_write`, but also accept the `unparsed` variants of batches."""
+    if isinstance(request, unparsed.ApplyRequest):
+        if request.agents:
+            return CRITICAL if request.forms else ESSENTIAL
+        return _rank_requests(request.forms)
+    if isinstance(request, unparsed.BatchRequest):
+        return _rank_requests(request.requests)
+    return rank_write(request)
+
+
+def _rank_requests(requests: Sequence[bytes]) -> int:
+    try:
+        priorities = _Priorities.FromString(b"".join(requests)).values
+    except DecodeError:
+        return MEDIUM
+    ranks = {each if LOW <= each <= CRITICAL else MEDIUM for each in set(priorities)}
+    if len(priorities) < len(requests):  # Some have the default priority.
+        ranks.add(MEDIUM)
+    return max(ranks, default=MEDIUM)
