@@ -426,3 +426,20 @@ def test_explain_names_the_cause(cause):
     """)
     outcome = cluster.run(f"submit {request} --agent team_1 --duration 2h --wait 1h")
     assert words in cluster.explain(outcome.subject)
+
+
+@pytest.mark.parametrize("fleet", ["register n1 cpu=4", "register n1 cpu=64\nquota team cpu=4"])
+@pytest.mark.parametrize("earlier", ["advance 1s", "submit cpu=1 --agent team_1 -p low --duration 3h"])
+def test_later_reservation_does_not_delay_an_overdue_request(fleet, earlier):
+    cluster = Operator(f"""
+        {fleet}
+        submit cpu=2 --agent team_1 --priority low --duration 3h
+        submit cpu=4 --agent team_2 --priority critical --wait 12h --duration 2h
+        advance 2h
+        {earlier}
+        reserve early cpu=1 --start +90m --duration 1h --priority low --type team
+        reserve late cpu=1 --start +8h --duration 1h --priority low --type team
+        advance 12h
+    """)
+    assert cluster.times(Granted, agent_id="team_2") == [3 * HOUR]
+    assert len(cluster.times(ReservationOpened)) == 1

@@ -255,7 +255,9 @@ class ManagedNode(_message.Message):
     deadline_ms: _builtins.int
     """When an order is abandoned, or an idle node may be removed."""
     reason: _builtins.str
-    """Why it is being removed: IDLE, LOST, TIMED_OUT, FAILED or NODE_REMOVED."""
+    """Why it is being removed: IDLE, LOST, TIMED_OUT, FAILED, NODE_REMOVED, or MISMATCHED if it
+    falls short of the template.
+    """
     def __init__(
         self,
         *,

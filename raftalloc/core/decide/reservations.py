@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from raftalloc.core.decide import guarantees
-from raftalloc.core.decide.allocations import Decision, build_ended_event
+from raftalloc.core.decide.allocations import Decision, build_ended_event, to_queued
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import CancelReservation, Origin, Reserve
+from raftalloc.core.model.commands import Allocate, CancelReservation, Origin, Reserve
 from raftalloc.core.model.events import (
     AWAITING_NODE,
     BROKEN,
@@ -15,11 +15,13 @@ from raftalloc.core.model.events import (
     COMPLETED,
     RESERVATION_ENDED,
     Event,
+    Promised,
     ReservationAtRisk,
     ReservationEnded,
     ReservationMade,
     ReservationMoved,
     ReservationOpened,
+    Unpromised,
 )
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
@@ -33,7 +35,9 @@ from raftalloc.core.placement.reservations import (
 )
 from raftalloc.core.preemption.for_reservation import evictable_rows
 from raftalloc.core.scheduler.admission import ensure_quota
+from raftalloc.core.scheduler.backfill import plan_starts_ahead
 from raftalloc.core.scheduler.booking import Plan, Planner, check_reservation_limit
+from raftalloc.core.scheduler.overdue import overdue_slots
 from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.reservations import SERVING_STATES, Reservation
 from raftalloc.core.state.root import State
@@ -46,6 +50,7 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
         return Rejection(rejections.WINDOW_PAST, "start_ms", "", late)
     if rejection := check_reservation_limit(state, 1):
         return rejection
+    yield from _plan_overdue_starts(state, command)
     planner = build_planner(state, command)
     if isinstance(planner, Rejection):
         return planner
@@ -55,6 +60,15 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
         return plan
     reservation_id = yield from book(state, command, plan, origin.principal)
     return Outcome(DONE, reservation_id, len(plan.slots))
+
+
+def _plan_overdue_starts(state: State, command: Reserve) -> list[Promised | Unpromised]:
+    """Starts are planned only when something would overtake them, as this reservation may."""
+    if not overdue_slots(state).any():
+        return []
+    known = tuple(pair for pair in command.demand if state.kinds.column(pair[0]) >= 0)
+    request = Allocate(command.agent_id, command.agent_type, "", command.priority, known)
+    return plan_starts_ahead(state, to_queued(state, request, Origin()))
 
 
 def build_planner(state: State, command: Reserve) -> Planner | Rejection:

@@ -19,6 +19,9 @@ from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.planned_starts import NO_PLANNED_STARTS
 from raftalloc.core.state.root import State
 
+EXCLUDED_MIN = 8
+"""Plans on fewer suppliers are cheaper to check node by node."""
+
 
 def exclude_booked(
     state: State, capacity: FreeCapacity, demand: Demand, end_ms: int, mask: Mask
@@ -93,6 +96,31 @@ def _limit_by_devices(
         for other in by_device:
             latest, other[:] = np.maximum(latest, other), np.minimum(latest, other)
     by_device.max(axis=0, out=horizons)
+
+
+def exclude_planned(
+    state: State, capacity: FreeCapacity, demand: Demand, end_ms: int, mask: Mask
+) -> None:
+    """Clear the nodes in `mask` on which one planned start alone leaves too little.
+
+    Like `exclude_booked`, this only saves `fit_for_duration` calls.
+    """
+    protected, fleet = capacity.planned_starts, state.fleet
+    if protected is None or len(demand.scorers) > 1:
+        return
+    for plan in work.counted(state.planned_starts.by_id.values(), 2):
+        event = plan.event
+        if event.held or len(plan.amounts) < EXCLUDED_MIN or 0 < end_ms <= event.start_ms:
+            continue
+        if not any(each is plan for each in protected.on_supplier(next(iter(plan.amounts)))):
+            continue
+        work.spend(len(plan.amounts))
+        rows = np.array(list(map(fleet.row, plan.amounts)))
+        room = capacity.free if event.start_ms <= state.now_ms else fleet.matrix.capacity
+        for column, amount in demand.node_parts:
+            kind = state.kinds.names[column]
+            planned = np.array([each.get(kind, 0) for each in plan.amounts.values()])
+            mask[rows[(room[rows, column] - planned < amount) & (rows >= 0)]] = False
 
 
 def fit_for_duration(

@@ -12,7 +12,13 @@ from raftalloc.core.model.commands import FIRST_FIT, SPREAD, WORST_FIT
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
-from raftalloc.core.placement.lookahead import exclude_booked, fit_for_duration, free_until
+from raftalloc.core.placement.lookahead import (
+    EXCLUDED_MIN,
+    exclude_booked,
+    exclude_planned,
+    fit_for_duration,
+    free_until,
+)
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.scorers import cheapest_row, score_nodes
 from raftalloc.core.placement.topology import count_soft_violations
@@ -46,6 +52,7 @@ def place(
         mask &= allowed_nodes
     if state.reservations.any_upcoming():
         exclude_booked(state, capacity, demand, end_ms, mask)
+    failures = 0
     while True:
         row = choose_node(state, capacity, demand, mask)
         if row < 0:
@@ -55,6 +62,9 @@ def place(
             suppliers.update((column, row) for column, _ in demand.node_parts)
             return Placement(row, suppliers, devices)
         mask[row] = False
+        failures += 1
+        if failures == EXCLUDED_MIN:
+            exclude_planned(state, capacity, demand, end_ms, mask)
 
 
 def choose_node(state: State, capacity: FreeCapacity, demand: Demand, mask: Mask) -> int:

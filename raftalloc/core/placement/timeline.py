@@ -319,18 +319,33 @@ def min_free_during(
     ends = release_times(state, slice(state.allocations.table.high_water), victims=False)
     if ended is not None:
         ends[ended] = start_ms
-    rows = np.flatnonzero(ends < end_ms)
     found = state.reservations.bookings.during(start_ms, end_ms)
     is_moving = found.reservation_id == moving_id
     found.end_ms[is_moving] = found.start_ms[is_moving]
-    changes = join_changes(releases_of(state, rows, ends[rows]), booking_changes(found))
-    free, device_free = state.fleet.matrix.free.copy(order="F"), state.fleet.device_free.copy()
-    work.spend(200 + len(free) // 20 + len(changes.rows) // 8)
+    changes = booking_changes(found)
+    free, device_free = _free_without(state, ends <= start_ms)
+    work.spend(200 + len(free) // 20 + len(changes.rows) // 8 + len(ends) // 200)
     changes.select(changes.times <= start_ms).add_to(free, device_free)
     if (found.start_ms > start_ms).any():
+        rows = np.flatnonzero((ends > start_ms) & (ends < end_ms))
+        changes = join_changes(releases_of(state, rows, ends[rows]), changes)
         later = changes.select((changes.times > start_ms) & (changes.times < end_ms))
         _deepest_dips(later, len(free)).add_to(free, device_free)
     return free, device_free
+
+
+def _free_without(state: State, has_ended: NDArray[np.bool_]) -> tuple[Column, Column]:
+    """Return new free arrays without some allocations. Successive moves share one computation."""
+    fleet = state.fleet
+    shapes = fleet.matrix.free.shape, fleet.device_free.shape
+    key = fleet.matrix.version, shapes, has_ended.tobytes()
+    if state.released_cache is None or state.released_cache[0] != key:
+        free, device_free = fleet.matrix.free.copy(order="F"), fleet.device_free.copy()
+        rows = np.flatnonzero(has_ended)
+        releases_of(state, rows, np.zeros_like(rows)).add_to(free, device_free)
+        state.released_cache = key, free, device_free
+    _, free, device_free = state.released_cache
+    return free.copy(order="F"), device_free.copy()
 
 
 def _deepest_dips(changes: Changes, row_count: int) -> Changes:

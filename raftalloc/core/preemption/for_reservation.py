@@ -22,7 +22,13 @@ from raftalloc.core.placement.timeline import (
     build_profile,
     release_times,
 )
-from raftalloc.core.preemption.eligibility import Gangs, column, in_victim_order, is_preemptible
+from raftalloc.core.preemption.eligibility import (
+    Gangs,
+    column,
+    in_victim_order,
+    is_candidate,
+    with_other_half,
+)
 from raftalloc.core.quota.checks import booked_peak, held_by_agent
 from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.matrix import Column
@@ -43,7 +49,7 @@ def evictable_rows(state: State, priority: int) -> Column:
         return np.zeros(0, np.int64)
     work.spend(20 + state.allocations.table.high_water // 100)
     is_lower = column(state, "priority") < priority
-    return np.flatnonzero(is_preemptible(state, any_age=True) & is_lower)
+    return np.flatnonzero(is_candidate(state, any_age=True) & is_lower)
 
 
 def _notified_rows(state: State) -> Column:
@@ -170,7 +176,7 @@ def _cover(
     for row in work.counted(in_victim_order(state, rows).tolist(), 20):
         if row in seen or not _freed(state, [row], at_ms) & +missing:
             continue
-        group = gangs.with_stranded([row])
+        group = _with_dependents(state, gangs, [row])
         seen.update(group)
         groups.append((group, _freed(state, group, at_ms)))
         missing.subtract(groups[-1][1])
@@ -184,7 +190,13 @@ def _cover(
             victims += group
         else:
             missing.update(freed)
-    return gangs.with_stranded(victims)
+    return _with_dependents(state, gangs, victims)
+
+
+def _with_dependents(state: State, gangs: Gangs, rows: list[int]) -> list[int]:
+    """Add the other half of each migration, and the gang members left stranded."""
+    halves = [half for row in rows for half in with_other_half(state, row)]
+    return gangs.with_stranded(halves)
 
 
 def _freed(state: State, rows: list[int], at_ms: int) -> Amounts:
@@ -192,10 +204,11 @@ def _freed(state: State, rows: list[int], at_ms: int) -> Amounts:
     allocations = state.allocations
     freed: Amounts = Counter()
     for row in work.counted(rows, 15):
-        if 0 < allocations.get(row, "ends_ms") <= at_ms or state.is_uncharged(row):
+        if 0 < allocations.get(row, "ends_ms") <= at_ms:
             continue
-        for kind, amount, supplier in allocations.parts(row):
+        for kind, amount, supplier in state.supplied_parts(row):
             freed[_CAPACITY, supplier, kind] += amount
+        for kind, amount, _ in () if state.is_uncharged(row) else allocations.parts(row):
             freed[_AGENT, state.strings.text(allocations.get(row, "agent")), kind] += amount
             for quota in state.quotas.chain(allocations.get(row, "quota")):
                 freed[_QUOTA, quota, kind] += amount

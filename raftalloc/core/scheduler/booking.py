@@ -34,6 +34,7 @@ from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.placement.windows import improving_runs, possible_starts
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler.admission import check_agent_type
+from raftalloc.core.scheduler.booking_plans import OverduePlans
 from raftalloc.core.scheduler.booking_quota import check_window_quota
 from raftalloc.core.scheduler.rejections import (
     capacity_rejection,
@@ -64,7 +65,7 @@ class Planner:
 
     def __init__(self, state: State, command: Reserve, demand: Demand, evictable: Column) -> None:
         self._state, self._command, self._demand = state, command, demand
-        self._evictable = evictable
+        self._evictable, self._plans = evictable, OverduePlans(state, command)
         self._nodes = command.nodes
         if command.nodes == ALL_NODES:
             self._nodes = max(self._count_suited(eligible_nodes(state, demand)), 1)
@@ -101,6 +102,18 @@ class Planner:
         return min(plans, key=lambda plan: plan.start_ms) if plans else grown
 
     def _search(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
+        """Search from `from_ms`, and from the end of each plan, which the sweep does not know."""
+        best = self._sweep(from_ms, may_grow=may_grow)
+        for end_ms in self._plans.ends_ms():
+            if from_ms < end_ms < (best.start_ms if isinstance(best, Plan) else FOREVER_MS):
+                found = self._sweep(end_ms, may_grow=may_grow)
+                if isinstance(found, Plan) and (
+                    isinstance(best, Rejection) or found.start_ms < best.start_ms
+                ):
+                    best = found
+        return best
+
+    def _sweep(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
         state, command = self._state, self._command
         attempt = cache(partial(self.at, may_grow=may_grow))
         first = attempt(from_ms)
@@ -168,7 +181,7 @@ class Planner:
         parts = (*node.items(), *provider.items())
         return check_window_quota(
             self._state, self._command, parts, (start_ms, end_ms), self._evictable
-        )
+        ) or self._plans.check_quota(parts, start_ms, end_ms)
 
     def _count_suited(self, mask: Mask) -> int:
         """Count the nodes in `mask` that are large enough."""
@@ -181,18 +194,19 @@ class Planner:
 
     def _place(self, start_ms: int, end_ms: int, *, may_grow: bool) -> list[Slot]:
         """Use free capacity if it suffices, then preemptible work, then an elastic pool's growth."""
-        state = self._state
-        capacity = window_capacity(state, start_ms, end_ms)
+        capacity = self._capacity(start_ms, end_ms)
         slots = self._place_on(capacity)
         if len(slots) < self._nodes and len(self._evictable):
-            displacing = self._place_on(
-                window_capacity(state, start_ms, end_ms, ended=self._evictable)
-            )
+            displacing = self._place_on(self._capacity(start_ms, end_ms, self._evictable))
             if len(displacing) == self._nodes:
                 return displacing
         if len(slots) < self._nodes and may_grow and self._growth():
             slots += self._await_nodes(capacity, self._nodes - len(slots), start_ms, end_ms)
         return slots
+
+    def _capacity(self, start_ms: int, end_ms: int, ended: Column | None = None) -> FreeCapacity:
+        capacity = window_capacity(self._state, start_ms, end_ms, ended=ended)
+        return self._plans.subtract_from(capacity, start_ms, end_ms)
 
     def _place_on(self, capacity: FreeCapacity) -> list[Slot]:
         """Place as many nodes as fit, and subtract them from `capacity`."""

@@ -131,11 +131,11 @@ class IntervalCapacity:
         free, device_free = timeline.project_fleet(releases, time_ms)
         for planned in self._ahead:
             if planned.is_active(time_ms):
-                _subtract_plan(self._forecast.state, planned, free, device_free)
+                subtract_plan(self._forecast.state, planned, free, device_free)
         return free, device_free
 
 
-def _subtract_plan(state: State, planned: PlannedStart, free: Column, device_free: Column) -> None:
+def subtract_plan(state: State, planned: PlannedStart, free: Column, device_free: Column) -> None:
     for node_id, amounts in planned.amounts.items():
         row = state.fleet.row(node_id)
         for kind, amount in amounts.items():

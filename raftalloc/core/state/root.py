@@ -121,6 +121,8 @@ class State:
         self.demand_cache: dict[Hashable, Any] = {}
         self.timeline_cache: dict[int, Any] = {}
         self.spare_cache = SpareCapacity()
+        # Derived: the last result of `timeline._free_without`, which validates it.
+        self.released_cache: Any = None
         self.weights_fleet_version = 0
         self.feasibility_cache: dict[Hashable, Any] = {}
         self.shares = ShareCache()

@@ -300,9 +300,10 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
             f"{subject}: {record.requested} requested, {record.available} more allowed at a time"
         )
     elif record.code == RESERVED:
-        message = "a reservation needs the free capacity before this request would end"
+        what = "quota" if record.rule else "capacity"
+        message = f"a reservation needs the free {what} before this request would end"
     elif record.code == NODE_LOST:
-        message = f"allocations on lost node {subject} count against the quota until they end"
+        message = f"allocations on lost node {subject} keep their quota and provider capacity until they end"
     elif record.code == rejections.RESERVATION_AT_RISK:
         message = f"{subject} cannot serve the reservation at present"
     elif record.code == explain_preemption.PREEMPTION:

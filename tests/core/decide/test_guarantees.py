@@ -197,3 +197,23 @@ def test_pending_request_without_duration_passes_one_that_is_too_long():
     cluster.run(allocate(cpu=8, duration_ms=DAY, wait_ms=DAY), allocate(cpu=8, wait_ms=DAY))
     cluster.release(2)
     assert cluster.values(Granted, "allocation_id") == [2, 4]
+
+
+@pytest.mark.parametrize("zone", ["eu", "us"])
+def test_reservation_preempts_both_halves_of_a_migration(zone):
+    other = node("n2", cpu=8, attributes=(("zone", "us"),))
+    cluster = TimedCluster(PREEMPT, N1, allocate(cpu=8, priority=LOW), other, commands.Migrate(1))
+    in_zone = (commands.Constraint("zone", commands.IN, (zone,)),)
+    assert cluster.run(book(cpu=8, priority=HIGH, constraints=in_zone)).status == DONE
+    cluster.advance_to(HOUR)
+    assert sorted(cluster.values(Preempting, "allocation_id")) == [1, 2]
+    assert cluster.state.live_count() == 0
+    assert cluster.run(allocate(cpu=8, reservation_id=3)).status == GRANTED
+
+
+def test_earliest_window_begins_after_the_plan_of_an_overdue_request():
+    waiting = allocate("big", cpu=8, priority=CRITICAL, duration_ms=HOUR, wait_ms=DAY)
+    cluster = TimedCluster(N1, allocate(cpu=4, duration_ms=3 * HOUR), waiting)
+    cluster.advance_to(2 * HOUR)
+    outcome = cluster.run(book(0, cpu=8, earliest=True))
+    assert reservation_views.reservation(cluster.state, outcome.subject).start_ms == 4 * HOUR + 1000

@@ -40,7 +40,7 @@ KNOWN = {
         "allocations", "backfill_cache_key", "budgets", "deadlines", "delegations", "demand_cache",
         "demand_mix", "feasibility_cache", "fleet", "fragmentation_cache", "freed", "index",
         "kinds", "label_index", "next_id", "now_ms", "planned_starts", "pools", "preemptions",
-        "queue", "quotas", "reservations", "rules_version", "sessions", "shares", "spare_cache",
+        "queue", "quotas", "reservations", "rules_version", "sessions", "shares", "spare_cache", "released_cache",
         "strings", "templates",
         "throttle", "timeline_cache", "token", "unplannable", "weights_fleet_version",
     },
