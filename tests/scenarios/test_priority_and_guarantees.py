@@ -429,7 +429,9 @@ def test_explain_names_the_cause(cause):
 
 
 @pytest.mark.parametrize("fleet", ["register n1 cpu=4", "register n1 cpu=64\nquota team cpu=4"])
-@pytest.mark.parametrize("earlier", ["advance 1s", "submit cpu=1 --agent team_1 -p low --duration 3h"])
+@pytest.mark.parametrize(
+    "earlier", ["advance 1s", "submit cpu=1 --agent team_1 -p low --duration 3h"]
+)
 def test_later_reservation_does_not_delay_an_overdue_request(fleet, earlier):
     cluster = Operator(f"""
         {fleet}

@@ -1568,7 +1568,8 @@ class ExplainResponse(_message.Message):
     @_builtins.property
     def filtered(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of nodes eliminated by each filter. Filters apply in this order: `state`,
-        `constraint`, `capacity.<kind>`, `device`, `reserved`.
+        `pool`, `dedicated`, `constraint`, `taint`, `capacity.<kind>`, `device`, topology rules,
+        `throttled`, `reserved`.
         """
 
     @_builtins.property
@@ -1865,7 +1866,8 @@ class Decision(_message.Message):
     """The time spent in the queue."""
     preemptor_id: _builtins.int
     """For Preempting, the request for which capacity is being freed. The explanation, agent and
-    resources describe that request.
+    resources describe that request. It is 0 if the allocation is evicted because its node moved
+    to another pool.
     """
     estimate_error_ms: _builtins.int
     """The actual start minus the estimated start. Negative if the request started early."""

@@ -165,9 +165,15 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
         if explanation.verdict != FITS_NOW:  # A planned start needs the resources.
             named = tuple(each for each in explanation.blockers if each.code == explain.PROMISED)
             sets.append(named or (Blocker(explain.PROMISED, "", "", 1, 0),))
-    # No fleet change helps a request whose affinity target does not exist.
-    unfixable = bool(demand.node_parts) and lacks_affinity_target(state, demand.spec)
-    return BlockerSets(tuple(sets), () if unfixable else tuple(changes))
+    return BlockerSets(tuple(sets), () if _is_unfixable(state, demand) else tuple(changes))
+
+
+def _is_unfixable(state: State, demand: Demand) -> bool:
+    """No fleet change helps if the named pool is closed or the affinity target is missing."""
+    pool = state.pools.by_name.get(demand.spec.pool)
+    if pool and pool.dedicated_to and pool.name not in demand.admitted:
+        return True
+    return bool(demand.node_parts) and lacks_affinity_target(state, demand.spec)
 
 
 # Quotas

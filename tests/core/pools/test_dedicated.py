@@ -2,9 +2,12 @@
 
 import pytest
 
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import commands, events
+from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
+from raftalloc.core.query.blockers import find_blocker_sets
 from tests.core.support.commands import allocate, code_of, node, quota, reserve
 from tests.core.support.pool_cluster import PoolCluster, member, on, pool, waiting
 from tests.core.support.timed_cluster import HOUR, MINUTE
@@ -44,6 +47,14 @@ def test_the_whole_subtree_may_use_the_pool_and_the_rest_of_the_fleet(cluster):
 def test_what_fits_only_in_the_pool_is_rejected_with_its_name(cluster, command):
     outcome = cluster.run(command)
     assert (code_of(outcome), outcome.rejection.subject) == ("POOL_DEDICATED", "secure")
+
+
+@pytest.mark.parametrize(("agent_type", "is_fixable"), [("other", False), ("audit", True)])
+def test_a_new_node_is_suggested_only_to_a_tenant(cluster, agent_type, is_fixable):
+    request = allocate(agent_type, cpu=9000, terms=on("secure"))
+    found = find_blocker_sets(cluster.state, to_queued(cluster.state, request, Origin("")))
+    assert found.sets
+    assert bool(found.changes) == is_fixable
 
 
 def test_a_batch_stays_outside_on_the_fast_path(cluster):
