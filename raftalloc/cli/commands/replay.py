@@ -1,22 +1,24 @@
 """`raftalloc replay`: run a workload trace in a local simulation or against a cluster.
 
-A normal run prints one report. `--table` compares scheduling settings on the same trace, and
-`--protocol fgd` compares placement policies with published GPU packing results.
+A normal run prints one report. `--table` compares scheduling settings on the same trace,
+`--elastic` compares the fleet with elastic pools, and `--protocol fgd` compares placement policies
+with published GPU packing results.
 """
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, cast
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from raftalloc.cli import output
 from raftalloc.cli.arguments import Policy
+from raftalloc.cli.commands import replay_elastic
 from raftalloc.cli.commands.queue import Backfill, Order, Preemption
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.output import Exit, format_duration
@@ -50,7 +52,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from raftalloc.replay.offline.comparison import Variant
-    from raftalloc.replay.offline.runner import OnPreempt
     from raftalloc.replay.traces.fleet import NodeSpec
     from raftalloc.replay.traces.tasks import Task
     from raftalloc.replay.traces.workload import Workload
@@ -139,6 +140,13 @@ class ReplayOptions:
             "--table", help="Simulate each policy, queue order and backfill mode, and compare them."
         ),
     ] = False
+    elastic: Annotated[
+        bool,
+        typer.Option(
+            "--elastic",
+            help="Simulate the fleet and elastic pools of the same nodes, and compare node-hours and waits.",
+        ),
+    ] = False
     every: Annotated[
         int, typer.Option(metavar="N", min=1, help="Use every Nth trace row, in time order.")
     ] = 1
@@ -212,6 +220,7 @@ def replay(
     Press Ctrl-C once to stop and print a partial report, or twice to exit
     immediately.
     """
+    options = replace(options, embedded=options.embedded or options.elastic)
     _validate_options(options)
     fleet = sampling.sample_every(read_fleet(options.nodes, warn=_warn), options.nodes_every)
     tasks = _load_tasks(trace, options, fleet)
@@ -238,6 +247,12 @@ def replay(
         raise InvalidRequest(
             trace, "contains no requests", "include at least one row with a demand"
         )
+    if options.elastic:
+        settings = _offline_settings(options)
+        report = replay_elastic.compare_fleets(fleet, workload, str(options.placement), settings)
+        report["sample"] = _describe_sample(trace, options, tasks, fleet)
+        replay_elastic.report_and_exit(report, _format_waits, as_json=connection.as_json)
+        return
     failure: RaftallocError | None = None
     with ProgressBar() as progress_bar:
         if options.embedded:
@@ -263,6 +278,9 @@ def _warn(message: str) -> None:
 
 def _validate_options(options: ReplayOptions) -> None:
     """Raise `InvalidRequest` for invalid option combinations."""
+    for name in ("table", "protocol", "picture", "speed", "keep"):
+        if options.elastic and getattr(options, name):
+            raise InvalidRequest(name, "cannot be combined with --elastic", "omit one of them")
     if options.embedded and (options.speed is not None or options.keep):
         name = "keep" if options.keep else "speed"
         raise InvalidRequest(name, "cannot be combined with --embedded", "omit one of them")
@@ -310,6 +328,15 @@ def _queue_settings(options: ReplayOptions) -> SetQueue:
     )
 
 
+def _offline_settings(options: ReplayOptions) -> dict[str, Any]:
+    """Build the keyword arguments of `OfflineReplay`."""
+    return {
+        "queue": _queue_settings(options),
+        "keep_blocks": options.verify,
+        "on_preempt": (options.on_preempt or PreemptAction.ASK).value,
+    }
+
+
 def _describe_sample(
     trace: str, options: ReplayOptions, tasks: list[Task], fleet: list[NodeSpec]
 ) -> dict[str, Any]:
@@ -331,14 +358,7 @@ def _run_embedded(
     # Deferred: numpy and the core are slow to import.
     from raftalloc.replay.offline.runner import OfflineReplay
 
-    action = (options.on_preempt or PreemptAction.ASK).value
-    run = OfflineReplay(
-        fleet,
-        workload,
-        queue=_queue_settings(options),
-        keep_blocks=options.verify,
-        on_preempt=cast("OnPreempt", action),
-    )
+    run = OfflineReplay(fleet, workload, **_offline_settings(options))
 
     def progress(submitted: int, at_ms: int) -> None:
         note = f"at {output.format_duration(at_ms)} of the trace"

@@ -201,15 +201,19 @@ class OfflineReplay:
         return violations
 
     def _register(self) -> None:
-        commands: list[Command] = [SwitchRules(RULES_VERSION)]
-        commands += [
+        self._apply_all(ORIGIN_MS, [SwitchRules(RULES_VERSION), *self._fleet_commands()])
+        if self._queue is not None:
+            self._apply(ORIGIN_MS, [self._queue], ())
+
+    def _fleet_commands(self) -> list[Command]:
+        return [
             RegisterNode(node.node_id, False, node.capacity, devices=node.devices, static=True)
             for node in self._fleet
         ]
+
+    def _apply_all(self, at_ms: int, commands: Sequence[Command]) -> None:
         for first in range(0, len(commands), COMMANDS_MAX):
-            self._apply(ORIGIN_MS, commands[first : first + COMMANDS_MAX], ())
-        if self._queue is not None:
-            self._apply(ORIGIN_MS, [self._queue], ())
+            self._apply(at_ms, commands[first : first + COMMANDS_MAX], ())
 
     def _submit_all(self) -> Iterator[None]:
         blocks = self._workload.batches(commands_max=COMMANDS_MAX, members_max=MEMBERS_MAX)
@@ -221,12 +225,16 @@ class OfflineReplay:
         self.tally.usage.freeze_mean()
         # Drain the queue as tasks finish, without waiting for tasks that never end.
         horizon_ms = ORIGIN_MS + WAIT_MS
-        while self.state.pending_count() or self._resubmissions:
+        while self._has_work():
             due_ms = self._next_ms()
             if not due_ms or due_ms >= horizon_ms:
                 break
             self._step(due_ms)
             yield
+
+    def _has_work(self) -> bool:
+        """Return whether to continue after the last submission."""
+        return bool(self.state.pending_count() or self._resubmissions)
 
     def _tick_until(self, at_ms: int) -> Iterator[None]:
         """Fire each timer due before `at_ms` at its own time."""

@@ -256,3 +256,26 @@ def test_where_there_is_no_terminal_lines_tell_how_far_it_is(trace, monkeypatch)
     lines = [line for line in result.stderr.splitlines() if line.startswith("replaying: ")]
     assert lines[-1].startswith("replaying: 4 of 4 (at ")
     assert "replaying" not in result.stdout
+
+
+def test_elastic_pools_are_reported_beside_the_fixed_fleet(trace):
+    asked = [trace, "--nodes", "uniform:50,cpu=4,memory=8", "--elastic", "--verify"]
+    report = json.loads(replayed(*asked, "--json").stdout)
+    fixed, elastic = report["runs"]["fixed"], report["runs"]["elastic"]
+    assert (report["pools"], report["startup_s"], report["cooldown_s"]) == (1, 120, 600)
+    assert (fixed["node_hours"], elastic["node_hours"]) == (0.972, 0.217)  # 50 x 70 s; 13 minutes
+    assert (fixed["orders"], elastic["orders"]) == (0, 1)
+    assert (fixed["waits_s"]["HIGH"]["p50"], elastic["waits_s"]["HIGH"]["p50"]) == (0, 120)
+    assert fixed["rejected"] == elastic["rejected"]
+    shown = replayed(*asked)
+    assert shown.exit_code == 0
+    assert ["node-hours", "1.0", "0.2"] in [line.split() for line in shown.stdout.splitlines()]
+
+
+@pytest.mark.parametrize(
+    "other", [["--table"], ["--keep"], ["--speed", "2"], ["--protocol", "fgd"], ["--picture", "x"]]
+)
+def test_elastic_rejects_the_options_of_other_modes(trace, other):
+    result = replayed(trace, "--nodes", "uniform:1,cpu=4,memory=8", "--elastic", *other)
+    assert result.exit_code != 0
+    assert "cannot be combined with --elastic" in result.output
