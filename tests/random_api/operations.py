@@ -36,6 +36,7 @@ from raftalloc.api.v1 import (
 NODES = [f"node{number}" for number in range(6)]
 TEAMS = ["audit", "risk", "search"]
 ZONES = ["a", "b"]
+POOLS = ["red", "blue"]
 GPU_MODELS = ["A100", "T4"]
 OPERATIONS = []
 FAST_PATH_OPERATIONS = []
@@ -50,6 +51,8 @@ class World:
     allocations: list = field(default_factory=list)
     queued: list = field(default_factory=list)
     reservations: list = field(default_factory=list)
+    planned: list = field(default_factory=list)
+    ordered: set = field(default_factory=set)
     delegations: list = field(default_factory=list)
     acknowledged: set = field(default_factory=set)
 
@@ -130,6 +133,7 @@ def request_options(world, rng):
         {"terms": Terms(labels=labels, spread=[Spread("zone", label)])},
         {"terms": Terms(labels=labels, affinity=[Affinity("zone", label, anti=True)])},
         {"terms": Terms(alternatives=[Alternative({"cpu": 0.25})])},
+        {"terms": Terms(pool=rng.choice(POOLS))},
         {"terms": Terms(tolerations=[Toleration("spot")])},
         *({"terms": Terms(budget_token=each.token)} for each in recent(rng, world.delegations)),
     ]
@@ -275,7 +279,7 @@ async def register_node(world, rng, node_id=None):
             node_id=node_id,
             capacity={"cpu": rng.choice([16_000, 24_000]), "memory": 64 * 1024},
             devices=[GPU_MODELS[number % 2]] * (number % 3),
-            attributes={"zone": ZONES[number % 2]},
+            attributes={"zone": ZONES[number % 2], **subset(rng, {"pool": POOLS[number % 2]}, 0.5)},
             taints=subset(rng, {"spot": "yes"}, 0.05),
             static=True,
         )
