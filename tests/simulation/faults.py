@@ -40,6 +40,8 @@ ADD = "add"
 REMOVE = "remove"
 LOST_DISK = "lost-disk"
 SLIP = "slip"
+EDGE = "edge"
+"""Adds pools and their callers (pool_clients.py), and failovers aimed at them (edges.py)."""
 
 EVENTS = (
     AWAY,
@@ -61,7 +63,7 @@ EVENTS = (
 """Those that happen at a moment; the others are drawn for the whole run."""
 CHANGES = (ADD, REMOVE, LOST_DISK, SLIP)
 """What an operator does, or must mend, one after the other."""
-ALL = (*EVENTS, *CHANGES, LOSS, SLOW, DRIFT, AIM, SLOW_DISK)
+ALL = (*EVENTS, *CHANGES, LOSS, SLOW, DRIFT, AIM, SLOW_DISK, EDGE)
 BY_NAME = (FLIP,)
 """Only where they are asked for: after them not everything can be promised that the oracles watch."""
 AIM_CHANCE = {
@@ -100,8 +102,20 @@ class Mix:
 
 
 def draw(dice: Dice, allowed: Sequence[str]) -> Mix:
-    """Each fault that is allowed is in with even chance, at least one of them."""
-    names = [name for name in allowed if dice.happens(0.5)] or [dice.choice(list(allowed))]
+    """Each fault that is allowed is in with even chance (`EDGE`: a third), at least one of them."""
+    others = [name for name in allowed if name != EDGE]
+    mix = _draw(dice, others)
+    # Drawn last, so that a seed without it is the same run whether or not it is allowed.
+    if EDGE not in allowed or (others and not dice.happens(1 / 3)):
+        return mix
+    # The pools' callers take the place of others, which keeps the run about as long.
+    return replace(mix, names=(*mix.names, EDGE), callers=1, think_seconds=0.25)
+
+
+def _draw(dice: Dice, allowed: Sequence[str]) -> Mix:
+    names = [name for name in allowed if dice.happens(0.5)]
+    if allowed and not names:
+        names = [dice.choice(list(allowed))]
     names += [name for name in BY_NAME if name in allowed and name not in names]
     if LOST_DISK in names:
         # With a disk lost here and events there, nobody may have the history any more.

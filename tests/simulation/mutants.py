@@ -14,7 +14,11 @@ from pysyncobj import SyncObj
 
 from raftalloc.client.throttle.state import LimiterState
 from raftalloc.core import machine
+from raftalloc.core.decide import scaling
 from raftalloc.core.evolve import dispatch
+from raftalloc.core.state.bookings import Bookings
+from raftalloc.core.state.fleet import Fleet
+from raftalloc.core.state.reservation_templates import Template
 from raftalloc.core.state.sessions import Sessions
 from raftalloc.core.throttle import timers
 from raftalloc.raft import syncobj
@@ -28,12 +32,14 @@ from raftalloc.raft.protocol.replication import ReplicationMixin
 from raftalloc.raft.protocol.snapshot_install import SnapshotInstallMixin
 from raftalloc.raft.protocol.snapshot_send import SnapshotSendMixin
 from raftalloc.raft.wal.journal import Journal
+from raftalloc.service import series
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.peers import divergence
 from raftalloc.service.peers.divergence import SnapshotVerifier
 from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
 from tests.simulation import faults
+from tests.simulation import mutants_pools as pools
 from tests.simulation import mutants_rates as rates
 from tests.simulation import mutants_snapshots as snapshots
 from tests.simulation.disk import SimulatedFile
@@ -478,6 +484,55 @@ MUTANTS = {
             "a limiter waits forever for a failed draw",
             ((LimiterState, "on_error", lambda self, error, now: None),),
             KILLS,
+        ),
+        Mutant(
+            "trigger-refired",
+            "reservations",
+            "a retried trigger is carried out again",
+            ((machine, "lookup_outcome", pools.forget_triggers),),
+            (faults.EDGE,),
+        ),
+        Mutant(
+            "occurrence-skipped",
+            "reservations",
+            "a leader resumes a series one occurrence too late",
+            ((series, "extension", pools.skip_an_occurrence),),
+            (faults.EDGE,),
+        ),
+        Mutant(
+            "occurrence-rebooked",
+            "reservations",
+            "a series does not remember how far it is booked",
+            ((Template, "through_ms", property(lambda self: 0, lambda self, value: None)),),
+            (faults.EDGE,),
+        ),
+        Mutant(
+            "windows-ignored",
+            "reservations",
+            "placement ignores the capacity that reservations have booked",
+            ((Bookings, "replace", lambda self, reservation_id, bookings: None),),
+            (faults.EDGE,),
+        ),
+        Mutant(
+            "pools-open",
+            "pools",
+            "a dedicated pool admits every tenant",
+            ((Fleet, "access_mask", pools.open_every_pool),),
+            (faults.EDGE,),
+        ),
+        Mutant(
+            "orders-forgotten",
+            "pools",
+            "nodes are ordered again while earlier orders are open",
+            ((scaling, "plan_scaling", pools.ignore_open_orders),),
+            (faults.EDGE,),
+        ),
+        Mutant(
+            "orders-repeated",
+            "pools",
+            "ScalePool returns an open order of another call",
+            ((scaling, "scale_pool", pools.repeat_open_orders),),
+            (faults.EDGE,),
         ),
         Mutant(
             "stock",

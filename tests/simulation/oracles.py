@@ -24,6 +24,11 @@ died                  a replica stopped itself, though its disk is well, or a ra
 liveness              the faults have stopped, and there is no progress, or replicas do not converge
 rate-bound            an interval admits more than burst + rate * W (rate_oracle.py)
 rate-liveness         a rate limiter admits nothing after the cluster has recovered
+trigger               a conditional reservation fires twice, without cause or not at all (template_oracle.py)
+occurrence            an occurrence is booked twice, or is neither booked nor reported
+isolation             a grant or reservation lands in a pool that is closed to its tenant (pool_oracle.py)
+guarantee             a reservation is not open throughout its window, or other work holds its capacity
+orders                a node is ordered twice or without need, or two ScalePool calls return it
 """
 
 from __future__ import annotations

@@ -5,9 +5,11 @@ from __future__ import annotations
 import gc
 import logging
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pysyncobj.syncobj
 
+from raftalloc.service import series
 from tests.simulation import clock as clocks
 from tests.simulation import faults, mutants
 from tests.simulation.verdict import Verdict
@@ -15,6 +17,9 @@ from tests.simulation.world import FAULT_SECONDS, World
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+OCCURRENCES_AHEAD = 3
+"""So few that a series depends on extensions by later leaders."""
 
 
 def simulate(
@@ -28,8 +33,9 @@ def simulate(
     level = logging.root.manager.disable
     pysyncobj.syncobj.monotonicTime = clocks.current_monotonic
     logging.disable(logging.CRITICAL)
+    series._first_after.cache_clear()  # A hit costs less work, so an earlier seed would move pauses.
     try:
-        with mutants.applied(mutant):
+        with mutants.applied(mutant), mock.patch.object(series, "AHEAD_MAX", OCCURRENCES_AHEAD):
             return World(seed, allowed, fault_seconds).run()
     finally:
         logging.disable(level)

@@ -25,9 +25,16 @@ BY_SWARM = {
     "expired-hold-refunded": ("rate-bound",),
     "holds-forgotten": ("rate-bound",),
     "draw-never-retried": ("rate-liveness",),
+    "trigger-refired": ("trigger",),
+    "occurrence-skipped": ("occurrence",),
+    "occurrence-rebooked": ("occurrence",),
+    "windows-ignored": ("guarantee",),
+    "pools-open": ("isolation",),
+    "orders-forgotten": ("orders",),
+    "orders-repeated": ("orders",),
 }
 """Those that a handful of short seeds finds, and what may see each first. `scripts/simulate --table` shows all."""
-STARTS = {"cut-always": 1, "no-alarm": 3, "votes-twice": 2}
+STARTS = {"cut-always": 1, "no-alarm": 3, "votes-twice": 2, "windows-ignored": 1}
 """Any twelve seeds find them; from here on it took the first, when this was written."""
 SECONDS = {"expired-hold-refunded": 30}
 """A hold expires 10 s after a crash, which leaves too little of the usual 15 s."""
@@ -91,6 +98,9 @@ def test_short_runs_under_every_fault_violate_nothing():
     assert report["counts"]["drain"] > 10
     assert report["counts"]["admitted"] > 100
     for name in ("throttled", "limiter-crashed", "draw-lost", "draw-delayed"):
+        assert report["counts"][name] > 0
+    assert report["faults"]["edge"] > 0
+    for name in ("triggered", "occurrences", "opened", "pool-grants", "node-ordered"):
         assert report["counts"][name] > 0
     assert sum(report["faults"].values()) > 50
 

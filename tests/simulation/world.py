@@ -14,6 +14,7 @@ from raftalloc.errors import DataDirectoryError, RaftallocError
 from tests.simulation import faults
 from tests.simulation.clock import CURRENT, ReplicaClock
 from tests.simulation.disk import new_disk
+from tests.simulation.edges import EdgeFailovers
 from tests.simulation.flips import Flipped, flip
 from tests.simulation.loop import START_SECONDS, TimeStandsStill, new_loop
 from tests.simulation.member import Ground, Life, Observers, SimStore, unpaused
@@ -21,6 +22,8 @@ from tests.simulation.mover import callers_of
 from tests.simulation.network import SimNetwork, Weather
 from tests.simulation.operator import Operator
 from tests.simulation.oracles import LogOracle, RaftOracle, Violated
+from tests.simulation.pool_clients import run_pool_clients
+from tests.simulation.pool_oracle import PoolOracle
 from tests.simulation.rate_clients import RateWorkload
 from tests.simulation.rate_oracle import RateOracle
 from tests.simulation.rng import Dice
@@ -69,6 +72,8 @@ class World:
         self.log = LogOracle(1 if seed % 10 == 0 else 100, self.note)
         self._rate_workload = RateWorkload(self)
         self._rates = RateOracle(self._rate_workload.fallback_percent)
+        self.pools = PoolOracle(self.counts)
+        self.edges = EdgeFailovers(self, Dice(seed, "edges"))
         self._story: list[str] = []
         self._violation: Violated | None = None
         self._over: asyncio.Future[None] = self.loop.create_future()
@@ -131,14 +136,18 @@ class World:
             tasks.append(self.loop.create_task(reader.run(), name="reader"))
         tasks.append(self.loop.create_task(self._operator.run(), name="operator"))
         tasks.append(self.loop.create_task(self._rate_workload.run(), name="rates"))
-        nemesis = self.loop.create_task(self._nemesis.run(), name="nemesis")
+        nemeses = [self.loop.create_task(self._nemesis.run(), name="nemesis")]
+        if faults.EDGE in mix.names:
+            tasks.append(self.loop.create_task(run_pool_clients(self), name="pools"))
+            nemeses.append(self.loop.create_task(self.edges.run(), name="edges"))
         try:
             await self._for(self._fault_seconds)
-            nemesis.cancel()
+            for nemesis in nemeses:
+                nemesis.cancel()
             if not self._violation:
                 await self._heal(tasks)
         finally:
-            tasks.append(nemesis)
+            tasks += nemeses
             for task in tasks:
                 task.cancel()
             for replica_id in list(self.lives):
@@ -422,6 +431,10 @@ class World:
         if not self.flipped.name:  # The oracles do not see a corrupted leader's entries.
             self._guard(self._rates.admitted, tokens, self.loop.now, is_fallback)
 
+    def handed(self, caller: str, node_ids: list[str]) -> None:
+        if not self.flipped.name:
+            self._guard(self.pools.orders.handed, caller, node_ids)
+
     # What the oracles see.
 
     def _sent(self, sender: str, receiver: str, message: dict[str, Any]) -> None:
@@ -481,6 +494,9 @@ class World:
             return
         if decided.index > self.log.last_index:
             self._rates.decided(decided.at_ms, self.loop.now)
+            if not self.flipped.name:
+                self._guard(self.pools.decided, decided)
+                self.edges.decided(decided)
         self._guard(self.log.decided, life.engine, decided)
 
     def _died(self, life: Life, error: BaseException) -> None:
