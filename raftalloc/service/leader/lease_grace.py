@@ -21,6 +21,15 @@ class LeaseGrace:
         self._seen_seconds = 0.0
         self._extended: set[tuple[int, int]] = set()
 
+    @property
+    def is_due(self) -> bool:
+        """Whether `take_gap_ms` has to be called before another entry is timestamped."""
+        return self._paused_ms >= PAUSE_MS_MIN
+
+    @property
+    def _paused_ms(self) -> int:
+        return int((self._engine.gate.paused_seconds - self._seen_seconds) * 1000)
+
     def reset(self) -> None:
         """Forget earlier pauses, which a new leader's own extension covers."""
         self._seen_seconds = self._engine.gate.paused_seconds
@@ -31,7 +40,7 @@ class LeaseGrace:
         A lease that was not renewed after its last extension is no reason for another, so that
         abandoned leases still expire under sustained load.
         """
-        gap_ms = int((self._engine.gate.paused_seconds - self._seen_seconds) * 1000)
+        gap_ms = self._paused_ms
         self.reset()
         if gap_ms < PAUSE_MS_MIN:
             return 0

@@ -4,6 +4,9 @@ This is group commit: one entry is in flight at a time, and commands that arrive
 next. Batches grow with load, and a lone caller is never delayed. When more is waiting than fits
 one entry, `backlog` chooses by priority.
 
+A CRITICAL call would thus wait for two large entries, the one in flight and its own. Instead it is
+proposed at once, in a small express entry that is replicated alongside the large one.
+
 A leader's first entry holds only `TakeLead` and, for a new cluster, the initial settings. It
 extends leases by the time spent without a leader, so it must precede every other decision.
 """
@@ -17,7 +20,14 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import CommandColumns, concat_commands
 from raftalloc.core.encoding.results import Outcomes
-from raftalloc.core.model.commands import LOW, CommandEnvelope, Entry, SwitchRules, TakeLead
+from raftalloc.core.model.commands import (
+    CRITICAL,
+    LOW,
+    CommandEnvelope,
+    Entry,
+    SwitchRules,
+    TakeLead,
+)
 from raftalloc.core.model.rules import drop_newer_fields
 from raftalloc.core.state.root import GENESIS_RULES
 from raftalloc.errors import (
@@ -33,6 +43,7 @@ from raftalloc.errors import (
 from raftalloc.service.fsm.engine import AppliedEntry
 from raftalloc.service.leader.backlog import (
     RANK_NAMES,
+    URGENT_COMMANDS_MAX,
     Backlog,
     Proposal,
     rank_commands,
@@ -42,7 +53,7 @@ from raftalloc.service.leader.lease_grace import LeaseGrace
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from raftalloc.core.model.commands import Command
     from raftalloc.core.model.records import Outcome
@@ -71,6 +82,8 @@ OVERLOAD_BATCH_COMMANDS: Final = 5_000
 and then for its own, so smaller entries trade some throughput for its latency.
 """
 OVERLOAD_MS: Final = 1_000
+EXPRESS_ENTRIES_MAX: Final = 2
+"""Express entries in flight. Further calls are batched, which bounds the cost to other work."""
 RETRY_AFTER_MS_MIN: Final = 250
 """A shed batch has already been received, so quick retries reduce goodput."""
 RETRY_AFTER_MS_MAX: Final = 1_000
@@ -136,7 +149,9 @@ class Proposer:
         self._lease_grace = LeaseGrace(engine)
         self._wake = asyncio.Event()
         self._close_error: RaftallocError | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._is_large_entry_in_flight = False
+        self._wake_express = asyncio.Event()
 
     @property
     def pending_commands(self) -> int:
@@ -193,6 +208,8 @@ class Proposer:
         self._queue.add(proposal)
         self._pending_commands += len(commands)
         self._wake.set()
+        if lane == CRITICAL and self._is_large_entry_in_flight:
+            self._wake_express.set()
         try:
             return await proposal.future
         finally:
@@ -209,10 +226,11 @@ class Proposer:
     async def close(self) -> None:
         """Fail queued calls and stop. An in-flight entry may still commit. Idempotent."""
         self._close(NoLeader(f"replica {self._replica_id} is stopping"))
-        task, self._task = self._task, None
-        if task is not None:
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
             task.cancel()
-            await asyncio.wait([task])
+        if tasks:
+            await asyncio.wait(tasks)
 
     def _admit(self, rank: int, count: int) -> None:
         """Raise Overloaded if a call must be shed, with the queueing delay as its retry delay."""
@@ -231,8 +249,11 @@ class Proposer:
         )
 
     def _start(self) -> None:
-        if self._task is None:
-            self._task = asyncio.create_task(self._engine.gate.run(self._run), name="submit")
+        if not self._tasks:
+            self._tasks = [
+                asyncio.create_task(self._engine.gate.run(self._supervise, loop), name="submit")
+                for loop in (self._run, *[self._run_express] * EXPRESS_ENTRIES_MAX)
+            ]
 
     def _close(self, error: RaftallocError) -> None:
         self._close_error = self._close_error or error
@@ -247,25 +268,43 @@ class Proposer:
             return NotLeader(leader_id)
         return NoLeader("the cluster currently has no leader")
 
-    async def _run(self) -> None:
-        """Propose queued commands, one entry at a time."""
+    async def _supervise(self, loop: Callable[[], Awaitable[None]]) -> None:
         try:
-            while True:
-                await self._wake.wait()
-                self._wake.clear()
-                while self._queue or (self._consensus.is_leader and not self.is_active_leader):
-                    if not self.is_active_leader and not await self._propose_take_lead():
-                        self._fail_queued(self._not_leader_error())
-                        break
-                    await self._engine.wait_for_capacity()
-                    await self._extend_leases_after_pause()
-                    if self.is_active_leader:
-                        await self._propose_batch()
+            await loop()
         except ReplicaFailed as error:
             self._close(error)
         except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._close(ReplicaFailed(f"replica {self._replica_id} has stopped: {error}"))
             self._engine.fail(error)
+
+    async def _run(self) -> None:
+        """Propose queued commands, one entry at a time."""
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while self._queue or (self._consensus.is_leader and not self.is_active_leader):
+                if not self.is_active_leader and not await self._propose_take_lead():
+                    self._fail_queued(self._not_leader_error())
+                    break
+                await self._engine.wait_for_capacity()
+                await self._extend_leases_after_pause()
+                if self.is_active_leader:
+                    await self._propose_batch()
+
+    async def _run_express(self) -> None:
+        """Propose small urgent calls behind a large entry. Any that remain are left to `_run`."""
+        while True:
+            await self._wake_express.wait()
+            self._wake_express.clear()
+            if (
+                self._is_large_entry_in_flight
+                and self.is_active_leader
+                and self._engine.has_capacity
+                # The entry's timestamp would expire the leases that are about to be extended.
+                and not self._lease_grace.is_due
+                and (chosen := self._queue.take_urgent(self._batch_commands))
+            ):
+                await self._commit(*self._fit_entry(chosen))
 
     async def _propose_take_lead(self) -> bool:
         """Propose `TakeLead` and return whether it committed. If not, the next leader retries."""
@@ -326,6 +365,21 @@ class Proposer:
         proposals, data = self._build_batch()
         if not proposals:
             return
+        count = sum(len(proposal.commands) for proposal in proposals)
+        self._is_large_entry_in_flight = count > URGENT_COMMANDS_MAX
+        try:
+            applied = await self._commit(proposals, data)
+        finally:
+            self._is_large_entry_in_flight = False
+        if applied is not None:
+            used_fast_path = (
+                isinstance(applied.outcomes, Outcomes)
+                and applied.outcomes.slow_path_count <= _SLOW_COMMANDS_MAX
+            )
+            self._members_max = FAST_PATH_MEMBERS_MAX if used_fast_path else BATCH_MEMBERS_MAX
+
+    async def _commit(self, proposals: list[_Proposal], data: bytes) -> AppliedEntry | None:
+        """Propose an entry and answer its calls. Return None if it failed."""
         try:
             applied = await self._propose(data)
         except asyncio.CancelledError:
@@ -337,13 +391,9 @@ class Proposer:
             _fail_proposals(proposals, error)
             if isinstance(error, ReplicaFailed):
                 raise
-            return
-        used_fast_path = (
-            isinstance(applied.outcomes, Outcomes)
-            and applied.outcomes.slow_path_count <= _SLOW_COMMANDS_MAX
-        )
-        self._members_max = FAST_PATH_MEMBERS_MAX if used_fast_path else BATCH_MEMBERS_MAX
+            return None
         _resolve_proposals(proposals, applied)
+        return applied
 
     async def _propose(self, data: bytes) -> AppliedEntry:
         applied = await self._consensus.propose(data)
@@ -359,6 +409,10 @@ class Proposer:
         chosen = self._queue.take(commands_max, self._members_max)
         count = sum(len(proposal.commands) for proposal in chosen)
         chosen += self._queue.take_urgent(self._batch_commands - count)
+        return self._fit_entry(chosen)
+
+    def _fit_entry(self, chosen: list[_Proposal]) -> tuple[list[_Proposal], bytes]:
+        """Encode proposals, returning the last ones to the queue if the entry is too large."""
         while True:
             # Priority selects an entry's commands, but they are decided in arrival order.
             proposals = _sort_by_sequence(sorted(chosen, key=lambda proposal: proposal.arrival))

@@ -102,6 +102,7 @@ class FakeConsensus:
         self.compacted: list[int] = []
         self.gate = asyncio.Event()
         self.gate.set()
+        self._log_order = asyncio.Lock()
         self.fail_with: Exception | None = None
         self.is_member = True
         self.is_removed = False
@@ -153,7 +154,8 @@ class FakeConsensus:
         if not self.is_leader:
             raise NotLeader(self.leader_id) if self.leader_id else NoLeader("nobody")
         self.proposed.append(entry)
-        await self.gate.wait()
+        async with self._log_order:
+            await self.gate.wait()
         if self.fail_with is not None:
             raise self.fail_with
         return self.decide(entry)
