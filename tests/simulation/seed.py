@@ -9,6 +9,7 @@ from unittest import mock
 
 import pysyncobj.syncobj
 
+from raftalloc.core.model import nested
 from raftalloc.service import series
 from tests.simulation import clock as clocks
 from tests.simulation import faults, mutants
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
 OCCURRENCES_AHEAD = 3
 """So few that a series depends on extensions by later leaders."""
+COUNTED_CACHES = (series._first_after, nested.encode_nested, nested.decode_nested)
+"""A hit counts less work than a miss, so entries left by an earlier seed would move pauses."""
 
 
 def simulate(
@@ -33,7 +36,8 @@ def simulate(
     level = logging.root.manager.disable
     pysyncobj.syncobj.monotonicTime = clocks.current_monotonic
     logging.disable(logging.CRITICAL)
-    series._first_after.cache_clear()  # A hit costs less work, so an earlier seed would move pauses.
+    for cached in COUNTED_CACHES:
+        cached.cache_clear()
     try:
         with mutants.applied(mutant), mock.patch.object(series, "AHEAD_MAX", OCCURRENCES_AHEAD):
             return World(seed, allowed, fault_seconds).run()
