@@ -9,6 +9,7 @@ from unittest import mock
 
 import pysyncobj.syncobj
 
+from raftalloc.core.encoding import fingerprints
 from raftalloc.core.model import nested
 from raftalloc.service import series
 from tests.simulation import clock as clocks
@@ -21,8 +22,15 @@ if TYPE_CHECKING:
 
 OCCURRENCES_AHEAD = 3
 """So few that a series depends on extensions by later leaders."""
-COUNTED_CACHES = (series._first_after, nested.encode_nested, nested.decode_nested)
-"""A hit counts less work than a miss, so entries left by an earlier seed would move pauses."""
+
+
+def clear_counted_caches() -> None:
+    """A hit counts less work than a miss, so entries left by an earlier seed would move pauses."""
+    series._first_after.cache_clear()
+    nested.encode_nested.cache_clear()
+    nested.decode_nested.cache_clear()
+    fingerprints._field_keys.cache_clear()
+    fingerprints._hash_string.__self__.clear()
 
 
 def simulate(
@@ -36,8 +44,7 @@ def simulate(
     level = logging.root.manager.disable
     pysyncobj.syncobj.monotonicTime = clocks.current_monotonic
     logging.disable(logging.CRITICAL)
-    for cached in COUNTED_CACHES:
-        cached.cache_clear()
+    clear_counted_caches()
     try:
         with mutants.applied(mutant), mock.patch.object(series, "AHEAD_MAX", OCCURRENCES_AHEAD):
             return World(seed, allowed, fault_seconds).run()

@@ -135,6 +135,15 @@ def test_a_seed_is_the_same_run_again_whatever_the_hashes_and_addresses():
 
 
 @pytest.mark.slow
+def test_a_seed_does_not_depend_on_earlier_seeds():
+    def trace(*arguments):
+        _, _, output = simulate(*arguments, "--seconds", "8", "--verbose")
+        return re.search(r"seed 2 ok trace=\w+", output).group()
+
+    assert trace("--start", "2", "--seeds", "1") == trace("--start", "0", "--seeds", "3")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", sorted(BY_SWARM))
 def test_a_correction_that_is_taken_away_is_missed(mutant: str):
     start, seconds = str(STARTS.get(mutant, 0)), str(SECONDS.get(mutant, 15))
