@@ -184,7 +184,7 @@ class Load:
         agent_id = f"{agent_type}_{dice.choice(range(50))}"
         request = Allocate(agent_id, agent_type, "flow", MEDIUM, demand, duration_ms=duration_ms)
         if case.in_pools:
-            terms = PlacementSpec(f"pool{dice.choice(range(POOLS))}")
+            terms = PlacementSpec(f"pool{dice.choice(range(DEDICATED, POOLS))}")
             return replace(request, agent_type="tenant", terms=terms)
         return request
 

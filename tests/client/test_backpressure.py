@@ -8,7 +8,7 @@ import pytest
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL, LOW, rank_write
 from raftalloc.api.v1 import allocator_pb2 as pb
 from raftalloc.client.batching.columns import ROWS_MAX
-from raftalloc.client.batching.writes import WriteBatcher
+from raftalloc.client.batching.writes import CRITICAL_IN_FLIGHT_MAX, WriteBatcher
 from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router
 from raftalloc.client.rpc.streams import StreamRetry
@@ -148,8 +148,9 @@ def test_urgent_calls_bypass_a_low_backlog(backlog):
 
 def test_a_critical_call_does_not_wait_for_renewals_in_flight():
     critical = [pb.AllocateRequest(priority=CRITICAL)]
-    sent = send_unanswered([RENEW], [RENEW], critical, critical, critical)
-    assert [rank_write(each) for each in sent] == [ESSENTIAL, ESSENTIAL, CRITICAL, CRITICAL]
+    sent = send_unanswered([RENEW], [RENEW], *[critical] * (CRITICAL_IN_FLIGHT_MAX + 1))
+    expected = [ESSENTIAL] * 2 + [CRITICAL] * CRITICAL_IN_FLIGHT_MAX
+    assert [rank_write(each) for each in sent] == expected
 
 
 def test_lanes_share_a_batch_until_a_call_is_shed():

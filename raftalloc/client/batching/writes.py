@@ -50,6 +50,8 @@ Response = TypeVar("Response", bound=Message)
 
 BATCHES_IN_FLIGHT_MAX: Final = 2
 """One batch is applied while the next is in transit."""
+CRITICAL_IN_FLIGHT_MAX: Final = 8
+"""On a slow leader, waiting for a slot would add a whole round trip to a CRITICAL call."""
 UNBATCHED_FALLBACK_S: Final = 10.0
 """How long batching stays off after reaching an older replica that does not support it."""
 SEPARATE_LANES_S: Final = 10.0
@@ -152,7 +154,7 @@ class WriteBatcher:
             # Releases and renewals in flight must not add a round trip to a CRITICAL call.
             has_own_slots = under_load or rank == CRITICAL
             slots_used = sum(each == rank if has_own_slots else each >= rank for each in in_flight)
-            if slots_used < BATCHES_IN_FLIGHT_MAX:
+            if slots_used < (CRITICAL_IN_FLIGHT_MAX if rank == CRITICAL else BATCHES_IN_FLIGHT_MAX):
                 shared = not under_load and len(in_flight) < BATCHES_IN_FLIGHT_MAX
                 self._start_batch(rank, waiting.values() if shared else [lane])
                 self._send_soon()
