@@ -119,7 +119,7 @@ class FleetMixin(ManagerBase):
         return await self.client.allocator.migrate(request)
 
     async def terminate(self, allocation_id: int, *, reason: str) -> None:
-        """End an allocation at once, whoever owns it.
+        """End an allocation immediately, regardless of owner.
 
         Args:
             allocation_id: The allocation to end.

@@ -157,7 +157,7 @@ class PoolMixin(ManagerBase):
         Args:
             node_ids: Up to 1,000 nodes or providers.
             to: The new pool, or None to leave any pool.
-            running: What happens to work that may not use the new pool: "keep", "drain" or "preempt".
+            running: The action for work not allowed in the new pool: "keep", "drain" or "preempt".
             deadline: Duration after which work that is still being drained ends.
             dry_run: Whether to only simulate the move.
 

@@ -167,7 +167,7 @@ class SchedulingMixin(ManagerBase):
         return reservation
 
     async def trigger_reservations(self, name: str) -> int:
-        """Fire the reservations that were made with `on_trigger=name`, whoever owns them.
+        """Fire the reservations created with `on_trigger=name`, regardless of owner.
 
         Each fires once, and books the earliest window that fits.
 

@@ -578,7 +578,7 @@ class MoveNodesRequest(_message.Message):
         """They are preempted after the grace period. Those that are not preemptible are drained."""
 
     class Running(_Running, metaclass=_RunningEnumTypeWrapper):
-        """What happens to the allocations that are misplaced after the move. Others keep running."""
+        """The action for each MisplacedAllocation after the move. Other allocations keep running."""
 
     RUNNING_UNSPECIFIED: MoveNodesRequest.Running.ValueType  # 0
     """The same as RUNNING_KEEP."""

@@ -105,7 +105,7 @@ class ReservationsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Trigger(self, request, context):
-        """Fires the conditional reservations that wait for a name, whoever owns them. Each fires once.
+        """Fires all conditional reservations with a trigger name, regardless of owner. Each fires once.
 
         Errors: NOT_FOUND (UNKNOWN_TRIGGER) if none is waiting.
         """

@@ -55,7 +55,7 @@ class ReservationsStub:
     Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
     """
     Trigger: _grpc.UnaryUnaryMultiCallable[_reservations_pb2.TriggerRequest, _reservations_pb2.TriggerResponse]
-    """Fires the conditional reservations that wait for a name, whoever owns them. Each fires once.
+    """Fires all conditional reservations with a trigger name, regardless of owner. Each fires once.
 
     Errors: NOT_FOUND (UNKNOWN_TRIGGER) if none is waiting.
     """
@@ -87,7 +87,7 @@ class ReservationsAsyncStub(ReservationsStub):
     Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
     """
     Trigger: _aio.UnaryUnaryMultiCallable[_reservations_pb2.TriggerRequest, _reservations_pb2.TriggerResponse]  # type: ignore[assignment]
-    """Fires the conditional reservations that wait for a name, whoever owns them. Each fires once.
+    """Fires all conditional reservations with a trigger name, regardless of owner. Each fires once.
 
     Errors: NOT_FOUND (UNKNOWN_TRIGGER) if none is waiting.
     """
@@ -146,7 +146,7 @@ class ReservationsServicer(metaclass=_abc_1.ABCMeta):
         request: _reservations_pb2.TriggerRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_reservations_pb2.TriggerResponse, _abc.Awaitable[_reservations_pb2.TriggerResponse]]:
-        """Fires the conditional reservations that wait for a name, whoever owns them. Each fires once.
+        """Fires all conditional reservations with a trigger name, regardless of owner. Each fires once.
 
         Errors: NOT_FOUND (UNKNOWN_TRIGGER) if none is waiting.
         """

@@ -94,7 +94,7 @@ def move(
     --running applies only to misplaced work: that of quotas which the new pool
     excludes, or that asked for another pool. `drain` migrates it when it fits
     elsewhere. `preempt` ends it after the grace period, and drains what is not
-    preemptible. Reservations that may not use the new pool move at once.
+    preemptible. Reservations not allowed in the new pool move at once.
     """
     request = options.to_request()
     if not dry_run:

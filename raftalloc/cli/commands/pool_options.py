@@ -149,7 +149,7 @@ class MoveOptions:
         bool, typer.Option("--no-pool", help="Take the nodes out of their pools instead.")
     ] = False
     running: Annotated[
-        Running, typer.Option(help="What happens to work that may not use the new pool.")
+        Running, typer.Option(help="Action for work that is not allowed in the new pool.")
     ] = Running.KEEP
     deadline: Annotated[
         str | None,

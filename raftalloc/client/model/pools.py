@@ -155,7 +155,7 @@ class PoolMove:
     """The result of moving nodes to a pool, or of a dry run.
 
     Attributes:
-        misplaced: The first 1,000 allocations that may not use the new pool and are still there.
+        misplaced: The first 1,000 allocations still running in a pool that does not allow them.
         misplaced_count: Their total number.
         reservations_at_risk: Reservations that had to leave a node and found no other.
         events: For a dry run, the first events that the move would cause, such as `ReservationMoved`.

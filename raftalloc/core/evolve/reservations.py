@@ -119,7 +119,7 @@ def _start_idle_timer(state: State, group_id: int, since_ms: int) -> None:
 
 
 def extend_idle_timers(state: State, outage_ms: int) -> None:
-    """Discount the time without a leader, in which nobody could draw."""
+    """Extend idle timeouts by the outage, because requests cannot draw without a leader."""
     for group_id, since_ms in work.counted(list(state.reservations.idle_since_ms.items()), 5):
         _start_idle_timer(state, group_id, min(since_ms + outage_ms, state.now_ms))
 

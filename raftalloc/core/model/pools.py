@@ -71,7 +71,7 @@ class MoveNodes:
     """Move nodes or providers into `pool`, or out of any pool if it is empty.
 
     Attributes:
-        running: What happens to the allocations that may not use the new pool.
+        running: The action for allocations that are not allowed in the new pool.
         timeout_ms: Time after which those that are still there end; 0 means never.
     """
 

@@ -273,7 +273,7 @@ class _Search:
         self, capacity: FreeCapacity, option: Queued, demand: Demand, at_ms: int, members: int = 0
     ) -> list[Placement] | None:
         state = self._state
-        if rows := self._throttled:  # Those on which nothing ends stay throttled.
+        if rows := self._throttled:  # A node stays throttled unless an allocation on it ends.
             is_unchanged = (capacity.free[rows] <= state.fleet.matrix.free[rows]).all(axis=1)
             capacity.free[np.array(rows)[is_unchanged]] = 0
         if state.rules_version >= RULES_2:
