@@ -28,6 +28,7 @@ from raftalloc.api.v1 import (
     throttle_pb2,
     usage_pb2,
 )
+from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -78,12 +79,6 @@ class Route(Enum):
     LOCAL = options_pb2.MethodPolicy.ROUTE_LOCAL
 
 
-class Permission(Enum):
-    """The permission needed to call a method."""
-
-    AUTHENTICATED = options_pb2.MethodPolicy.PERMISSION_AUTHENTICATED
-
-
 _UNPARSED: Final = {
     kind.DESCRIPTOR.full_name: kind for kind in (unparsed.ApplyRequest, unparsed.BatchRequest)
 }
@@ -100,6 +95,7 @@ class Call:
     metadata: Mapping[str, str | bytes] = field(default_factory=dict)
     timeout_seconds: float | None = None
     trailing: dict[str, str | bytes] = field(default_factory=dict)
+    scope: Scope = CLUSTER_WIDE
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +113,8 @@ class Rpc:
     request_type: type[Message]
     response_type: type[Message]
     route: Route
-    permission: Permission
+    permission: str
+    is_scoped: bool
     audit: str
     always_available: bool
     high_concurrency: bool
@@ -168,7 +165,8 @@ def _build_rpc(service: ServiceDescriptor, method: MethodDescriptor, servicer: o
         or GetMessageClass(method.input_type),
         response_type=GetMessageClass(method.output_type),
         route=Route(policy.route),
-        permission=Permission(policy.permission),
+        permission=permission_name(policy.permission),
+        is_scoped=policy.scoped,
         audit=options_pb2.MethodPolicy.Audit.Name(policy.audit).removeprefix("AUDIT_").lower(),
         always_available=policy.always_available,
         high_concurrency=policy.high_concurrency,
@@ -189,6 +187,12 @@ def _read_policy(method: MethodDescriptor) -> options_pb2.MethodPolicy:
             "set `option (policy)` in its proto file and run scripts/protos"
         )
     return policy
+
+
+def permission_name(number: options_pb2.MethodPolicy.Permission.ValueType) -> str:
+    """Return the name that roles use for a permission, such as `manage-quotas`."""
+    name = options_pb2.MethodPolicy.Permission.Name(number)
+    return name.removeprefix("PERMISSION_").lower().replace("_", "-")
 
 
 def _supports_history(method: MethodDescriptor) -> bool:

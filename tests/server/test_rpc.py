@@ -7,7 +7,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 
 from raftalloc.api.v1 import options_pb2
 from raftalloc.server.embedded import open_embedded
-from raftalloc.server.rpc import SERVICES, Permission, Route, build_rpc_table
+from raftalloc.server.rpc import SERVICES, Route, build_rpc_table
 
 POLICY = {"route": "ROUTE_LOCAL", "permission": "PERMISSION_AUTHENTICATED", "audit": "AUDIT_ADMIN"}
 
@@ -34,7 +34,7 @@ def test_new_method_takes_its_policy_from_the_option(monkeypatch):
     add_method(monkeypatch, POLICY)
     rpc = build_rpcs()["Admin/Ping"]
     assert rpc.route is Route.LOCAL
-    assert rpc.permission is Permission.AUTHENTICATED
+    assert rpc.permission == "authenticated"
     assert rpc.audit == "admin"
 
 

@@ -69,21 +69,77 @@ class MethodPolicy(_message.Message):
         PERMISSION_UNSPECIFIED: MethodPolicy._Permission.ValueType  # 0
         """Invalid."""
         PERMISSION_AUTHENTICATED: MethodPolicy._Permission.ValueType  # 1
-        """Any caller with a certificate for this cluster. Without TLS, and in embedded mode, every
-        caller is the principal `local`.
-        """
+        """Any caller with a valid certificate or token, even without a role."""
+        PERMISSION_ANY_ROLE: MethodPolicy._Permission.ValueType  # 2
+        """Any caller that holds a role."""
+        PERMISSION_VIEW: MethodPolicy._Permission.ValueType  # 3
+        """Read allocations, nodes, quotas, events and reports, and run simulations."""
+        PERMISSION_ALLOCATE: MethodPolicy._Permission.ValueType  # 4
+        """Request, renew and release allocations, delegate budgets and use rate limits."""
+        PERMISSION_RESERVE: MethodPolicy._Permission.ValueType  # 5
+        """Make, trigger and cancel reservations."""
+        PERMISSION_NON_PREEMPTIBLE: MethodPolicy._Permission.ValueType  # 6
+        """Set `non_preemptible` in a request."""
+        PERMISSION_TERMINATE: MethodPolicy._Permission.ValueType  # 7
+        """End the allocations, requests and reservations of other principals."""
+        PERMISSION_REGISTER_NODES: MethodPolicy._Permission.ValueType  # 8
+        """Register nodes and send their heartbeats."""
+        PERMISSION_MANAGE_NODES: MethodPolicy._Permission.ValueType  # 9
+        """Cordon, drain and remove nodes, and migrate allocations."""
+        PERMISSION_MANAGE_POOLS: MethodPolicy._Permission.ValueType  # 10
+        """Define, change and scale pools."""
+        PERMISSION_MANAGE_QUOTAS: MethodPolicy._Permission.ValueType  # 11
+        """Change quotas, rate limits and prices."""
+        PERMISSION_MANAGE_QUEUE: MethodPolicy._Permission.ValueType  # 12
+        """Change the scheduler settings."""
+        PERMISSION_MANAGE_CLUSTER: MethodPolicy._Permission.ValueType  # 13
+        """Change replicas and leadership, take snapshots and raise the rules version."""
+        PERMISSION_BACKUP: MethodPolicy._Permission.ValueType  # 14
+        """Download the raw state and event log."""
+        PERMISSION_AUDIT: MethodPolicy._Permission.ValueType  # 15
+        """Read and export the audit trail, and list roles, bindings and tokens."""
+        PERMISSION_MANAGE_ACCESS: MethodPolicy._Permission.ValueType  # 16
+        """Change roles and bindings, issue tokens and revoke credentials."""
 
     class Permission(_Permission, metaclass=_PermissionEnumTypeWrapper):
-        """The permission needed to call a method. Checks that depend on the request, such as ownership
-        and the `non_preemptible` role, apply in addition.
+        """The permission needed to call a method. Checks that depend on the request, such as scope,
+        priority and ownership, apply in addition.
         """
 
     PERMISSION_UNSPECIFIED: MethodPolicy.Permission.ValueType  # 0
     """Invalid."""
     PERMISSION_AUTHENTICATED: MethodPolicy.Permission.ValueType  # 1
-    """Any caller with a certificate for this cluster. Without TLS, and in embedded mode, every
-    caller is the principal `local`.
-    """
+    """Any caller with a valid certificate or token, even without a role."""
+    PERMISSION_ANY_ROLE: MethodPolicy.Permission.ValueType  # 2
+    """Any caller that holds a role."""
+    PERMISSION_VIEW: MethodPolicy.Permission.ValueType  # 3
+    """Read allocations, nodes, quotas, events and reports, and run simulations."""
+    PERMISSION_ALLOCATE: MethodPolicy.Permission.ValueType  # 4
+    """Request, renew and release allocations, delegate budgets and use rate limits."""
+    PERMISSION_RESERVE: MethodPolicy.Permission.ValueType  # 5
+    """Make, trigger and cancel reservations."""
+    PERMISSION_NON_PREEMPTIBLE: MethodPolicy.Permission.ValueType  # 6
+    """Set `non_preemptible` in a request."""
+    PERMISSION_TERMINATE: MethodPolicy.Permission.ValueType  # 7
+    """End the allocations, requests and reservations of other principals."""
+    PERMISSION_REGISTER_NODES: MethodPolicy.Permission.ValueType  # 8
+    """Register nodes and send their heartbeats."""
+    PERMISSION_MANAGE_NODES: MethodPolicy.Permission.ValueType  # 9
+    """Cordon, drain and remove nodes, and migrate allocations."""
+    PERMISSION_MANAGE_POOLS: MethodPolicy.Permission.ValueType  # 10
+    """Define, change and scale pools."""
+    PERMISSION_MANAGE_QUOTAS: MethodPolicy.Permission.ValueType  # 11
+    """Change quotas, rate limits and prices."""
+    PERMISSION_MANAGE_QUEUE: MethodPolicy.Permission.ValueType  # 12
+    """Change the scheduler settings."""
+    PERMISSION_MANAGE_CLUSTER: MethodPolicy.Permission.ValueType  # 13
+    """Change replicas and leadership, take snapshots and raise the rules version."""
+    PERMISSION_BACKUP: MethodPolicy.Permission.ValueType  # 14
+    """Download the raw state and event log."""
+    PERMISSION_AUDIT: MethodPolicy.Permission.ValueType  # 15
+    """Read and export the audit trail, and list roles, bindings and tokens."""
+    PERMISSION_MANAGE_ACCESS: MethodPolicy.Permission.ValueType  # 16
+    """Change roles and bindings, issue tokens and revoke credentials."""
 
     class _Audit:
         ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -121,6 +177,7 @@ class MethodPolicy(_message.Message):
     AUDIT_FIELD_NUMBER: _builtins.int
     ALWAYS_AVAILABLE_FIELD_NUMBER: _builtins.int
     HIGH_CONCURRENCY_FIELD_NUMBER: _builtins.int
+    SCOPED_FIELD_NUMBER: _builtins.int
     route: Global___MethodPolicy.Route.ValueType
     """Required. The replica that serves the call."""
     permission: Global___MethodPolicy.Permission.ValueType
@@ -133,6 +190,10 @@ class MethodPolicy(_message.Message):
     """Whether the server accepts several incoming calls of the method at once, for throughput.
     Applies only to the Allocator service.
     """
+    scoped: _builtins.bool
+    """Whether the method confines itself to the caller's quota subtrees and pools. Other methods
+    need a cluster-wide binding.
+    """
     def __init__(
         self,
         *,
@@ -141,10 +202,11 @@ class MethodPolicy(_message.Message):
         audit: Global___MethodPolicy.Audit.ValueType = ...,
         always_available: _builtins.bool = ...,
         high_concurrency: _builtins.bool = ...,
+        scoped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_available", b"always_available", "audit", b"audit", "high_concurrency", b"high_concurrency", "permission", b"permission", "route", b"route"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_available", b"always_available", "audit", b"audit", "high_concurrency", b"high_concurrency", "permission", b"permission", "route", b"route", "scoped", b"scoped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

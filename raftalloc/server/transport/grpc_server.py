@@ -10,7 +10,7 @@ import asyncio
 import resource
 from contextlib import aclosing
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, assert_never, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
@@ -20,7 +20,7 @@ from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import Unauthenticated
 from raftalloc.security.contexts import PemReloader
 from raftalloc.security.names import REPLICA, Identity, parse_identity
-from raftalloc.server.rpc import PRINCIPAL_KEY, SERVICES, Call, Permission
+from raftalloc.server.rpc import PRINCIPAL_KEY, SERVICES, Call
 from raftalloc.server.status import error_to_status
 from raftalloc.server.transport import accept_pool
 
@@ -133,14 +133,6 @@ class GrpcServer:
         if self._accept_pool is not None:
             await self._accept_pool.wait_stopped()
 
-    async def _authorize(self, rpc: Rpc, context: _Context) -> Call:
-        """Return the call, or abort it if the caller lacks the method's declared permission."""
-        match rpc.permission:
-            case Permission.AUTHENTICATED:
-                return await self._authenticate(context)
-            case _:
-                assert_never(rpc.permission)
-
     async def _authenticate(self, context: _Context) -> Call:
         """Identify the caller. Abort the call if its certificate is not for this cluster."""
         metadata = {str(key): value for key, value in context.invocation_metadata() or ()}
@@ -186,7 +178,7 @@ class GrpcServer:
         """Build a handler without serializers, so that it receives and returns bytes."""
 
         async def unary(data: bytes, context: _Context) -> bytes:
-            call = await self._authorize(rpc, context)
+            call = await self._authenticate(context)
             try:
                 response = await self._dispatcher.unary(rpc, data, call)
             except Exception as error:  # noqa: BLE001 - the RPC boundary; bugs were logged by the gate
@@ -196,7 +188,7 @@ class GrpcServer:
             return response
 
         async def stream(data: bytes, context: _Context) -> AsyncIterator[bytes]:
-            call = await self._authorize(rpc, context)
+            call = await self._authenticate(context)
             try:
                 async with aclosing(self._dispatcher.stream(rpc, data, call)) as responses:
                     async for response in responses:
@@ -206,7 +198,7 @@ class GrpcServer:
             _set_trailing(context, call)
 
         async def duplex(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
-            call = await self._authorize(rpc, context)
+            call = await self._authenticate(context)
             try:
                 async with aclosing(self._dispatcher.duplex(rpc, requests, call)) as responses:
                     async for response in responses:

@@ -1,0 +1,1 @@
+"""Access control rules: the roles that a principal holds, and the part of the cluster it sees."""
