@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.config import policies
 from raftalloc.config.document import Document
-from raftalloc.config.options import SECTIONS, Address, Config, Replica
+from raftalloc.config.options import SECTIONS, Address, Config, Encryption, Replica
 from raftalloc.config.quotas import parse_limits
 from raftalloc.config.source import Section, Source, env_var_name
 
@@ -105,7 +105,21 @@ def _build_config(source: Source, values: Mapping[str, Any]) -> Config:
         config,
         storage=replace(config.storage, data_dir=str(data_dir)),
         tls=replace(config.tls, directory=str(tls_base / config.tls.directory)),
+        encryption=_resolve_encryption(source, config.encryption),
     )
+
+
+def _resolve_encryption(source: Source, encryption: Encryption) -> Encryption:
+    """Require at most one source of keys, and make the path of a key file absolute."""
+    chosen = [each.name for each in fields(encryption) if getattr(encryption, each.name)]
+    if len(chosen) > 1:
+        problem = f"conflicts with {chosen[0]}"
+        raise source.error(("encryption", chosen[1]), problem, "set only one source of keys")
+    if not encryption.key_file:
+        return encryption
+    is_overridden = env_var_name("encryption", "key_file") in source.environment
+    base = Path.cwd() if is_overridden else source.directory("encryption", "key_file")
+    return replace(encryption, key_file=str(base / encryption.key_file))
 
 
 def _build_section(name: str, table: Mapping[str, Any]) -> Any:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.config.source import Section
+    from raftalloc.security.keyring import Keyring
 
 EMBEDDED_REPLICA: Final = "local"
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
@@ -173,6 +174,15 @@ class Http:
     beyond_loopback: str = option("refuse", choices=("refuse", "allow"))
 
 
+@dataclass(frozen=True, slots=True)
+class Encryption:
+    """The source of the keys for encryption at rest, if any. `{name}` is a replica id."""
+
+    key_file: str = option("")
+    key_env: str = option("")
+    key_command: str = option("")
+
+
 SECTIONS: Final[Mapping[str, type]] = {
     "storage": Storage,
     "placement": Placement,
@@ -185,6 +195,7 @@ SECTIONS: Final[Mapping[str, type]] = {
     "logging": Logging,
     "tls": Tls,
     "http": Http,
+    "encryption": Encryption,
 }
 
 
@@ -244,6 +255,7 @@ class Config:
     logging: Logging = Logging()
     tls: Tls = Tls()
     http: Http = Http()
+    encryption: Encryption = Encryption()
     path: str = ""
     queue_keys: tuple[str, ...] = ()
     quotas: tuple[Section, ...] = ()
@@ -274,6 +286,20 @@ class Config:
             for path in (self.tls.ca, self.tls.certificate, self.tls.key)
         )
         return TlsFiles(*paths)
+
+    def load_keyring(self, replica_id: str) -> Keyring:
+        """Fetch a replica's encryption keys, which may run a command. Raises ConfigError."""
+        # Imported here, because clients read a configuration too and cryptography loads slowly.
+        from raftalloc.security import key_sources, keyring
+
+        for source, load in (
+            (self.encryption.key_file, key_sources.read_key_file),
+            (self.encryption.key_env, key_sources.read_key_variable),
+            (self.encryption.key_command, key_sources.run_key_command),
+        ):
+            if source:
+                return load(source.replace("{name}", replica_id))
+        return keyring.NO_ENCRYPTION
 
     def tls_addresses(self) -> dict[str, tuple[str, ...]]:
         """Map each replica id to the IP addresses that its certificate must cover."""

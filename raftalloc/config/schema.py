@@ -70,6 +70,10 @@ def _text(value: object) -> str:
     return value
 
 
+def _optional_text(value: object) -> str:
+    return "" if value == "" else _text(value)
+
+
 def _choice(choices: tuple[str, ...], value: object) -> str:
     if keyword := find_keyword(value, choices):
         return keyword
@@ -263,7 +267,7 @@ class _RaftTiming(Table):
 def _option_type(default: object, allowed: Mapping[str, Any]) -> Any:
     if isinstance(default, int):
         return _integer(allowed["low"], allowed["high"])
-    check: Callable[[object], str] = _text
+    check: Callable[[object], str] = _text if default else _optional_text
     if allowed["choices"]:
         check = partial(_weighted_choice if allowed["weighted"] else _choice, allowed["choices"])
     return Annotated[str, PlainValidator(check)]

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,9 +47,12 @@ class DataDirectory:
     raft_path: str
     events_path: str
     close: Callable[[], None]
+    keyring: Keyring = NO_ENCRYPTION
 
 
-def open_directory(disk: Disk, path: str, *, cluster_id: str, replica_id: str) -> DataDirectory:
+def open_directory(
+    disk: Disk, path: str, *, cluster_id: str, replica_id: str, keyring: Keyring = NO_ENCRYPTION
+) -> DataDirectory:
     """Open and lock a data directory, creating it if needed. Raises `DataDirectoryError`."""
     try:
         unlock = _lock_and_initialize(disk, path, cluster_id, replica_id)
@@ -64,6 +68,7 @@ def open_directory(disk: Disk, path: str, *, cluster_id: str, replica_id: str) -
         raft_path=f"{path}/raft",
         events_path=f"{path}/events",
         close=unlock,
+        keyring=keyring,
     )
 
 

@@ -67,6 +67,7 @@ if TYPE_CHECKING:
         Rng,
         Spawner,
     )
+    from raftalloc.security.keyring import Keyring
     from raftalloc.storage.directory import DataDirectory
     from raftalloc.telemetry.metrics import Metrics
 
@@ -118,6 +119,7 @@ class Components:
     digests: DivergenceDetector
     gossip: Gossip
     quarantine: Quarantine
+    keyring: Keyring
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +141,7 @@ class ComponentBuilder:
             path,
             cluster_id=self.config.cluster_id,
             replica_id=self.replica_id,
+            keyring=self.config.load_keyring(self.replica_id),
         )
         self.exit_stack.callback(directory.close)
         # Check the Raft log first, because opening the event store modifies its files.
@@ -193,6 +196,7 @@ class ComponentBuilder:
             digests=gossip.digests,
             gossip=gossip,
             quarantine=quarantine,
+            keyring=directory.keyring,
         )
 
     async def _open_store(self, directory: DataDirectory) -> PrunableStore:

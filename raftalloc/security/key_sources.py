@@ -1,0 +1,71 @@
+"""Load encryption keys from a file, an environment variable or a command.
+
+Any text from a source may be a secret, so errors never quote it.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from raftalloc.errors import ConfigError
+from raftalloc.security.keyring import Keyring
+
+TEXT_BYTES_MAX: Final = 64 << 10
+COMMAND_SECONDS_MAX: Final = 30
+
+
+def read_key_file(path: str) -> Keyring:
+    """Read the keys in a file. Raises ConfigError."""
+    try:
+        with Path(path).open("rb") as file:
+            return _parse(file.read(TEXT_BYTES_MAX + 1), path)
+    except OSError as error:
+        raise ConfigError(
+            f"{path}: the key file cannot be read ({error.strerror}); restore it, or for a new "
+            "deployment create it with `raftalloc keys generate`"
+        ) from None
+
+
+def read_key_variable(name: str) -> Keyring:
+    """Read the keys in an environment variable. Raises ConfigError."""
+    if name not in os.environ:
+        raise ConfigError(f"encryption.key_env: {name} is not set; set it to the keys")
+    return _parse(os.fsencode(os.environ[name]), f"environment: {name}")
+
+
+def run_key_command(command: str) -> Keyring:
+    """Run a command, without a shell, and read the keys that it prints. Raises ConfigError."""
+    source = "encryption.key_command"
+    try:
+        result = subprocess.run(
+            shlex.split(command) or [""],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            timeout=COMMAND_SECONDS_MAX,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        problem = f"did not finish in {COMMAND_SECONDS_MAX} s"
+    except OSError as error:
+        problem = f"cannot be started ({error.strerror})"
+    except ValueError:
+        problem = "has an unclosed quotation"
+    else:
+        if result.returncode == 0:
+            return _parse(result.stdout, source)
+        problem = f"exited with code {result.returncode}"
+    raise ConfigError(f"{source}: {problem}; run it by hand, and check that it prints the keys")
+
+
+def _parse(content: bytes, source: str) -> Keyring:
+    if len(content) > TEXT_BYTES_MAX:
+        raise ConfigError(f"{source}: exceeds {TEXT_BYTES_MAX >> 10} KiB; supply only the keys")
+    keyring = Keyring.parse(content.decode("utf-8-sig", errors="replace"), source)
+    if not keyring.is_enabled:
+        raise ConfigError(f"{source}: has no key; create one with `raftalloc keys generate`")
+    return keyring
