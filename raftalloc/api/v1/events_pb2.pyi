@@ -255,10 +255,13 @@ class ReadRequest(_message.Message):
     FROM_INDEX_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     FILTER_FIELD_NUMBER: _builtins.int
+    EVENTS_MAX_FIELD_NUMBER: _builtins.int
     from_index: _builtins.int
     """The first log index to read."""
     page_size: _builtins.int
     """The maximum number of log entries to read, at most 1,000. Defaults to 100."""
+    events_max: _builtins.int
+    """If set, the page ends with the log entry that brings it to this many events."""
     @_builtins.property
     def filter(self) -> Global___EventFilter: ...
     def __init__(
@@ -267,10 +270,11 @@ class ReadRequest(_message.Message):
         from_index: _builtins.int = ...,
         page_size: _builtins.int = ...,
         filter: Global___EventFilter | None = ...,
+        events_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "from_index", b"from_index", "page_size", b"page_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events_max", b"events_max", "filter", b"filter", "from_index", b"from_index", "page_size", b"page_size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -284,12 +288,20 @@ class ReadResponse(_message.Message):
     NEXT_INDEX_FIELD_NUMBER: _builtins.int
     HEAD_INDEX_FIELD_NUMBER: _builtins.int
     LOWEST_INDEX_FIELD_NUMBER: _builtins.int
+    CHAIN_DIGEST_FIELD_NUMBER: _builtins.int
+    AT_MS_FIELD_NUMBER: _builtins.int
     next_index: _builtins.int
     """The `from_index` of the next page. Equals `head_index` + 1 at the end of the log."""
     head_index: _builtins.int
     """The highest available log index."""
     lowest_index: _builtins.int
     """The lowest retained log index."""
+    chain_digest: _builtins.str
+    """The hash chain over all entries and events up to `next_index` - 1, in hexadecimal, or empty if
+    the page has no log entries. Store it with a cursor to detect a restored or recreated cluster.
+    """
+    at_ms: _builtins.int
+    """The time of the log entry at `next_index` - 1, or 0 if the page has no log entries."""
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]: ...
     def __init__(
@@ -299,10 +311,12 @@ class ReadResponse(_message.Message):
         next_index: _builtins.int = ...,
         head_index: _builtins.int = ...,
         lowest_index: _builtins.int = ...,
+        chain_digest: _builtins.str = ...,
+        at_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "head_index", b"head_index", "lowest_index", b"lowest_index", "next_index", b"next_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "chain_digest", b"chain_digest", "events", b"events", "head_index", b"head_index", "lowest_index", b"lowest_index", "next_index", b"next_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

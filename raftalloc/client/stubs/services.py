@@ -586,13 +586,27 @@ class EventsService(Service):
             await self._multiplexer.close()
 
     async def read(
-        self, request: events_pb2.ReadRequest, *, timeout: float | None = None, stale: bool = False
+        self,
+        request: events_pb2.ReadRequest,
+        *,
+        endpoint: str = "",
+        timeout: float | None = None,
+        stale: bool = False,
     ) -> events_pb2.ReadResponse:
-        """Return one page of events, in log order.
+        """Return one page of events, in log order. `endpoint` selects the replica to read from.
 
         Raises:
             Compacted: The requested index is no longer retained.
         """
+        if endpoint:
+            return await self._caller.call_replica(
+                endpoint,
+                self._method("Read"),
+                request,
+                events_pb2.ReadResponse,
+                timeout=timeout,
+                is_write=False,
+            )
         return await self._caller.read(
             self._method("Read"), request, events_pb2.ReadResponse, timeout=timeout, stale=stale
         )

@@ -60,12 +60,17 @@ class EventsServicer:
         requests.reject_unknown_fields(request)
         limit = validation.page_size(request.page_size)
         from_index = validation.optional_id("from_index", request.from_index)
-        page = await self._watches.read(from_index, limit, _parse_filter(request.filter))
+        events_max = validation.optional_id("events_max", request.events_max)
+        page = await self._watches.read(
+            from_index, limit, _parse_filter(request.filter), events_max
+        )
         return events_pb2.ReadResponse(
             events=[event_to_proto(item) for item in page.events],
             next_index=page.next_index,
             head_index=page.head_index,
             lowest_index=page.lowest_index,
+            chain_digest=page.chain.hex(),
+            at_ms=page.at_ms,
         )
 
     async def ReadBlocks(

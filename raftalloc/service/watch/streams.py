@@ -72,12 +72,17 @@ class WatchBatch:
 
 @dataclass(frozen=True, slots=True)
 class EventPage:
-    """A page of events. Resume at `next_index`, which is `head_index + 1` on the last page."""
+    """A page of events. Resume at `next_index`, which is `head_index + 1` on the last page.
+
+    `chain` and `at_ms` belong to the page's last entry, and are empty if it has none.
+    """
 
     events: tuple[LoggedEvent, ...]
     next_index: int
     head_index: int
     lowest_index: int
+    chain: bytes = b""
+    at_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,13 +214,26 @@ class WatchHub:
             filters.detach()
             buffer.close()
 
-    async def read(self, from_index: int, limit: int, event_filter: EventFilter) -> EventPage:
-        """Return the matching events of up to `limit` entries. See `read_blocks`."""
+    async def read(
+        self, from_index: int, limit: int, event_filter: EventFilter, events_max: int = 0
+    ) -> EventPage:
+        """Return the matching events of up to `limit` entries. See `read_blocks`.
+
+        If `events_max` is set, the page ends with the entry that reaches that many events.
+        """
         page = await self.read_blocks(from_index, limit)
-        events = tuple(
-            event for _, data in page.blocks for event in _filter_block(data, event_filter)
+        if not page.blocks:
+            return EventPage((), page.next_index, page.head_index, page.lowest_index)
+        events: list[LoggedEvent] = []
+        for _, data in page.blocks:
+            block = entries.decode_block(data)
+            events += _filter_block(block, event_filter)
+            if 0 < events_max <= len(events):
+                break
+        next_index = page.next_index if block.index == page.blocks[-1][0] else block.index + 1
+        return EventPage(
+            tuple(events), next_index, page.head_index, page.lowest_index, block.chain, block.at_ms
         )
-        return EventPage(events, page.next_index, page.head_index, page.lowest_index)
 
     async def read_blocks(self, from_index: int, limit: int) -> BlockPage:
         """Return up to `limit` raw blocks from `from_index` (0: oldest). Raises `Compacted`."""
@@ -352,8 +370,7 @@ def is_first_block(data: bytes) -> bool:
     )
 
 
-def _filter_block(data: bytes, event_filter: EventFilter) -> Iterable[LoggedEvent]:
-    block = entries.decode_block(data)
+def _filter_block(block: entries.Block, event_filter: EventFilter) -> Iterable[LoggedEvent]:
     return filter_events(
         block.index, block.at_ms, entries.decode_events_lazily(block.events), event_filter
     )

@@ -367,6 +367,29 @@ def test_pages_add_up_to_the_whole_log(run: Run, limit: int):
     run(story())
 
 
+def test_a_page_ends_at_the_event_limit_and_carries_its_chain_digest(run: Run):
+    async def story() -> None:
+        replica = await Replica().open()
+        watches = watches_of(replica)
+        await replica.submit(node())
+        chains = {replica.engine.index: replica.engine.chain}
+        for number in range(5):
+            await replica.submit(ask(f"a{number}"))
+            chains[replica.engine.index] = replica.engine.chain
+        got, position = [], min(chains)
+        for index, chain in chains.items():
+            page = await watches.read(position, 1000, ANY, events_max=1)
+            assert (page.next_index, page.chain) == (index + 1, chain)
+            assert page.at_ms == page.events[-1].at_ms
+            got += places(page.events)
+            position = page.next_index
+        assert got == places((await watches.read(min(chains), 1000, ANY)).events)
+        assert (await watches.read(position, 1000, ANY)).chain == b""
+        await replica.close()
+
+    run(story())
+
+
 def test_the_store_of_an_empty_log_reads_as_an_empty_page(run: Run):
     async def story() -> None:
         replica = Replica()
