@@ -151,7 +151,8 @@ class ComponentBuilder:
             Identity(self.config.cluster_id, self.replica_id),
         )
         store = await self._open_store(directory)
-        engine = await self._open_engine(store)
+        retention = self._build_retention(store)
+        engine = await self._open_engine(store, retention)
         cluster_clock = ClusterClock(self.ports.clock)
         quarantine = Quarantine(self.ports.disk, directory.path)
         gossip = self._build_gossip(directory, engine, quarantine)
@@ -210,7 +211,13 @@ class ComponentBuilder:
         self.exit_stack.push_async_callback(store.close)
         return store
 
-    async def _open_engine(self, store: PrunableStore) -> Engine:
+    def _build_retention(self, store: PrunableStore) -> Retention:
+        storage = self.config.storage
+        return Retention(
+            store, age_ms_max=storage.retention_days * DAY_MS, bytes_max=storage.retention_gb << 30
+        )
+
+    async def _open_engine(self, store: PrunableStore, retention: Retention) -> Engine:
         """Create the engine and recover its state from the store."""
         storage = self.config.storage
         engine = Engine(
@@ -221,11 +228,7 @@ class ComponentBuilder:
             snapshot_entries=storage.snapshot_entries,
             on_fatal=self.on_fatal,
             guard=self.metrics.guard,
-            retention=Retention(
-                store,
-                age_ms_max=storage.retention_days * DAY_MS,
-                bytes_max=storage.retention_gb << 30,
-            ),
+            retention=retention,
         )
         self.exit_stack.push_async_callback(engine.close)
         await engine.recover()

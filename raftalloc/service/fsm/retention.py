@@ -2,7 +2,7 @@
 
 Reads of pruned indices raise `Compacted`. Blocks after the oldest retained snapshot are never
 pruned, so recovery can start from any snapshot. Time rises with the index, so the age cutoff is
-found by binary search.
+found by binary search. A consumer that must see every block, such as the archive, registers a hold.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from raftalloc.core.codec import entries
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftalloc.ports import EventReader, PrunableStore
 
 logger = get_logger(__name__)
@@ -25,6 +27,17 @@ class Retention:
         self._store = store
         self._age_ms_max = age_ms_max
         self._bytes_max = bytes_max
+        self._holds: dict[str, Callable[[], int]] = {}
+        self.held_entries: dict[str, int] = {}
+        """For each hold, the number of log indices that it kept from the last pass."""
+
+    def hold(self, name: str, lowest_needed: Callable[[], int]) -> None:
+        """Never prune the blocks from index `lowest_needed()` on. 0 keeps every block.
+
+        Register a hold before Raft starts, since the first applied entry may trigger a pass.
+        """
+        self._holds[name] = lowest_needed
+        self.held_entries[name] = 0
 
     async def prune(self, now_ms: int) -> int:
         """Delete the blocks that exceed the limits and return their count."""
@@ -51,7 +64,17 @@ class Retention:
                 # Assume equally sized blocks; the next pass corrects any error.
                 cutoff = max(cutoff, highest - (highest - lowest) * self._bytes_max // size)
         # Keep the newest block so that data loss can be distinguished from pruning.
-        return min(cutoff, snapshots[-1] + 1, highest)
+        return self._apply_holds(lowest, min(cutoff, snapshots[-1] + 1, highest))
+
+    def _apply_holds(self, lowest: int, wanted: int) -> int:
+        cutoff = wanted
+        for name, lowest_needed in self._holds.items():
+            needed = max(lowest, lowest_needed())
+            self.held_entries[name] = max(0, wanted - needed)
+            if needed < wanted:
+                logger.warning("retention is held back", by=name, index=needed, wanted=wanted)
+                cutoff = min(cutoff, needed)
+        return cutoff
 
 
 async def first_index_since(store: EventReader, at_ms: int) -> int:

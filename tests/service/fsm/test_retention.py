@@ -100,3 +100,22 @@ def test_the_engine_looks_after_each_snapshot(run: Run):
         await replica.close()
 
     run(story())
+
+
+def test_the_lowest_hold_limits_pruning_until_it_advances(run: Run):
+    async def story() -> None:
+        store = MemoryStore()
+        replica = await filled(store, snapshots=(90, 100))
+        retention = Retention(store, age_ms_max=1, bytes_max=1)
+        needed = {"archive": 0, "rollups": 60}
+        for name in needed:
+            retention.hold(name, lambda name=name: needed[name])
+        assert await retention.prune(now_ms=10**9) == 0
+        assert retention.held_entries == {"archive": 81, "rollups": 31}
+        needed["archive"] = 101
+        await retention.prune(now_ms=10**9)
+        assert (await kept(store))[0] == 60
+        assert retention.held_entries == {"archive": 0, "rollups": 31}
+        await replica.close()
+
+    run(story())
