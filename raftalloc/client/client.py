@@ -16,6 +16,7 @@ from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router, check_endpoint
 from raftalloc.client.rpc.transport import GrpcTransport, Transport
 from raftalloc.client.stubs.allocator import AllocatorService
+from raftalloc.client.stubs.audit import AuditService
 from raftalloc.client.stubs.pools import PoolsService
 from raftalloc.client.stubs.services import (
     AdminService,
@@ -68,6 +69,7 @@ class Client:
         throttle: Rate limits and circuit breakers.
         queue: Pending requests and scheduling settings.
         events: The event log and watches.
+        audit: The audit trail.
         admin: Replica status and cluster membership.
         simulation: What-if evaluation.
     """
@@ -128,6 +130,7 @@ class Client:
         self.throttle = ThrottleService(caller)
         self.queue = QueueService(caller)
         self.events = EventsService(caller, shares=transport is None)
+        self.audit = AuditService(caller)
         self.admin = AdminService(caller)
         self.simulation = SimulationService(caller)
 

@@ -157,6 +157,8 @@ class MethodPolicy(_message.Message):
         """Changes nodes, quotas, queue settings or replicas."""
         AUDIT_HEARTBEAT: MethodPolicy._Audit.ValueType  # 4
         """Reports node liveness and load periodically."""
+        AUDIT_DISCLOSURE: MethodPolicy._Audit.ValueType  # 5
+        """Changes nothing, but hands out data in bulk. The audit trail records the call."""
 
     class Audit(_Audit, metaclass=_AuditEnumTypeWrapper):
         """The audit class of a method. The server includes it in its log records of a call."""
@@ -171,6 +173,8 @@ class MethodPolicy(_message.Message):
     """Changes nodes, quotas, queue settings or replicas."""
     AUDIT_HEARTBEAT: MethodPolicy.Audit.ValueType  # 4
     """Reports node liveness and load periodically."""
+    AUDIT_DISCLOSURE: MethodPolicy.Audit.ValueType  # 5
+    """Changes nothing, but hands out data in bulk. The audit trail records the call."""
 
     ROUTE_FIELD_NUMBER: _builtins.int
     PERMISSION_FIELD_NUMBER: _builtins.int
