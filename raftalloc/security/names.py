@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
 REPLICA: Final = "replica"
 CLIENT: Final = "client"
@@ -49,3 +49,14 @@ def parse_identity(uris: Iterable[str]) -> Identity | None:
     if len(matches) != 1:
         return None
     return Identity(matches[0]["cluster"], matches[0]["role"], matches[0]["name"])
+
+
+def explain_missing_identity(uris: Sequence[str]) -> str:
+    """Name the requirement that a certificate fails if `parse_identity` finds no identity."""
+    if sum(_URI.fullmatch(uri) is not None for uri in uris) > 1:
+        return "has several raftalloc URIs in its subject alternative names, but needs exactly one"
+    found = ", ".join(f"{uri!r:.120}" for uri in uris[:4]) or "none"
+    return (
+        "needs a subject alternative name of the form "
+        f"spiffe://raftalloc/<cluster id>/<replica or client>/<name> (URIs found: {found})"
+    )

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.config import load_config
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
 from raftalloc.memory import keep_freed_memory, refreeze_gc
+from raftalloc.security.contexts import PemReloader
 from raftalloc.security.inspection import check_replica_certificate
 from raftalloc.server.transport.grpc_server import GrpcServer, raise_descriptor_limit
 from raftalloc.server.transport.http import HttpServer
@@ -105,7 +106,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
     grpc_server = GrpcServer(
         running.dispatcher,
         message_bytes=config.limits.message_bytes,
-        tls=config.tls_files(replica.replica_id),
+        tls=PemReloader(files) if (files := config.tls_files(replica.replica_id)) else None,
         cluster_id=config.cluster_id,
         connections_max=connections_max,
         on_handshake=running.metrics.record_handshake,

@@ -18,7 +18,6 @@ from grpc_reflection.v1alpha import reflection
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import Unauthenticated
-from raftalloc.security.contexts import PemReloader
 from raftalloc.security.names import REPLICA, Identity, parse_identity
 from raftalloc.server.rpc import PRINCIPAL_KEY, SERVICES, Call
 from raftalloc.server.status import error_to_status
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from raftalloc.config import Address
-    from raftalloc.security.files import TlsFiles
+    from raftalloc.security.contexts import PemReloader
     from raftalloc.server.rpc import Rpc
     from raftalloc.server.transport.dispatch import Dispatcher
 
@@ -38,8 +37,8 @@ CONNECTIONS_MAX: Final = 16_384
 RESPONSE_BYTES_MAX: Final = 64 << 20
 HANDSHAKE_MS: Final = 3_000
 METADATA_BYTES_MAX: Final = 16 << 10
-_PEER_URI_KEY: Final = "peer_spiffe_id"
-"""The gRPC auth context key for a certificate's URI subject alternative name."""
+_PEER_URI_KEY: Final = "peer_uri"
+"""The auth context key for a certificate's URIs. `peer_spiffe_id` is unset if there are several."""
 _Context = grpc.aio.ServicerContext[Any, Any]
 
 
@@ -63,12 +62,12 @@ class GrpcServer:
         dispatcher: Dispatcher,
         *,
         message_bytes: int,
-        tls: TlsFiles | None = None,
+        tls: PemReloader | None = None,
         cluster_id: str = "",
         connections_max: int = CONNECTIONS_MAX,
         on_handshake: Callable[[], None] = lambda: None,
     ) -> None:
-        """Configure the server. Raises ConfigError if the TLS files are unusable.
+        """Configure the server.
 
         Args:
             dispatcher: Handles the calls.
@@ -80,7 +79,7 @@ class GrpcServer:
             on_handshake: Called on a gRPC thread when a TLS handshake starts.
         """
         self._dispatcher = dispatcher
-        self._tls_files = PemReloader(tls) if tls is not None else None
+        self._tls_files = tls
         self._cluster_id = cluster_id
         self._on_handshake = on_handshake
         self._server = grpc.aio.server(
@@ -218,15 +217,19 @@ def build_server_credentials(
     files: PemReloader, on_handshake: Callable[[], None] = lambda: None
 ) -> grpc.ServerCredentials:
     """Build mutual TLS credentials that pick up rotated files for new connections."""
+    pem = files.pem
 
     def current() -> grpc.ServerCertificateConfiguration:
-        pem = files.pem
         return grpc.ssl_server_certificate_configuration([(pem.key, pem.certificate)], pem.ca)
 
     def fetch() -> grpc.ServerCertificateConfiguration | None:
         """Reload changed files. Runs on a gRPC thread before each handshake."""
+        nonlocal pem
         on_handshake()
-        return current() if files.reload() else None
+        files.reload()
+        # Another user of `files` may have reloaded them since the last handshake.
+        previous, pem = pem, files.pem
+        return None if pem == previous else current()
 
     # None means "unchanged", which the type stubs do not allow for.
     fetcher = cast("Callable[[], grpc.ServerCertificateConfiguration]", fetch)
