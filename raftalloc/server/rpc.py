@@ -118,6 +118,7 @@ class Rpc:
     audit: str
     always_available: bool
     high_concurrency: bool
+    long_running: bool
     client_streams: bool
     server_streams: bool
     supports_history: bool
@@ -170,6 +171,7 @@ def _build_rpc(service: ServiceDescriptor, method: MethodDescriptor, servicer: o
         audit=options_pb2.MethodPolicy.Audit.Name(policy.audit).removeprefix("AUDIT_").lower(),
         always_available=policy.always_available,
         high_concurrency=policy.high_concurrency,
+        long_running=policy.long_running,
         client_streams=method.client_streaming,
         server_streams=method.server_streaming,
         supports_history=_supports_history(method),

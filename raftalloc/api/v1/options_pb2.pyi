@@ -182,6 +182,7 @@ class MethodPolicy(_message.Message):
     ALWAYS_AVAILABLE_FIELD_NUMBER: _builtins.int
     HIGH_CONCURRENCY_FIELD_NUMBER: _builtins.int
     SCOPED_FIELD_NUMBER: _builtins.int
+    LONG_RUNNING_FIELD_NUMBER: _builtins.int
     route: Global___MethodPolicy.Route.ValueType
     """Required. The replica that serves the call."""
     permission: Global___MethodPolicy.Permission.ValueType
@@ -198,6 +199,10 @@ class MethodPolicy(_message.Message):
     """Whether the method confines itself to the caller's quota subtrees and pools. Other methods
     need a cluster-wide binding.
     """
+    long_running: _builtins.bool
+    """Whether the call may last until the caller's deadline, up to an hour, instead of
+    `timeouts.call_ms`.
+    """
     def __init__(
         self,
         *,
@@ -207,10 +212,11 @@ class MethodPolicy(_message.Message):
         always_available: _builtins.bool = ...,
         high_concurrency: _builtins.bool = ...,
         scoped: _builtins.bool = ...,
+        long_running: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_available", b"always_available", "audit", b"audit", "high_concurrency", b"high_concurrency", "permission", b"permission", "route", b"route", "scoped", b"scoped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_available", b"always_available", "audit", b"audit", "high_concurrency", b"high_concurrency", "long_running", b"long_running", "permission", b"permission", "route", b"route", "scoped", b"scoped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from raftalloc.api.v1 import ledger_pb2 as raftalloc_dot_api_dot_v1_dot_ledger__pb2
+from raftalloc.api.v1 import rollups_pb2 as raftalloc_dot_api_dot_v1_dot_rollups__pb2
 from raftalloc.api.v1 import usage_pb2 as raftalloc_dot_api_dot_v1_dot_usage__pb2
 
 GRPC_GENERATED_VERSION = '1.76.0'
@@ -46,6 +47,11 @@ class UsageStub(object):
                 request_serializer=raftalloc_dot_api_dot_v1_dot_ledger__pb2.ReportRequest.SerializeToString,
                 response_deserializer=raftalloc_dot_api_dot_v1_dot_ledger__pb2.ReportResponse.FromString,
                 _registered_method=True)
+        self.Rollups = channel.unary_unary(
+                '/raftalloc.api.v1.Usage/Rollups',
+                request_serializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsRequest.SerializeToString,
+                response_deserializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsResponse.FromString,
+                _registered_method=True)
 
 
 class UsageServicer(object):
@@ -68,6 +74,13 @@ class UsageServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Rollups(self, request, context):
+        """Returns totals or time series of capacity, usage, demand, waits and other measures.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_UsageServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -80,6 +93,11 @@ def add_UsageServicer_to_server(servicer, server):
                     servicer.Report,
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_ledger__pb2.ReportRequest.FromString,
                     response_serializer=raftalloc_dot_api_dot_v1_dot_ledger__pb2.ReportResponse.SerializeToString,
+            ),
+            'Rollups': grpc.unary_unary_rpc_method_handler(
+                    servicer.Rollups,
+                    request_deserializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsRequest.FromString,
+                    response_serializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -137,6 +155,33 @@ class Usage(object):
             '/raftalloc.api.v1.Usage/Report',
             raftalloc_dot_api_dot_v1_dot_ledger__pb2.ReportRequest.SerializeToString,
             raftalloc_dot_api_dot_v1_dot_ledger__pb2.ReportResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Rollups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftalloc.api.v1.Usage/Rollups',
+            raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsRequest.SerializeToString,
+            raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -6,6 +6,7 @@ Fleet utilization and usage reports."""
 from collections import abc as _abc
 from grpc import aio as _aio
 from raftalloc.api.v1 import ledger_pb2 as _ledger_pb2
+from raftalloc.api.v1 import rollups_pb2 as _rollups_pb2
 from raftalloc.api.v1 import usage_pb2 as _usage_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -41,6 +42,8 @@ class UsageStub:
 
     Errors: OUT_OF_RANGE (COMPACTED) if the range starts before the retained log.
     """
+    Rollups: _grpc.UnaryUnaryMultiCallable[_rollups_pb2.RollupsRequest, _rollups_pb2.RollupsResponse]
+    """Returns totals or time series of capacity, usage, demand, waits and other measures."""
 
 @_typing.type_check_only
 class UsageAsyncStub(UsageStub):
@@ -54,6 +57,8 @@ class UsageAsyncStub(UsageStub):
 
     Errors: OUT_OF_RANGE (COMPACTED) if the range starts before the retained log.
     """
+    Rollups: _aio.UnaryUnaryMultiCallable[_rollups_pb2.RollupsRequest, _rollups_pb2.RollupsResponse]  # type: ignore[assignment]
+    """Returns totals or time series of capacity, usage, demand, waits and other measures."""
 
 class UsageServicer(metaclass=_abc_1.ABCMeta):
     """Reports utilization, historical usage and costs."""
@@ -76,5 +81,13 @@ class UsageServicer(metaclass=_abc_1.ABCMeta):
 
         Errors: OUT_OF_RANGE (COMPACTED) if the range starts before the retained log.
         """
+
+    @_abc_1.abstractmethod
+    def Rollups(
+        self,
+        request: _rollups_pb2.RollupsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_rollups_pb2.RollupsResponse, _abc.Awaitable[_rollups_pb2.RollupsResponse]]:
+        """Returns totals or time series of capacity, usage, demand, waits and other measures."""
 
 def add_UsageServicer_to_server(servicer: UsageServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

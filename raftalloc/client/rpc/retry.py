@@ -73,6 +73,8 @@ class _RetryState:
     timeout: float
     deadline: float
     is_write: bool
+    is_long: bool = False
+    """Whether one attempt may take all the time left, because a retry would start again."""
     attempts: int = 0
     sheds: int = 0
     """Attempts refused before they were proposed. Only those carry a retry delay."""
@@ -130,9 +132,14 @@ class Caller:
         *,
         timeout: float | None = None,
         stale: bool = False,
+        is_long: bool = False,
     ) -> Response:
-        """Send a read or naturally idempotent call. With `stale`, any replica may serve it."""
+        """Send a read or naturally idempotent call. With `stale`, any replica may serve it.
+
+        With `is_long`, the attempt timeout does not apply.
+        """
         state = self._new_retry_state(method, timeout, is_write=False)
+        state.is_long = is_long
         stale = stale or self._stale
         metadata = ((READ, "any"),) if stale else ()
         return await self._call_with_retries(state, request, response_type, metadata, stale=stale)
@@ -316,7 +323,9 @@ class Caller:
                     state.method,
                     request,
                     response_type,
-                    timeout=min(remaining_s, self._attempt_timeout),
+                    timeout=remaining_s
+                    if state.is_long
+                    else min(remaining_s, self._attempt_timeout),
                     metadata=metadata,
                 )
             except (Unavailable, OutcomeUnknown, ReplicaFailed) as error:

@@ -28,6 +28,21 @@ class Service:
         """Return the full method path, such as `/raftalloc.api.v1.Allocator/Allocate`."""
         return f"/raftalloc.api.v1.{self.path}/{name}"
 
+    async def _read_long(
+        self,
+        name: str,
+        request: Message,
+        response_type: type[Response],
+        *,
+        timeout: float | None = None,
+        stale: bool = False,
+    ) -> Response:
+        """Call a `long_running` method, whose single attempt may need the whole timeout."""
+        seconds = max(HISTORICAL_TIMEOUT_S, self._caller.timeout) if timeout is None else timeout
+        return await self._caller.read(
+            self._method(name), request, response_type, timeout=seconds, stale=stale, is_long=True
+        )
+
     async def _read(
         self,
         name: str,

@@ -17,6 +17,7 @@ from raftalloc.api.v1 import (
     queue_pb2,
     quotas_pb2,
     reservations_pb2,
+    rollups_pb2,
     simulation_pb2,
     usage_pb2,
 )
@@ -140,6 +141,18 @@ class UsageService(Service):
             ledger_pb2.ReportResponse,
             timeout=timeout,
             stale=stale,
+        )
+
+    async def rollups(
+        self,
+        request: rollups_pb2.RollupsRequest,
+        *,
+        timeout: float | None = None,
+        stale: bool = False,
+    ) -> rollups_pb2.RollupsResponse:
+        """Return totals or time series of capacity, usage, demand, waits and other measures."""
+        return await self._read_long(
+            "Rollups", request, rollups_pb2.RollupsResponse, timeout=timeout, stale=stale
         )
 
 

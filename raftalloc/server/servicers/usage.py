@@ -21,14 +21,16 @@ from raftalloc.core.state.quotas import QUOTA_DEPTH_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests, responses
+from raftalloc.server.convert.rollups import parse_query, result_to_proto
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.api.v1 import usage_pb2
+    from raftalloc.api.v1 import rollups_pb2, usage_pb2
     from raftalloc.core.state.root import State
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.historical import HistoricalReads
+    from raftalloc.server.servicers.rollups import RollupReads
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
 RATES_MAX: Final = 1_000
@@ -40,12 +42,18 @@ class UsageServicer:
     """See protos/raftalloc/api/v1/usage.proto."""
 
     def __init__(
-        self, *, engine: Engine, clock: ClusterClock, historical: HistoricalReads | None = None
+        self,
+        *,
+        engine: Engine,
+        clock: ClusterClock,
+        historical: HistoricalReads | None = None,
+        rollups: RollupReads | None = None,
     ) -> None:
         """Create the servicer. `historical` is None inside the query worker."""
         self._engine = engine
         self._clock = clock
         self._historical = historical
+        self._rollups = rollups
 
     async def Utilization(
         self, request: usage_pb2.UtilizationRequest, call: Call
@@ -64,6 +72,13 @@ class UsageServicer:
         check_report(request)
         assert self._historical is not None, "Usage.Report cannot be called on a historical state"
         return await self._historical.report(request)
+
+    async def Rollups(
+        self, request: rollups_pb2.RollupsRequest, call: Call
+    ) -> rollups_pb2.RollupsResponse:
+        """Return totals or time series."""
+        assert self._rollups is not None
+        return result_to_proto(await self._rollups.query(parse_query(request), call))
 
 
 def check_report(request: ledger_pb2.ReportRequest) -> None:

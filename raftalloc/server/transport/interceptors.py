@@ -32,6 +32,7 @@ Response = TypeVar("Response")
 CALL_SHARES: Final = {LOW: 0.5, MEDIUM: 1.0, HIGH: 1.25, CRITICAL: 1.5, ESSENTIAL: 2.0}
 """The number of open calls at which each rank is shed, as a multiple of the call limit."""
 RETRY_AFTER_MS: Final = 250
+LONG_CALL_SECONDS_MAX: Final = 3600.0
 _REQUEST_ID_MAX: Final = 64
 _EXPECTED_ERRORS: Final = (RaftallocError, PassedOn, TimeoutError)
 log = get_logger(__name__)
@@ -67,6 +68,8 @@ class CallInterceptor:
         max_seconds = self._call_seconds_max
         if rpc.supports_history:  # Rebuilding a historical state can take longer.
             max_seconds = max(max_seconds, PAST_SECONDS_MAX)
+        elif rpc.long_running:
+            max_seconds = max(max_seconds, LONG_CALL_SECONDS_MAX)
         if call.timeout_seconds is None or call.timeout_seconds > max_seconds:
             call.timeout_seconds = max_seconds
         code = "CANCELLED"

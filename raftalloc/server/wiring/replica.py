@@ -28,6 +28,7 @@ from raftalloc.server.servicers.pools import PoolsServicer
 from raftalloc.server.servicers.queue import QueueServicer
 from raftalloc.server.servicers.quotas import QuotasServicer
 from raftalloc.server.servicers.reservations import ReservationsServicer
+from raftalloc.server.servicers.rollups import RollupReads
 from raftalloc.server.servicers.simulation import SimulationServicer
 from raftalloc.server.servicers.throttle import ThrottleServicer
 from raftalloc.server.servicers.usage import UsageServicer
@@ -281,6 +282,7 @@ def _build_servicers(
     """Create a servicer for each API service, keyed by service name."""
     engine = components.engine
     writer = Writer(components.proposer, engine, embedded=not config.replicas)
+    rollups = RollupReads()
     return {
         "Allocator": AllocatorServicer(
             engine=engine,
@@ -291,7 +293,9 @@ def _build_servicers(
             estimates=components.estimates,
             roles=Roles(config.roles.non_preemptible, config.roles.operator),
         ),
-        "Usage": UsageServicer(engine=engine, clock=components.clock, historical=historical),
+        "Usage": UsageServicer(
+            engine=engine, clock=components.clock, historical=historical, rollups=rollups
+        ),
         "Reservations": ReservationsServicer(engine=engine, writer=writer),
         "Pools": PoolsServicer(engine=engine, writer=writer, clock=components.clock),
         "Fleet": FleetServicer(

@@ -1,0 +1,119 @@
+"""The measures that rollups keep, and the dimensions of each.
+
+A *level*, such as allocated capacity, has a value at every instant, and a query returns its integral
+in unit-ms. A *count* is added to by events, and a query returns its sum.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core.columnar.columns import Column
+
+MINUTE_MS: Final = 60_000
+HOUR_MS: Final = 60 * MINUTE_MS
+DAY_MS: Final = 24 * HOUR_MS
+
+KIND: Final = "kind"
+POOL: Final = "pool"
+NODE_CLASS: Final = "node_class"
+AGENT_TYPE: Final = "agent_type"
+TEAM: Final = "team"
+CAUSE: Final = "cause"
+PRIORITY: Final = "priority"
+BLOCKER: Final = "blocker"
+PROVIDER: Final = "provider"
+BUCKET: Final = "bucket"
+AGENT: Final = "agent"
+WORKFLOW: Final = "workflow"
+NODE: Final = "node"
+DIMENSIONS: Final = (
+    KIND, POOL, NODE_CLASS, AGENT_TYPE, TEAM, CAUSE, PRIORITY, BLOCKER, PROVIDER, BUCKET, AGENT, WORKFLOW, NODE,
+)  # fmt: skip
+WIDE_DIMENSIONS: Final = (AGENT, WORKFLOW, NODE)
+"""Dimensions with many values. Each has its own table, so a query can use only one of them."""
+
+PATH: Final = "path"
+"""Stored in place of `agent_type` and `team`: the quota and its ancestors at the time, root first."""
+HEIRS: Final = "heirs"
+"""Internal: the child quotas that share the cost of a group's reservation."""
+SHAPE: Final = "shape"
+"""Internal: the (kind, node class, amount) parts of one holder, for billing by the costliest."""
+
+OTHERS: Final = "(others)"
+BUCKETS_PER_DOUBLING: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Measure:
+    """A stored measure. Its tables have all of `dimensions` and at most one of `wide`."""
+
+    name: str
+    is_level: bool
+    dimensions: tuple[str, ...]
+    wide: tuple[str, ...]
+
+
+_SUPPLY: Final = (KIND, POOL, NODE_CLASS)
+_OWNER: Final = (AGENT, WORKFLOW)
+
+
+def _level(name: str, dimensions: tuple[str, ...], wide: tuple[str, ...] = _OWNER) -> Measure:
+    return Measure(name, is_level=True, dimensions=dimensions, wide=wide)
+
+
+def _count(name: str, dimensions: tuple[str, ...], wide: tuple[str, ...] = _OWNER) -> Measure:
+    return Measure(name, is_level=False, dimensions=dimensions, wide=wide)
+
+
+CAPACITY: Final = _level("capacity", _SUPPLY, (NODE,))
+OUT_OF_SERVICE: Final = _level("out_of_service", _SUPPLY, (NODE,))
+OVERDRAWN: Final = _level("overdrawn", _SUPPLY, (NODE,))
+MEASURED: Final = _level("measured", _SUPPLY, (NODE,))
+MEASURED_CAPACITY: Final = _level("measured_capacity", _SUPPLY, (NODE,))
+ALLOCATED: Final = _level("allocated", (*_SUPPLY, PATH, CAUSE), WIDE_DIMENSIONS)
+RESERVED: Final = _level("reserved", (*_SUPPLY, PATH, HEIRS), WIDE_DIMENSIONS)
+ALLOCATIONS: Final = _level("allocations", (PATH, CAUSE, SHAPE))
+RESERVATIONS: Final = _level("reservations", (PATH, HEIRS, SHAPE))
+PENDING: Final = _level("pending", (KIND, POOL, PATH, PRIORITY))
+WAITING: Final = _level("waiting", (POOL, PATH, PRIORITY, BLOCKER))
+BLOCKED_DEMAND: Final = _level("blocked_demand", (POOL, PATH, BLOCKER))
+GRANTS: Final = _count("grants", (POOL, PATH, PRIORITY, BUCKET))
+GRANTED: Final = _count("granted", (KIND, POOL, PATH), ())
+WAITED_MS: Final = _count("waited_ms", (POOL, PATH, PRIORITY))
+BLOCKED: Final = _count("blocked", (POOL, PATH, BLOCKER))
+THROTTLED_MS: Final = _count("throttled_ms", (PATH, BLOCKER), ())
+REJECTIONS: Final = _count("rejections", (PATH, BLOCKER))
+PREEMPTIONS: Final = _count("preemptions", (POOL, PATH))
+LOST_WORK: Final = _count("lost_work", (*_SUPPLY, PATH))
+API_USAGE: Final = _count("api_usage", (PROVIDER, KIND, PATH))
+REPORTED_MS: Final = _count("reported_ms", (KIND, POOL, PATH, BUCKET))
+REPORTED_REQUESTED: Final = _count("reported_requested", (*_SUPPLY, PATH))
+REPORTED_USED: Final = _count("reported_used", (*_SUPPLY, PATH))
+
+MEASURES: Final = {
+    measure.name: measure
+    for measure in (
+        CAPACITY, OUT_OF_SERVICE, OVERDRAWN, MEASURED, MEASURED_CAPACITY, ALLOCATED, RESERVED, ALLOCATIONS,
+        RESERVATIONS, PENDING, WAITING, BLOCKED_DEMAND, GRANTS, GRANTED, WAITED_MS, BLOCKED, THROTTLED_MS,
+        REJECTIONS, PREEMPTIONS, LOST_WORK, API_USAGE, REPORTED_MS, REPORTED_REQUESTED, REPORTED_USED,
+    )
+}  # fmt: skip
+
+IDLE: Final = "idle"
+IDLE_TERMS: Final = (
+    (CAPACITY, 1), (OVERDRAWN, 1), (ALLOCATED, -1), (RESERVED, -1), (OUT_OF_SERVICE, -1),
+)  # fmt: skip
+"""Idle capacity is not stored. It is this signed sum, which saves a row for every grant."""
+MEASURE_NAMES: Final = (*MEASURES, IDLE)
+
+
+def bucket_bounds(values: Column) -> Column:
+    """Round non-negative values up to their histogram bucket's upper bound, by less than 12.5%."""
+    steps = np.ones(len(values), np.int64)
+    while (is_coarse := values > 2 * BUCKETS_PER_DOUBLING * steps).any():
+        steps[is_coarse] *= 2
+    return -(-values // steps) * steps
