@@ -23,7 +23,7 @@ from functools import partial
 from typing import TypeVar, assert_never
 
 from raftalloc.core import work
-from raftalloc.core.decide import admin, allocations, pools, reservation_templates, scaling
+from raftalloc.core.decide import admin, allocations, costs, pools, reservation_templates, scaling
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.idempotency import build_answered_event, lookup_outcome
 from raftalloc.core.decide.migration import migrate
@@ -72,6 +72,7 @@ from raftalloc.core.model.commands import (
     Tick,
     Uncordon,
 )
+from raftalloc.core.model.costs import ReportUse, SetPrices
 from raftalloc.core.model.events import Event, EventRecord, LeaderTook, Refused
 from raftalloc.core.model.pools import (
     AbandonOrder,
@@ -237,6 +238,8 @@ def _rejection_event(command: Command, rejection: Rejection) -> Refused:
         rejection.numbers,
         getattr(command, "agent_id", ""),
         getattr(command, "workflow_id", ""),
+        rejection.blocker,
+        getattr(command, "agent_type", "") if rejection.blocker else "",
     )
 
 
@@ -315,6 +318,10 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return draws.acquire(state, command, origin.principal)
         case throttle.SettlePermit():
             return draws.settle(state, command, origin.principal)
+        case SetPrices():
+            return costs.set_prices(command)
+        case ReportUse():
+            return costs.report_use(state, command, origin)
         case TakeLead():
             return _take_lead(command)
         case Tick():

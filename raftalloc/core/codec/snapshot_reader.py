@@ -27,6 +27,7 @@ from raftalloc.core.evolve.reservation_templates import add_templates
 from raftalloc.core.evolve.reservations import recount_held
 from raftalloc.core.model.adjustments import Activation
 from raftalloc.core.model.commands import WEIGHT_ONE
+from raftalloc.core.model.costs import PricesSet
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     Answered,
@@ -127,6 +128,8 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
         budgets = state.quotas.specs[row].budgets
         state.budgets.set_budgets(row, budgets, state.kinds.column, state.now_ms)
         state.budgets.restore(row, accounts)
+    if "prices" in body:
+        (state.prices,) = _unpack_records(PricesSet, body["prices"], strings)
     state.throttle = decode_throttle(body.get("rate_limits", ()), strings)
     _rebuild_derived_state(state)
     if "past" in body:

@@ -34,6 +34,7 @@ from raftalloc.core.columnar.table import Table, TableSnapshot
 from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.encoding.fields import StringTableBuilder
 from raftalloc.core.encoding.layout import FORMAT, Layout, pack
+from raftalloc.core.model.costs import NO_PRICES, PricesSet
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     Answered,
@@ -74,6 +75,7 @@ LAYOUTS = {
         PoolEviction,
         PoolNodeChanged,
         PoolSet,
+        PricesSet,
         Promised,
         Queued,
         QueueSet,
@@ -196,6 +198,8 @@ def _capture_sections(
         sections["delegations"] = _encode_array(
             _encode_records(BudgetDelegated, events, strings), rest
         )
+    if state.prices != NO_PRICES:
+        sections["prices"] = _encode_records(PricesSet, [state.prices], strings)
     if state.throttle.providers:
         sections["rate_limits"] = encode_throttle(state.throttle, strings)
     return sections | _capture_outages(state, strings) | _capture_pools(state, strings)

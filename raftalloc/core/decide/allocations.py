@@ -32,6 +32,7 @@ from raftalloc.core.scheduler.admission import (
     ensure_quota,
     start_members,
 )
+from raftalloc.core.scheduler.attribution import attribute
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
     build_rejection,
@@ -107,15 +108,16 @@ def allocate(
     if blocker is None or started == queued.count or (started and queued.gang):
         return _granted_outcome(state, queued.request_id, started)
     throttled = check_throttled_alternatives(state, queued)
-    rejection = (
-        check_held(state, queued, demand) or throttled or build_rejection(state, demand, blocker)
-    )
+    shortage = throttled or build_rejection(state, demand, blocker)
+    rejection = check_held(state, queued, demand) or shortage
     if not started:
         impossible = check_satisfiable(state, queued, demand)
         if impossible is not None and sharing.find_suitable(state, queued):
             impossible = None
         if impossible is not None or not command.wait_ms:
-            return impossible or rejection
+            cause = attribute(state, demand, impossible or shortage)
+            return replace(impossible or rejection, blocker=cause)
+    queued = replace(queued, blocker=attribute(state, demand, shortage))
     return (yield from _enqueue(state, queued, started, rejection, may_wait=command.wait_ms > 0))
 
 

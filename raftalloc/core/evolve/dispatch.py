@@ -40,6 +40,7 @@ from raftalloc.core.evolve.quotas import (
 from raftalloc.core.evolve.throttle import apply_throttle_event
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.drains import DrainTried
+from raftalloc.core.model.costs import PricesSet, UseReported
 from raftalloc.core.model.events import (
     LOST,
     READY,
@@ -92,7 +93,7 @@ from raftalloc.core.model.pools import PoolEvent
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaOverrun, QuotaPassed
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.model.rules import RULES_2
-from raftalloc.core.model.throttle_events import ThrottleEvent
+from raftalloc.core.model.throttle_events import CallThrottled, ThrottleEvent
 from raftalloc.core.scheduler.from_reservation import is_left_behind
 from raftalloc.core.scheduler.overdue import is_overdue
 from raftalloc.core.state import deadlines
@@ -140,6 +141,10 @@ def evolve(state: State, event: Event) -> None:
             state.next_id = max(state.next_id, event.session + 1)
         case SessionsExpired():
             state.sessions.expire(event.before_ms)
+        case PricesSet():
+            state.prices = event
+        case UseReported() | CallThrottled():
+            """Only analytics read these events."""
         case Refused() | EntrySkipped() | Terminated() | QuotaPassed():
             """These events are recorded but do not change the state."""
         case ReservationChecked() | ReservationEnded() if (

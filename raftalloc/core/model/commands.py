@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.model import pools, reservation_templates, throttle
+from raftalloc.core.model import costs, pools, reservation_templates, throttle
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import QuotaNode
@@ -509,6 +509,8 @@ Command = (
     | pools.ConfirmRemoval
     | reservation_templates.ExtendSeries
     | reservation_templates.FireTrigger
+    | costs.SetPrices
+    | costs.ReportUse
 )
 
 

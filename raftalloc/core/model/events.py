@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.model import pools, reservation_templates, throttle_events
+from raftalloc.core.model import costs, pools, reservation_templates, throttle_events
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.commands import (
     CONSERVATIVE,
@@ -391,6 +391,7 @@ class Queued:
         requeue: Whether preempted members are queued again.
         again_of: Preempted allocation that this request resubmits, or 0.
         behind: Preempting request that this request must not overtake, or 0.
+        blocker: The shortage that made it wait, as `TYPE:KIND:NAME`; empty if none was recorded.
     """
 
     request_id: int
@@ -415,6 +416,7 @@ class Queued:
     requeue: bool = False
     again_of: int = 0
     behind: int = 0
+    blocker: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -536,6 +538,8 @@ class Refused:
         numbers: Named values, such as the amount requested and the limit.
         agent_id: The command's agent, if any.
         workflow_id: The command's workflow, if any.
+        blocker: The shortage behind a rejected request, as `TYPE:KIND:NAME`; otherwise empty.
+        agent_type: The agent type of a request that has a blocker.
     """
 
     code: str
@@ -544,6 +548,8 @@ class Refused:
     numbers: tuple[tuple[str, int], ...]
     agent_id: str = ""
     workflow_id: str = ""
+    blocker: str = ""
+    agent_type: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -1138,6 +1144,9 @@ Event = (
     | reservation_templates.SeriesExtended
     | reservation_templates.ReservationTriggered
     | reservation_templates.ReservationNotBooked
+    | throttle_events.CallThrottled
+    | costs.PricesSet
+    | costs.UseReported
 )
 
 

@@ -6,6 +6,7 @@ remedies are rendered on demand from `SPECS`, so they can be reworded.
 
 from __future__ import annotations
 
+import dataclasses
 import re
 from dataclasses import dataclass
 from typing import Final, Literal
@@ -21,7 +22,7 @@ class Rejection:
 
     `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
     marks an amount of that kind in canonical units. `lost_nodes` names the lost nodes that tie up a quota. It is
-    added to replies and never stored.
+    added to replies and never stored. `blocker` is only passed on to the `Refused` event.
     """
 
     code: str
@@ -29,6 +30,7 @@ class Rejection:
     subject: str = ""
     numbers: tuple[tuple[str, int], ...] = ()
     lost_nodes: str = ""
+    blocker: str = dataclasses.field(default="", compare=False, repr=False)
 
     def number(self, name: str) -> int:
         """Return the number called `name`, or 0."""
@@ -86,6 +88,7 @@ POOL_CHANGED: Final = "POOL_CHANGED"
 POOL_IN_USE: Final = "POOL_IN_USE"
 POOL_DEDICATED: Final = "POOL_DEDICATED"
 UNKNOWN_TRIGGER: Final = "UNKNOWN_TRIGGER"
+KIND_NOT_HELD: Final = "KIND_NOT_HELD"
 
 EARLIEST_START: Final = "earliest_start"
 """The number, added to replies and never stored, that gives a reservation's first possible start."""
@@ -862,6 +865,13 @@ SPECS: Final = (
         meaning="The request could only be placed in a pool that is dedicated to other quotas.",
         message="pool {subject} is dedicated to other quotas, and nothing else can serve this request",
         remedy="use another pool, or add the quota with `raftalloc pool update --dedicated-to`",
+    ),
+    RejectionSpec(
+        code=KIND_NOT_HELD,
+        category="INVALID_ARGUMENT",
+        meaning="A use report names a resource kind that the allocation does not hold.",
+        message="the allocation holds no {subject}",
+        remedy="report only the kinds that were granted",
     ),
     RejectionSpec(
         code=UNKNOWN_TRIGGER,

@@ -82,6 +82,8 @@ class RateDrawn:
         fresh: Whether the holder was unknown before this draw.
         probe: Whether the holder is probing a half-open breaker.
         settled: Whether the permit has been settled.
+        agent_type: The caller's agent type, or its allocation's quota.
+        workflow: The workflow of the caller's allocation, if any.
     """
 
     name: str
@@ -111,6 +113,8 @@ class RateDrawn:
     fresh: bool = False
     probe: bool = False
     settled: bool = False
+    agent_type: str = ""
+    workflow: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,11 +125,32 @@ class HoldExpired:
         name: The provider.
         holder: ID of the limiter or permit.
         charged: The remaining hold.
+        agent_type: The holder's agent type, or its allocation's quota.
+        workflow: The workflow of the holder's allocation, if any.
     """
 
     name: str
     holder: str
     charged: Vector = ()
+    agent_type: str = ""
+    workflow: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class CallThrottled:
+    """A caller needed tokens and got none.
+
+    Attributes:
+        name: The provider.
+        blocker: The limit that was short, as `TYPE:KIND:NAME`.
+        agent_type: The caller's agent type, or its allocation's quota.
+        wait_ms: Time until the caller asks again, or 0 if it does not wait.
+    """
+
+    name: str
+    blocker: str
+    agent_type: str
+    wait_ms: int
 
 
 @dataclass(frozen=True, slots=True)

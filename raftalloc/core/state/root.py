@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.costs import NO_PRICES
 from raftalloc.core.model.commands import NO_PREEMPTION
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.model.rules import RULES_2
@@ -113,6 +114,7 @@ class State:
         self.reservations = Reservations(self._to_bookings)
         self.templates = Templates()
         self.pools = Pools()
+        self.prices = NO_PRICES
         self.sessions = Sessions()
         self.demand_mix = DemandMix()
         self.label_index = LabelIndex()

@@ -29,6 +29,8 @@ class Route:
     scopes: tuple[str, ...]
     agent_id: str
     rank: int
+    agent_type: str = ""
+    workflow: str = ""
 
     def limits(self, state: State, now_ms: int) -> list[Limit]:
         return [current_limit(state, self.provider, scope, now_ms) for scope in self.scopes]
@@ -58,7 +60,7 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
         return Rejection(rejections.UNKNOWN_RATE_LIMIT, "caller.name", name)
     if provider.spec().rates and reserved_rate(state, name):
         scopes.insert(-1, throttle.UNRESERVED_SCOPE)
-    return Route(provider, tuple(scopes), caller.agent_id, caller.priority)
+    return Route(provider, tuple(scopes), caller.agent_id, caller.priority, caller.agent_type)
 
 
 def check_cost(name: str, limits: Sequence[Limit], cost: Vector) -> Rejection | None:
@@ -91,7 +93,8 @@ def _allocation_route(
     quota = state.quotas.names[table.get(row, "quota")]
     scopes = _configured_scopes(state, provider, agent_id, quota)
     own = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
-    return Route(provider, (own, *scopes), agent_id, ALLOCATION_RANK)
+    workflow = state.strings.text(table.get(row, "workflow"))
+    return Route(provider, (own, *scopes), agent_id, ALLOCATION_RANK, quota, workflow)
 
 
 def _configured_scopes(state: State, provider: Provider, agent_id: str, quota: str) -> list[str]:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.model import rejections, throttle
+from raftalloc.core.model import blockers, rejections, throttle
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import DONE, QUEUED, Outcome
 from raftalloc.core.model.rejections import Rejection
@@ -21,7 +21,7 @@ from raftalloc.core.model.throttle import (
     min_costs,
     subtract_costs,
 )
-from raftalloc.core.model.throttle_events import HoldExpired, RateDrawn
+from raftalloc.core.model.throttle_events import CallThrottled, HoldExpired, RateDrawn
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle import Limit, Provider
 from raftalloc.core.throttle import fallback, health
@@ -66,6 +66,8 @@ def draw(state: State, command: DrawRate, principal: str) -> Decision:
     if wants_share and is_healthy and fallback.can_lease(limits, record):
         record = replace(record, fallback_until_ms=now_ms + throttle.FALLBACK_MS + HOLD_MS)
     yield record
+    if command.need and record.reason:
+        yield _throttled_event(record, wait=command.wait)
     return Outcome(DONE)
 
 
@@ -99,9 +101,26 @@ def acquire(state: State, command: AcquirePermit, principal: str) -> Decision:
         yield replace(record, expires_ms=record.claim_until_ms)
     elif previous:
         yield HoldExpired(name, command.permit_id)
+    yield _throttled_event(record, wait=command.wait)
     numbers = (("retry_after_ms", record.retry_after_ms),)
     blocker = Rejection(record.reason, record.limiting_dimension, record.limiting_scope, numbers)
     return Outcome(QUEUED, rejection=blocker)
+
+
+def _throttled_event(record: RateDrawn, *, wait: bool) -> CallThrottled:
+    """Attribute a refusal. A waiter asks again within `POLL_MS`, so the waits add up."""
+    scope = record.limiting_scope
+    if scope.startswith(throttle.ALLOCATION_PREFIX):
+        scope = throttle.ALLOCATION_PREFIX  # One blocker for all allocations keeps rollups small.
+    name = blockers.SCOPE_SEPARATOR.join(filter(None, (record.name, scope)))
+    blocker = (
+        blockers.Blocker(blockers.RATE_LIMIT, record.limiting_dimension, name)
+        if record.limiting_dimension
+        else blockers.Blocker(blockers.PROVIDER_HEALTH, record.reason, record.name)
+    )
+    waits = wait and record.reason != throttle.BILLING
+    wait_ms = min(record.retry_after_ms or throttle.POLL_MS, throttle.POLL_MS) if waits else 0
+    return CallThrottled(record.name, blocker.encode(), record.agent_type, wait_ms)
 
 
 def throttled_by(outcome: Outcome) -> Throttled | None:
@@ -137,7 +156,13 @@ def settle(state: State, command: SettlePermit, principal: str) -> Decision:
         yield record
         return Outcome(DONE)
     used = command.used if command.measured else permit.granted
-    yield replace(record, scopes=permit.scopes, charged=subtract_costs(used, permit.used_total))
+    yield replace(
+        record,
+        scopes=permit.scopes,
+        charged=subtract_costs(used, permit.used_total),
+        agent_type=permit.agent_type,
+        workflow=permit.workflow,
+    )
     return Outcome(DONE, count=1)
 
 
@@ -180,6 +205,8 @@ def _renew(provider: Provider, command: DrawRate, principal: str, now_ms: int) -
         keeps_fallback=command.fallback,
         fresh=previous is None,
         probe=command.probe == throttle.PROBE_RUNNING and command.holder in provider.health.probers,
+        agent_type=previous.agent_type if previous else "",
+        workflow=previous.workflow if previous else "",
     )
 
 
@@ -212,6 +239,8 @@ def _extend(
         record,
         scopes=route.scopes,
         agent=route.agent_id,
+        agent_type=route.agent_type,
+        workflow=route.workflow,
         granted=turn.granted,
         held=add_costs(record.held, turn.granted),
         rank=route.rank,

@@ -1,0 +1,44 @@
+"""Handle the `SetPrices` and `ReportUse` commands. No decision depends on either."""
+
+from __future__ import annotations
+
+from raftalloc.core.decide.allocations import Decision, build_ended_event, find_owned_allocation
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import Origin
+from raftalloc.core.model.costs import PricesSet, ReportUse, SetPrices, UseReported
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.state.root import State
+
+
+def set_prices(command: SetPrices) -> Decision:
+    yield PricesSet(command.prices, command.token_prices, command.currency)
+    return Outcome(DONE)
+
+
+def report_use(state: State, command: ReportUse, origin: Origin) -> Decision:
+    """Record a holder's use next to the amounts that it holds."""
+    row = find_owned_allocation(
+        state, command.allocation_id, command.token, command.agent_id, origin
+    )
+    if isinstance(row, Rejection):
+        return row
+    allocations = state.allocations
+    held = {state.kinds.names[column]: amount for column, amount, _ in allocations.parts(row)}
+    for kind, _ in command.used:
+        if kind not in held:
+            return Rejection(rejections.KIND_NOT_HELD, f"used.{kind}", kind)
+    age_ms = max(1, state.now_ms - allocations.get(row, "granted_ms"))
+    owner, peak = build_ended_event(state, row, ""), dict(command.peak)
+    yield UseReported(
+        command.allocation_id,
+        owner.agent_id,
+        state.strings.text(allocations.get(row, "agent_type")),
+        owner.workflow_id,
+        owner.node_id,
+        window_ms=min(command.window_ms or age_ms, age_ms),
+        requested=tuple((kind, held[kind]) for kind, _ in command.used),
+        used=command.used,
+        peak=tuple((kind, max(amount, peak.get(kind, 0))) for kind, amount in command.used),
+    )
+    return Outcome(DONE, command.allocation_id, 1)

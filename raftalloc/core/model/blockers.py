@@ -1,0 +1,96 @@
+"""Name the shortage that made a request wait or fail.
+
+Events store a blocker as one string, `TYPE:KIND:NAME`, so that it can be a dimension of the rollups.
+The format and the type names are permanent.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from raftalloc.core.model import rejections
+from raftalloc.core.model.events import Queued, Refused
+
+RESOURCE: Final = "resource"
+POOL: Final = "pool"
+DEDICATED_POOL: Final = "dedicated_pool"
+"""The request would have fitted in a pool that is closed to it."""
+QUOTA: Final = "quota"
+"""A quota's limit on a kind, or on its number of allocations if the kind is empty."""
+AGENT_LIMIT: Final = "agent_limit"
+BORROWING: Final = "borrowing"
+BUDGET: Final = "budget"
+RATE_LIMIT: Final = "rate_limit"
+"""The kind is a dimension. The name is the provider, then `SCOPE_SEPARATOR` and any scope."""
+PROVIDER_HEALTH: Final = "provider"
+"""The kind is the reason that the provider takes no calls, such as `BREAKER_OPEN`."""
+NODE_LOAD: Final = "node_load"
+PLACEMENT: Final = "placement"
+"""No node matches the request, whatever is free. The kind is the request field at fault."""
+PREEMPTION: Final = "preemption"
+UNKNOWN: Final = "unknown"
+"""The request was queued under rules version 1, which records no blocker."""
+
+SCOPE_SEPARATOR: Final = "\t"
+"""Names cannot contain control characters."""
+
+_QUOTA_TYPES: Final = {
+    "borrowing": BORROWING,
+    "agent_id": AGENT_LIMIT,
+    "agent_id.count": AGENT_LIMIT,
+}
+"""By rejection field."""
+
+
+class Blocker(NamedTuple):
+    """A cause of waiting or rejection."""
+
+    type: str
+    kind: str = ""
+    name: str = ""
+
+    def encode(self) -> str:
+        return ":".join(self)
+
+    @classmethod
+    def decode(cls, text: str) -> Blocker:
+        return cls(*text.split(":", 2))
+
+
+def classify_rejection(rejection: rejections.Rejection | Refused) -> Blocker | None:
+    """Return the shortage that a rejection names, or None if it has another cause."""
+    code, field, subject = rejection.code, rejection.field, rejection.subject
+    kind = next((name.partition(".")[2] for name, _ in rejection.numbers if "." in name), "")
+    match code:
+        case rejections.QUOTA_EXCEEDED:
+            return Blocker(_QUOTA_TYPES.get(field, QUOTA), kind, subject)
+        case rejections.BUDGET_EXCEEDED:
+            return Blocker(BUDGET, kind, subject)
+        case rejections.NO_CAPACITY:
+            return Blocker(RESOURCE, kind)
+        case rejections.POOL_DEDICATED:
+            return Blocker(DEDICATED_POOL, "", subject)
+        case rejections.NODE_THROTTLED:
+            return Blocker(NODE_LOAD, field.removesuffix("_threshold"))
+        case rejections.UNSATISFIABLE:
+            return Blocker(PLACEMENT, field)
+        case _:
+            return None
+
+
+def queued_blocker(event: Queued) -> str:
+    """Return the blocker of a pending request. It is never empty."""
+    return event.blocker or Blocker(PREEMPTION if event.again_of else UNKNOWN).encode()
+
+
+def blocked_amount(event: Queued) -> int:
+    """Return one member's amount of the kind that blocked it, or 0 if no kind did."""
+    return dict(event.demand).get(Blocker.decode(queued_blocker(event)).kind, 0)
+
+
+def refused_blocker(event: Refused) -> str:
+    """Return the blocker of a rejected command, or an empty string if nothing was short."""
+    if event.blocker:
+        return event.blocker
+    blocker = classify_rejection(event)
+    return blocker.encode() if blocker else ""

@@ -1,0 +1,98 @@
+"""Prices and holders' use reports. The storage rules of `commands` and `events` apply."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from raftalloc.core.model.quantities import Vector
+
+PRICES_MAX: Final = 1_000
+"""Per list: resource prices and token prices."""
+
+
+@dataclass(frozen=True, slots=True)
+class Price:
+    """The price of one unit of a kind for an hour, in 10^-12 of the currency unit.
+
+    An empty `node_class` applies to every class without its own price.
+    """
+
+    kind: str
+    node_class: str
+    picos: int
+
+
+@dataclass(frozen=True, slots=True)
+class TokenPrice:
+    """The price of a million tokens or requests, in 10^-12 of the currency unit."""
+
+    provider: str
+    dimension: str
+    picos: int
+
+
+@dataclass(frozen=True, slots=True)
+class SetPrices:
+    """Replace the price list."""
+
+    prices: tuple[Price, ...]
+    token_prices: tuple[TokenPrice, ...]
+    currency: str
+
+
+@dataclass(frozen=True, slots=True)
+class PricesSet:
+    """The price list was replaced.
+
+    Attributes:
+        prices: Price of a unit-hour by kind and node class, in 10^-12 of the currency unit.
+        token_prices: Price of a million by provider and dimension, in the same unit.
+        currency: Label shown with costs.
+    """
+
+    prices: tuple[Price, ...]
+    token_prices: tuple[TokenPrice, ...]
+    currency: str
+
+
+NO_PRICES: Final = PricesSet((), (), "")
+
+
+@dataclass(frozen=True, slots=True)
+class ReportUse:
+    """Report an allocation's mean and peak use. A `window_ms` of 0 means since the grant."""
+
+    allocation_id: int
+    token: int
+    agent_id: str
+    window_ms: int
+    used: Vector
+    peak: Vector
+
+
+@dataclass(frozen=True, slots=True)
+class UseReported:
+    """A holder reported how much of its allocation it used.
+
+    Attributes:
+        allocation_id: The allocation.
+        agent_id: Owning agent.
+        agent_type: Agent type, which selects the quota.
+        workflow_id: Owning workflow.
+        node_id: The allocation's node.
+        window_ms: Length of the measured time, which ends at this event.
+        requested: The allocation's amount of each reported kind.
+        used: Mean use of the same kinds.
+        peak: Highest use of the same kinds.
+    """
+
+    allocation_id: int
+    agent_id: str
+    agent_type: str
+    workflow_id: str
+    node_id: str
+    window_ms: int
+    requested: Vector
+    used: Vector
+    peak: Vector

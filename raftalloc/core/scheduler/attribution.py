@@ -1,0 +1,92 @@
+"""Find the blocker to record for a request that cannot start.
+
+A capacity rejection names the first kind that is short, or none at all. Bottleneck analysis needs
+the scarcest kind, and the pool if one confines the request.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model import blockers, rejections
+from raftalloc.core.model.blockers import Blocker
+from raftalloc.core.model.commands import IN
+from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.pools import ready_providers
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.state.matrix import exact_sum
+from raftalloc.core.state.root import State
+
+
+def attribute(state: State, demand: Demand, rejection: Rejection) -> str:
+    """Return the encoded blocker behind a rejection. Rules 1 record none."""
+    blocker = blockers.classify_rejection(rejection) if state.rules_version >= RULES_2 else None
+    if blocker is None:
+        return ""
+    if rejection.code == rejections.NO_CAPACITY:
+        blocker = _capacity_blocker(state, demand)
+    return blocker.encode()
+
+
+def _capacity_blocker(state: State, demand: Demand) -> Blocker:
+    column, amount = _scarcest_part(state, demand)
+    kind = state.kinds.names[column]
+    pool = _required_pool(demand)
+    if (column, amount) in demand.provider_parts:
+        providers = ready_providers(state, demand, column)
+        is_confined = pool and providers and state.fleet.pool(providers[0]) == pool
+        return Blocker(blockers.POOL, kind, pool) if is_confined else Blocker(blockers.RESOURCE, kind)
+    if pool:
+        return Blocker(blockers.POOL, kind, pool)
+    if closed := _closed_pool_with_space(state, demand):
+        return Blocker(blockers.DEDICATED_POOL, kind, closed)
+    return Blocker(blockers.RESOURCE, kind)
+
+
+def _scarcest_part(state: State, demand: Demand) -> tuple[int, int]:
+    """Return the part that fits the fewest times, and then has the least free for its size."""
+    if len(demand.parts) == 1:
+        return demand.parts[0]
+    nodes = np.flatnonzero(eligible_nodes(state, demand))
+    work.spend(len(demand.parts) * (10 + len(nodes) // 64))
+
+    def supply(part: tuple[int, int]) -> tuple[int, int]:
+        column, amount = part
+        rows = nodes
+        if part in demand.provider_parts:
+            rows = np.array(ready_providers(state, demand, column), np.int64)
+        free = np.maximum(state.fleet.matrix.free[rows, column], 0)
+        return exact_sum(free // amount), exact_sum(free) * 1000 // amount
+
+    return min(demand.parts, key=supply)
+
+
+def _required_pool(demand: Demand) -> str:
+    pools = (
+        each.values[0]
+        for each in demand.constraints_and_pool
+        if each.key == POOL_ATTRIBUTE and each.operator == IN and len(each.values) == 1
+    )
+    return next(pools, "")
+
+
+def _closed_pool_with_space(state: State, demand: Demand) -> str:
+    """Return another tenant's pool that fits a member now, if no open node does."""
+    if not state.pools.by_tenant:
+        return ""
+    fleet = state.fleet
+    fits = fleet.is_node.copy()
+    for column, amount in demand.node_parts:
+        fits &= fleet.matrix.free[: len(fits), column] >= amount
+    if (fits & eligible_nodes(state, demand)).any():
+        return ""
+    dedicated = (each.name for each in state.pools.by_name.values() if each.dedicated_to)
+    everywhere = replace(demand, admitted=tuple(sorted(work.counted(dedicated, 1))))
+    rows = np.flatnonzero(fits & eligible_nodes(state, everywhere))
+    return fleet.pool(int(rows[fleet.serial[rows].argmin()])) if len(rows) else ""
