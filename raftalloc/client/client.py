@@ -16,6 +16,7 @@ from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router, check_endpoint
 from raftalloc.client.rpc.transport import GrpcTransport, Transport
 from raftalloc.client.stubs.allocator import AllocatorService
+from raftalloc.client.stubs.analytics import AnalyticsService
 from raftalloc.client.stubs.audit import AuditService
 from raftalloc.client.stubs.pools import PoolsService
 from raftalloc.client.stubs.services import (
@@ -62,6 +63,7 @@ class Client:
     Attributes:
         allocator: Allocate, renew, release and inspect resources.
         usage: Utilization and cost reports.
+        analytics: Trends, efficiency, bottlenecks, forecasts, costs and prices.
         reservations: Advance reservations.
         pools: Resource pools.
         fleet: Nodes and providers.
@@ -123,6 +125,7 @@ class Client:
         # In-process calls are too cheap to benefit from batching.
         self.allocator = AllocatorService(caller, None if transport else self._write_batcher)
         self.usage = UsageService(caller)
+        self.analytics = AnalyticsService(caller)
         self.reservations = ReservationsService(caller)
         self.fleet = FleetService(caller)
         self.quotas = QuotasService(caller)

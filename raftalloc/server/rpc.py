@@ -17,6 +17,7 @@ from raftalloc.api import unparsed
 from raftalloc.api.v1 import (
     admin_pb2,
     allocator_pb2,
+    analytics_pb2,
     events_pb2,
     fleet_pb2,
     options_pb2,
@@ -54,6 +55,7 @@ PRINCIPAL_KEY: Final = "raftalloc-principal"
 _FILES: Final = (
     allocator_pb2,
     usage_pb2,
+    analytics_pb2,
     reservations_pb2,
     fleet_pb2,
     quotas_pb2,

@@ -7,6 +7,8 @@ from tests.core.support.specimens import COMMANDS
 
 PINNED = {
     "SetQueue": "f542bbdfb4724d39",
+    "SetPrices": "2a37c17dd49e96bb",
+    "ReportUse": "9949d6009962b43b",
     "Terminate": "815f682f3e35a036",
     "SetRateLimit": "67632eecc7a3b77e",
     "DeleteRateLimit": "6d228b19369382db",

@@ -13,7 +13,13 @@ if TYPE_CHECKING:
 
     Detail = Mapping[str, Any]
 
-BOOKKEEPING: Final = ("RateDrawn", "HoldExpired", "CallsReported", "RateLimitSwept")
+BOOKKEEPING: Final = (
+    "RateDrawn",
+    "HoldExpired",
+    "CallsReported",
+    "RateLimitSwept",
+    "CallThrottled",
+)
 """Events of normal operation. An active limiter causes several per second."""
 
 _CAUSES: Final = {
@@ -64,6 +70,7 @@ _FORMATTERS: Final[dict[str, Callable[[Detail], str]]] = {
     "RateLimitSwept": lambda detail: "kept" if detail["next_ms"] else "removed",
     "RateDrawn": _format_hold,
     "HoldExpired": _format_hold,
+    "CallThrottled": lambda detail: "call delayed" if detail["wait_ms"] else "call refused",
     "CallsReported": "{successes} succeeded, {failures} failed".format_map,
     "BreakerChanged": lambda detail: detail["state"].replace("_", "-"),
     "RateAdapted": "at {percent}% of its rate".format_map,

@@ -20,6 +20,7 @@ from raftalloc.core.columnar.columns import Column, Numbers, all_in_range, broad
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.model.adjustments import Reason
 from raftalloc.core.model.commands import OPERATOR_NAMES, Constraint
+from raftalloc.core.model.costs import Price, TokenPrice
 from raftalloc.core.model.nested import decode_nested, encode_nested
 from raftalloc.core.model.placement_spec import PlacementSpec, TypicalDemand
 from raftalloc.core.model.quantities import Vector
@@ -260,6 +261,8 @@ FIELD_TYPES: dict[Any, FieldType] = {
     LimitSpec: _nested_type(LimitSpec),
     Caller: _nested_type(Caller),
     Feedback: _nested_type(Feedback),
+    tuple[Price, ...]: _nested_type(tuple[Price, ...]),
+    tuple[TokenPrice, ...]: _nested_type(tuple[TokenPrice, ...]),
     tuple[int, ...]: _nested_type(tuple[int, ...]),
 }
 """Supported field types, keyed by dataclass annotation."""

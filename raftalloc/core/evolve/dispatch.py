@@ -39,8 +39,8 @@ from raftalloc.core.evolve.quotas import (
 )
 from raftalloc.core.evolve.throttle import apply_throttle_event
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
-from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.costs import PricesSet, UseReported
+from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     LOST,
     READY,

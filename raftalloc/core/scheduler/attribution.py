@@ -41,7 +41,9 @@ def _capacity_blocker(state: State, demand: Demand) -> Blocker:
     if (column, amount) in demand.provider_parts:
         providers = ready_providers(state, demand, column)
         is_confined = pool and providers and state.fleet.pool(providers[0]) == pool
-        return Blocker(blockers.POOL, kind, pool) if is_confined else Blocker(blockers.RESOURCE, kind)
+        return (
+            Blocker(blockers.POOL, kind, pool) if is_confined else Blocker(blockers.RESOURCE, kind)
+        )
     if pool:
         return Blocker(blockers.POOL, kind, pool)
     if closed := _closed_pool_with_space(state, demand):

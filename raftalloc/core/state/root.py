@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.model.costs import NO_PRICES
 from raftalloc.core.model.commands import NO_PREEMPTION
+from raftalloc.core.model.costs import NO_PRICES
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.state import deadlines

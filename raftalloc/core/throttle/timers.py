@@ -32,7 +32,8 @@ def fire(state: State, timer_type: int, subject: str) -> ThrottleEvent:
     name, key = split_subject(subject)
     provider = state.throttle.providers[name]
     if timer_type == deadlines.RATE_HOLD:
-        return HoldExpired(name, key, provider.holders[key].held)
+        holder = provider.holders[key]
+        return HoldExpired(name, key, holder.held, holder.agent_type, holder.workflow)
     if timer_type == deadlines.RATE_SWEEP:
         return _sweep(state, provider, key)
     return health.on_deadline(provider, state.now_ms)

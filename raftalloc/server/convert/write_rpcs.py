@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from raftalloc.api.v1 import (
     allocator_pb2,
+    analytics_pb2,
     fleet_pb2,
     pools_pb2,
     queue_pb2,
@@ -24,6 +25,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.query import views
 from raftalloc.server import validation
 from raftalloc.server.convert import (
+    costs,
     pools,
     quotas,
     requests,
@@ -150,6 +152,8 @@ _ROWS: Final = (
     WriteRpc(
         reservations_pb2.TriggerRequest, reservations.parse_trigger, reservations.trigger_response
     ),
+    WriteRpc(analytics_pb2.SetPricesRequest, costs.parse_set_prices),
+    WriteRpc(analytics_pb2.ReportUseRequest, costs.parse_report_use),
     WriteRpc(pools_pb2.SetPoolRequest, pools.parse_set_pool, pools.set_pool_response),
     WriteRpc(pools_pb2.DeletePoolRequest, pools.parse_delete_pool),
     WriteRpc(pools_pb2.MoveNodesRequest, pools.parse_move_nodes, pools.move_nodes_response),

@@ -21,6 +21,7 @@ from raftalloc.server.convert.placement import parse_default_policy
 from raftalloc.server.rpc import build_rpc_table
 from raftalloc.server.servicers.admin import AdminServicer
 from raftalloc.server.servicers.allocator import AllocatorServicer
+from raftalloc.server.servicers.analytics import AnalyticsServicer
 from raftalloc.server.servicers.events import EventsServicer
 from raftalloc.server.servicers.fleet import FleetServicer
 from raftalloc.server.servicers.historical import HistoricalReads
@@ -296,6 +297,7 @@ def _build_servicers(
         "Usage": UsageServicer(
             engine=engine, clock=components.clock, historical=historical, rollups=rollups
         ),
+        "Analytics": AnalyticsServicer(engine=engine, writer=writer),
         "Reservations": ReservationsServicer(engine=engine, writer=writer),
         "Pools": PoolsServicer(engine=engine, writer=writer, clock=components.clock),
         "Fleet": FleetServicer(

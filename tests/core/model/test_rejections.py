@@ -11,6 +11,7 @@ import pytest
 from raftalloc.core.decide import admin, idempotency
 from raftalloc.core.model import commands, pools, rejections, throttle
 from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin, ReturnBudget
+from raftalloc.core.model.costs import ReportUse
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import REJECTED
@@ -378,6 +379,7 @@ POOL_CASES = {
     "POOL_IN_USE": [SECURE, MOVE, pools.DeletePool("secure")],
     "POOL_IN_USE by orders": [ELASTIC, pools.ScalePool("burst"), pools.DeletePool("burst")],
     "POOL_DEDICATED": [SECURE, MOVE, allocate(memory=8192)],
+    "KIND_NOT_HELD": [ReportUse(1, 1, "a", 0, (("gpu", 1),), ())],
     "UNKNOWN_TRIGGER": [FireTrigger("breach")],
     "UNSATISFIABLE nodes": [reserve(start_ms=9000, duration_ms=1, nodes=3)],
     "NO_CAPACITY nodes": [reserve(start_ms=5000, duration_ms=1, nodes=2)],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftalloc.core.codec.entries import Block, encode_entry, encode_events, next_chain
 from raftalloc.core.machine import apply
-from raftalloc.core.model import commands, events, pools, throttle, throttle_events
+from raftalloc.core.model import commands, costs, events, pools, throttle, throttle_events
 from raftalloc.core.model import reservation_templates as templates
 from raftalloc.core.model.adjustments import (
     FLEET,
@@ -106,6 +106,11 @@ COSTS = [(("requests", n), ("tokens", 100 * n)) for n in range(1, 6)]
 
 CPU = (("cpu", 4000),)
 POOL = ("burst", 41, commands.SPREAD, ("team",), CPU, ("A100",), (("zone", "eu"),), 1, 8, 600_000, 300_000)  # fmt: skip
+PRICES = (
+    (costs.Price("gpu", "a100", 3 * 10**12),),
+    (costs.TokenPrice("llm", "tokens", 10**12),),
+    "USD",
+)
 
 COMMANDS: tuple[Command, ...] = (
     commands.Allocate(
@@ -153,6 +158,8 @@ COMMANDS: tuple[Command, ...] = (
         cpu_threshold=80, memory_threshold=85, lost_timeout_ms=600_000,
     ),
     commands.Terminate(7, "stuck"),
+    costs.SetPrices(*PRICES),
+    costs.ReportUse(7, 12, "a_1", 60_000, (("cpu", 250),), (("cpu", 500),)),
     throttle.SetRateLimit("llm", "quota:team", RATE_LIMIT),
     throttle.DeleteRateLimit("llm", "agent:a_1"),
     throttle.ResumeProvider("llm"),
@@ -198,7 +205,7 @@ EVENTS: tuple[Event, ...] = (
         7, 3, gang=True, agent_id="agent_7", agent_type="agent", workflow_id="audit", principal="local", priority=3,
         demand=DEMAND, gpu_models=("T4",), constraints=CONSTRAINTS, duration_ms=60_000, lease_ttl_ms=5_000, policy=2,
         reservation_id=9, deadline_ms=1_800_000_000_000, started=1, protected=True, terms=TERMS,
-        requeue=True, again_of=5, behind=6,
+        requeue=True, again_of=5, behind=6, blocker="pool:gpu:burst",
     ),
     events.Granted(
         7, 6, "agent_7", "agent", "audit", "local", 4, DEMAND, "n1", SUPPLIERS, DEVICES, 12, 1_800_000_005_000,
@@ -210,7 +217,8 @@ EVENTS: tuple[Event, ...] = (
     events.Ended(7, events.LEASE_EXPIRED, "agent_7", "audit", "n1"),
     events.Withdrawn(8, events.DEADLINE, 2, "agent_7", "audit"),
     events.Refused(
-        "NO_CAPACITY", "resources.cpu", "cpu", (("asked.cpu", 4000), ("free.cpu", 0)), "agent_7", "audit"
+        "NO_CAPACITY", "resources.cpu", "cpu", (("asked.cpu", 4000), ("free.cpu", 0)), "agent_7", "audit",
+        "resource:cpu:", "agent",
     ),
     events.ReservationMade(
         9, "agent_7", "agent", "audit", "local", 4, DEMAND, "n1", SUPPLIERS, DEVICES, 1_800_000_000_000,
@@ -264,9 +272,12 @@ EVENTS: tuple[Event, ...] = (
     throttle_events.RateLimitSwept("llm", "agent:a_1", 61_000),
     throttle_events.RateDrawn(
         "llm", "h", "alice", 2, 11_000, ("agent:a_1", ""), "a_1", *COSTS[:4], 3, 500, 400, COSTS[4],
-        1, 2000, "RATE", 100, "agent:a_1", "tokens", True, 311_000, True, True, True,
+        1, 2000, "RATE", 100, "agent:a_1", "tokens", True, 311_000, True, True, True, "a", "w",
     ),
-    throttle_events.HoldExpired("llm", "h", COSTS[0]),
+    throttle_events.HoldExpired("llm", "h", COSTS[0], "a", "w"),
+    throttle_events.CallThrottled("llm", "rate_limit:tokens:llm", "a", 100),
+    costs.PricesSet(*PRICES),
+    costs.UseReported(7, "a_1", "a", "w", "n1", 60_000, CPU, (("cpu", 250),), (("cpu", 500),)),
     throttle_events.CallsReported("llm", 1, 2),
     throttle_events.BreakerChanged("llm", "open", "FAILURES", 31_000),
     throttle_events.RateAdapted("llm", 50, "RATE_LIMITED", 7000, 3000),

@@ -1,0 +1,126 @@
+"""Convert price lists and use reports."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.analytics.rates import PICOS_PER_MICRO, RATE_MAX
+from raftalloc.api.v1 import analytics_pb2
+from raftalloc.core.model.costs import PRICES_MAX, Price, ReportUse, SetPrices, TokenPrice
+from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
+from raftalloc.core.model.throttle import DIMENSIONS
+from raftalloc.errors import InvalidRequest
+from raftalloc.server import validation
+from raftalloc.server.convert.requests import parse_fencing_token, reject_unknown_fields
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.api.v1 import ledger_pb2
+    from raftalloc.core.model.costs import PricesSet
+
+CURRENCY_LENGTH_MAX: Final = 16
+
+
+def parse_set_prices(request: analytics_pb2.SetPricesRequest) -> SetPrices:
+    """Convert a price list, sorted so that equal lists give equal commands."""
+    reject_unknown_fields(request)
+    given = request.prices
+    reject_unknown_fields(given)
+    validation.max_items("prices.rates", given.rates, PRICES_MAX)
+    validation.max_items("prices.token_rates", given.token_rates, PRICES_MAX)
+    if given.currency:
+        validation.required_line("prices.currency", given.currency, CURRENCY_LENGTH_MAX)
+    prices = [parse_rate(f"prices.rates[{i}]", each) for i, each in enumerate(given.rates)]
+    tokens = [
+        _parse_token_rate(f"prices.token_rates[{i}]", each)
+        for i, each in enumerate(given.token_rates)
+    ]
+    _check_unique("prices.rates", [(each.kind, each.node_class.casefold()) for each in prices])
+    priced = [(each.provider, each.dimension) for each in tokens]
+    _check_unique("prices.token_rates", priced)
+    totals = {provider for provider, dimension in priced if dimension == "tokens"}
+    for provider, dimension in priced:
+        if provider in totals and dimension.endswith("_tokens"):
+            raise InvalidRequest(
+                "prices.token_rates",
+                f"{validation.quote(provider)} has prices for both tokens and {dimension}",
+                "price either tokens, or input_tokens and output_tokens",
+            )
+    return SetPrices(
+        tuple(sorted(prices, key=lambda each: (each.kind, each.node_class))),
+        tuple(sorted(tokens, key=lambda each: (each.provider, each.dimension))),
+        given.currency,
+    )
+
+
+def parse_rate(field: str, rate: ledger_pb2.Rate) -> Price:
+    reject_unknown_fields(rate)
+    validation.vector(f"{field}.kind", {rate.kind: 1}, 1, 1)
+    validation.optional_name(f"{field}.node_class", rate.node_class)
+    micros = validation.int_in_range(f"{field}.micros_per_hour", rate.micros_per_hour, 0, RATE_MAX)
+    picos = validation.int_in_range(
+        f"{field}.picos_per_hour", rate.picos_per_hour, 0, PICOS_PER_MICRO - 1
+    )
+    return Price(rate.kind, rate.node_class, micros * PICOS_PER_MICRO + picos)
+
+
+def _parse_token_rate(field: str, rate: analytics_pb2.TokenRate) -> TokenPrice:
+    reject_unknown_fields(rate)
+    return TokenPrice(
+        validation.required_name(f"{field}.provider", rate.provider),
+        validation.one_of(f"{field}.dimension", rate.dimension, DIMENSIONS),
+        PICOS_PER_MICRO
+        * validation.int_in_range(
+            f"{field}.micros_per_million", rate.micros_per_million, 0, RATE_MAX
+        ),
+    )
+
+
+def _check_unique(field: str, keys: Sequence[tuple[str, str]]) -> None:
+    seen = set()
+    for key in keys:
+        if key in seen:
+            name = validation.quote(" ".join(filter(None, key)))
+            raise InvalidRequest(field, f"has two prices for {name}", "remove one of them")
+        seen.add(key)
+
+
+def prices_to_proto(stored: PricesSet) -> analytics_pb2.PriceList:
+    prices = analytics_pb2.PriceList(currency=stored.currency)
+    for price in stored.prices:
+        micros, picos = divmod(price.picos, PICOS_PER_MICRO)
+        prices.rates.add(
+            kind=price.kind,
+            node_class=price.node_class,
+            micros_per_hour=micros,
+            picos_per_hour=picos,
+        )
+    for each in stored.token_prices:
+        prices.token_rates.add(
+            provider=each.provider,
+            dimension=each.dimension,
+            micros_per_million=each.picos // PICOS_PER_MICRO,
+        )
+    return prices
+
+
+def parse_report_use(request: analytics_pb2.ReportUseRequest) -> ReportUse:
+    reject_unknown_fields(request)
+    used = validation.vector("used", request.used, KINDS_PER_REQUEST_MAX, 0)
+    peak = validation.vector("peak", request.peak, KINDS_PER_REQUEST_MAX, 0)
+    if not used:
+        raise InvalidRequest("used", "is required", "give the mean use of at least one kind")
+    for kind, amount in peak:
+        if kind not in request.used:
+            raise InvalidRequest(f"peak.{kind}", "has no mean", f"add {kind} to used")
+        if amount < request.used[kind]:
+            raise InvalidRequest(f"peak.{kind}", "is below the mean", "give the highest use")
+    return ReportUse(
+        allocation_id=validation.required_id("allocation_id", request.allocation_id),
+        token=parse_fencing_token(request.fencing_token),
+        agent_id=validation.required_name("agent_id", request.agent_id),
+        window_ms=validation.duration_ms("window_ms", request.window_ms),
+        used=used,
+        peak=peak,
+    )
