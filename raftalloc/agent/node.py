@@ -17,6 +17,7 @@ from raftalloc.agent.machine import Machine, discover
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.names import check_name
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Unavailable
+from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
@@ -108,6 +109,7 @@ class NodeAgent:
         return build_registration(machine, self._configured_id, self._attributes, self._capacity)
 
     async def _heartbeat_loop(self) -> None:
+        leave_trace()
         loop = asyncio.get_running_loop()
         next_discovery = loop.time() + DISCOVERY_INTERVAL_S
         in_outage = False

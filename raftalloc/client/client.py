@@ -14,6 +14,7 @@ from raftalloc.client.batching.writes import WriteBatcher
 from raftalloc.client.rpc.liveness import LivenessProbe
 from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router, check_endpoint
+from raftalloc.client.rpc.traced import traced
 from raftalloc.client.rpc.transport import GrpcTransport, Transport
 from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.client.stubs.analytics import AnalyticsService
@@ -110,12 +111,14 @@ class Client:
                 'for example, ["127.0.0.1:7001"]',
             )
         if transport is not None:
-            single_transport = transport
+            single_transport = traced(transport)
             router = Router(["in-process"], lambda _: single_transport, loop_time)
         else:
             addresses = [check_endpoint(endpoint) for endpoint in endpoints]
             files = TlsFiles.of_client(tls) if isinstance(tls, str) else tls
-            probe = LivenessProbe(lambda address: GrpcTransport(address, files), loop_time)
+            probe = LivenessProbe(
+                lambda address: traced(GrpcTransport(address, files), address), loop_time
+            )
             router = Router(addresses, probe.connect, loop_time)
             probe.attach(router)
         caller = Caller(router, timeout=timeout, attempt_timeout=attempt_timeout, stale=stale)

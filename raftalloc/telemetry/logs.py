@@ -2,7 +2,8 @@
 
 `get_logger` is safe to call at import time. Records go through the standard library's `raftalloc`
 logger and are discarded until `configure` or the embedding application attaches a handler. Records
-logged during a request include the fields set by `bind_request`.
+logged during a request include the fields set by `bind_request` and, if it is traced, its
+`trace_id` and `span_id`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 import structlog
+
+from raftalloc.tracing.switch import current_ids
 
 if TYPE_CHECKING:
     from typing import TextIO
@@ -53,7 +56,7 @@ _package_logger.addHandler(logging.NullHandler())
 
 
 def _add_request(_: object, __: str, fields: _Fields) -> _Fields:
-    for name, value in _request.get().items():
+    for name, value in {**_request.get(), **current_ids()}.items():
         fields.setdefault(name, value)
     return fields
 

@@ -44,7 +44,7 @@ _LATENCY_SECONDS: Final = (
     0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0,
 )  # fmt: skip
 # Exported as 0 from the start, so that increase() detects the first error.
-_OBSERVERS: Final = ("metrics", "watch", "estimates", "analytics", "gc")
+_OBSERVERS: Final = ("metrics", "watch", "estimates", "analytics", "gc", "tracing")
 _ESTIMATE_SECONDS: Final = (1, 10, 60, 300, 900, 3_600, 14_400, 43_200, 86_400, 604_800)
 _BATCH_COMMANDS: Final = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
 

@@ -14,9 +14,12 @@ from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.batching.columns import decode_allocations
 from raftalloc.client.batching.writes import BATCHES_IN_FLIGHT_MAX, UNBATCHED_FALLBACK_S
 from raftalloc.errors import InvalidRequest
+from raftalloc.tracing.switch import get_tracer
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+
+    from raftalloc.tracing.spans import Span
 
 ROWS_MAX: Final = 1_000
 
@@ -31,6 +34,7 @@ class _PendingRead:
     allocation_id: int
     future: asyncio.Future[allocator_pb2.GetResponse | None]
     holds_slot: bool = False
+    span: Span | None = None
 
 
 class ReadBatcher:
@@ -45,6 +49,7 @@ class ReadBatcher:
         self._single_calls = 0
         self._send_scheduled = False
         self._unbatched_until = 0.0
+        self._tracer = get_tracer()
 
     async def get(self, request: allocator_pb2.GetRequest) -> allocator_pb2.GetResponse:
         """Get one allocation by ID, sharing an RPC with concurrent calls."""
@@ -52,6 +57,14 @@ class ReadBatcher:
         if loop.time() < self._unbatched_until:
             return await self._fetch(request)
         reader = _PendingRead(request.id, loop.create_future())
+        if self._tracer is None:
+            return await self._wait(reader, request)
+        with self._tracer.span("raftalloc.get") as reader.span:
+            return await self._wait(reader, request)
+
+    async def _wait(
+        self, reader: _PendingRead, request: allocator_pb2.GetRequest
+    ) -> allocator_pb2.GetResponse:
         self._waiting.append(reader)
         self._send_soon()
         try:
@@ -87,7 +100,7 @@ class ReadBatcher:
             self._single_calls += 1
             batch[0].future.set_result(None)
         elif batch:
-            task = asyncio.create_task(self._fetch_batch(batch), name="gets")
+            task = asyncio.create_task(self._fetch_traced(batch), name="gets")
             self._batches[task] = batch
             task.add_done_callback(self._on_batch_done)
         self._send_soon()
@@ -101,6 +114,12 @@ class ReadBatcher:
         for task, batch in self._batches.items():
             if all(reader.future.done() for reader in batch):
                 task.cancel()
+
+    async def _fetch_traced(self, batch: list[_PendingRead]) -> None:
+        if self._tracer is None:
+            return await self._fetch_batch(batch)
+        with self._tracer.batch_span(reader.span for reader in batch):
+            return await self._fetch_batch(batch)
 
     async def _fetch_batch(self, batch: list[_PendingRead]) -> None:
         request = allocator_pb2.GetRequest(ids=[reader.allocation_id for reader in batch])

@@ -39,12 +39,14 @@ from raftalloc.errors import (
     RaftallocError,
     Unavailable,
 )
+from raftalloc.tracing.switch import get_tracer
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from raftalloc.client.batching.columns import Operation, Row
     from raftalloc.client.rpc.retry import Caller
+    from raftalloc.tracing.spans import Span
 
 Response = TypeVar("Response", bound=Message)
 
@@ -70,6 +72,7 @@ class _Call:
     deadline: float
     future: asyncio.Future[Any]
     arrival: int
+    span: Span | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -94,6 +97,7 @@ class WriteBatcher:
         self._send_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._unbatched_until = 0.0
+        self._tracer = get_tracer()
 
     async def write(
         self,
@@ -121,7 +125,10 @@ class WriteBatcher:
             self._arm_timer(deadline)
         if not self._send_scheduled:
             self._send_soon()
-        return cast("Response", await future)
+        if self._tracer is None:
+            return cast("Response", await future)
+        with self._tracer.span(f"raftalloc.{method.rpartition('/')[2].lower()}") as call.span:
+            return cast("Response", await future)
 
     async def close(self) -> None:
         """Fail queued calls and cancel batches in flight."""
@@ -172,7 +179,7 @@ class WriteBatcher:
             calls.sort(key=attrgetter("arrival"))
             calls.sort(key=lambda call: call.response_type is not allocator_pb2.RenewResponse)
             batch = _Batch(calls, rank, max(call.deadline for call in calls))
-            task = asyncio.create_task(self._send_batch(batch), name="batch")
+            task = asyncio.create_task(self._send_traced(batch), name="batch")
             self._batches[task] = batch
             task.add_done_callback(self._on_batch_done)
 
@@ -184,6 +191,12 @@ class WriteBatcher:
         self._send_soon()
         if not task.cancelled():
             task.result()
+
+    async def _send_traced(self, batch: _Batch) -> None:
+        if self._tracer is None:
+            return await self._send_batch(batch)
+        with self._tracer.batch_span(call.span for call in batch.calls):
+            return await self._send_batch(batch)
 
     async def _send_batch(self, batch: _Batch) -> None:
         """Send a batch and resolve each call's future."""

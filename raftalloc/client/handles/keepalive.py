@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Unavailable
+from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -83,6 +84,7 @@ class KeepAlive:
         on_unconfirmed: Callable[[], None],
     ) -> None:
         """Renew one lease until it is lost or the task is cancelled."""
+        leave_trace()
         ttl_s = allocation.lease_ttl_ms / 1000
         request = build_renew_request(allocation)
         loop = asyncio.get_running_loop()

@@ -11,6 +11,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import RaftallocError
+from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
@@ -40,6 +41,7 @@ class AllocationMonitor:
             await asyncio.wait([self._task])
 
     async def _run(self) -> None:
+        leave_trace()
         while self._trackers:
             await asyncio.sleep(POLL_INTERVAL_S)
             self._trackers = [tracker for tracker in self._trackers if tracker.is_held]

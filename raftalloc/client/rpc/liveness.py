@@ -21,6 +21,7 @@ from google.protobuf.message import Message
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.errors import OutcomeUnknown, RaftallocError
+from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -144,6 +145,7 @@ class LivenessProbe:
 
     async def _query_leader(self, address: str, timeout: float = PROBE_TIMEOUT_S) -> str:
         """Return the leader address known to a replica; empty if unknown or unreachable."""
+        leave_trace()
         assert self._router is not None
         if address not in self._transports:
             self._router.transport(address)

@@ -19,6 +19,7 @@ from raftalloc.client.rpc.loop_thread import closed_error
 from raftalloc.client.throttle.feedback import CallOutcome
 from raftalloc.client.throttle.state import DRAW_TIMEOUT_S, LimiterState
 from raftalloc.errors import RaftallocError, Unavailable
+from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -117,6 +118,7 @@ class Driver:
         self._timer = self.loop.call_later(delay, self._poll) if delay < math.inf else None
 
     async def _draw(self, request: throttle_pb2.DrawRequest) -> None:
+        leave_trace()
         try:
             response = await self._service.draw(request, timeout=DRAW_TIMEOUT_S)
         except RaftallocError as error:

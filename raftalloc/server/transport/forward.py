@@ -10,6 +10,7 @@ from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.errors import NoLeader, OutcomeUnknown
 from raftalloc.server.rpc import HOP, PRINCIPAL_KEY, READ, REQUEST_ID, STREAM
 from raftalloc.server.status import PassedOn, Status
+from raftalloc.tracing.switch import CONTEXT_KEYS
 
 if TYPE_CHECKING:
     from raftalloc.security.files import TlsFiles
@@ -49,7 +50,9 @@ class Forwarder:
             self._calls[address, rpc.path] = send
         metadata = [(HOP, "1"), (REQUEST_ID, call.request_id), (PRINCIPAL_KEY, call.principal)]
         metadata += [
-            (key, str(call.metadata[key])) for key in (READ, STREAM) if key in call.metadata
+            (key, str(call.metadata[key]))
+            for key in (READ, STREAM, *CONTEXT_KEYS)
+            if key in call.metadata
         ]
         outgoing = send(data, timeout=call.timeout_seconds, metadata=tuple(metadata))
         try:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -32,6 +33,7 @@ from raftalloc.server.wiring.instrumented import (
 )
 from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.quarantine import Quarantine
+from raftalloc.server.wiring.traced import TracedEngine, TracedProposer
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine, EntryFailed
 from raftalloc.service.fsm.retention import Retention
@@ -70,6 +72,7 @@ if TYPE_CHECKING:
     from raftalloc.security.keyring import Keyring
     from raftalloc.storage.directory import DataDirectory
     from raftalloc.telemetry.metrics import Metrics
+    from raftalloc.tracing.spans import Tracer
 
 
 logger = get_logger(__name__)
@@ -133,6 +136,7 @@ class ComponentBuilder:
     on_fatal: Callable[[BaseException], None]
     exit_stack: AsyncExitStack
     version: str = "0"
+    tracer: Tracer | None = None
 
     async def open(self, path: str) -> Components:
         """Start all components on a data directory. Raises ConfigError or DataDirectoryError."""
@@ -220,7 +224,7 @@ class ComponentBuilder:
     async def _open_engine(self, store: PrunableStore, retention: Retention) -> Engine:
         """Create the engine and recover its state from the store."""
         storage = self.config.storage
-        engine = Engine(
+        engine = (TracedEngine if self.tracer else Engine)(
             store=store,
             clock=self.ports.clock,
             replica_id=self.replica_id,
@@ -311,7 +315,10 @@ class ComponentBuilder:
         self, engine: Engine, consensus: InstrumentedReplica, cluster_clock: ClusterClock
     ) -> Proposer:
         limits = self.config.limits
-        proposer = Proposer(
+        build: Callable[..., Proposer] = (
+            partial(TracedProposer, self.tracer) if self.tracer else Proposer
+        )
+        proposer = build(
             engine=engine,
             consensus=consensus,
             clock=cluster_clock,

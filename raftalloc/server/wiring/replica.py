@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from contextlib import AsyncExitStack
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING, Final
 
@@ -39,8 +40,10 @@ from raftalloc.server.transport.forward import Forwarder
 from raftalloc.server.transport.interceptors import CallInterceptor
 from raftalloc.server.wiring.components import ComponentBuilder
 from raftalloc.server.wiring.settings import quota_defaults
+from raftalloc.server.wiring.traced import TracedForwarder, TracedInterceptor
 from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
+from raftalloc.tracing.switch import get_tracer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -48,6 +51,7 @@ if TYPE_CHECKING:
     from raftalloc.config import Config
     from raftalloc.ports import Clock
     from raftalloc.server.wiring.components import Components, Ports
+    from raftalloc.tracing.spans import Tracer
 
 APPLY_LAG_MAX: Final = 1_000
 """Maximum number of committed but unapplied entries on a ready replica."""
@@ -234,12 +238,24 @@ async def open_replica(
         version=installed_version(),
         escalate=escalate,
     )
+    tracer = get_tracer(
+        service="raftallocd",
+        instance=f"{config.cluster_id}/{replica_id}",
+        on_error=partial(metrics.guard.report, "tracing"),
+    )
     replica: RunningReplica | None = None
     async with AsyncExitStack() as exit_stack:
         components = await ComponentBuilder(
-            config, replica_id, ports, metrics, record_failure, exit_stack, installed_version()
+            config,
+            replica_id,
+            ports,
+            metrics,
+            record_failure,
+            exit_stack,
+            installed_version(),
+            tracer,
         ).open(directory)
-        dispatcher = _build_dispatcher(config, ports, components, metrics, exit_stack)
+        dispatcher = _build_dispatcher(config, ports, components, metrics, exit_stack, tracer)
         replica = RunningReplica(replica_id, components, dispatcher, metrics, ports.clock)
         replica.failure = failures[0] if failures else None
         metrics.register_gauges(replica.sample)
@@ -253,15 +269,17 @@ def _build_dispatcher(
     components: Components,
     metrics: Metrics,
     exit_stack: AsyncExitStack,
+    tracer: Tracer | None,
 ) -> Dispatcher:
-    interceptor = CallInterceptor(
+    interceptor = (partial(TracedInterceptor, tracer) if tracer else CallInterceptor)(
         metrics=metrics,
         clock=ports.clock,
         rng=ports.rng,
         calls_max=config.limits.concurrent_calls,
         call_seconds_max=config.timeouts.call_ms / 1000,
     )
-    forwarder = Forwarder(config.tls_files(components.leadership.replica_id))
+    tls = config.tls_files(components.leadership.replica_id)
+    forwarder = TracedForwarder(tracer, tls) if tracer else Forwarder(tls)
     exit_stack.push_async_callback(forwarder.close)
     quarantine, consensus = components.quarantine, components.consensus
     historical = HistoricalReads(components.past_states, components.clock)

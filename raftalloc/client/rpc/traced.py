@@ -1,0 +1,62 @@
+"""Client spans for RPCs, and propagation of the caller's trace to the replica."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.tracing.switch import get_tracer
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Mapping, Sequence
+
+    from google.protobuf.message import Message
+
+    from raftalloc.client.rpc.transport import Response, Transport
+    from raftalloc.tracing.spans import Tracer
+
+
+def traced(transport: Transport, address: str = "") -> Transport:
+    """Wrap a transport if tracing is on."""
+    tracer = get_tracer()
+    return transport if tracer is None else _TracedTransport(transport, address, tracer)
+
+
+class _TracedTransport:
+    """A `Transport` with a span for each unary attempt. Streams can last for days and get none."""
+
+    def __init__(self, inner: Transport, address: str, tracer: Tracer) -> None:
+        self._inner = inner
+        self._address = address
+        self._tracer = tracer
+        self.stream = inner.stream
+        self.close = inner.close
+
+    async def unary(
+        self,
+        method: str,
+        request: Message,
+        response_type: type[Response],
+        *,
+        timeout: float,
+        metadata: Sequence[tuple[str, str]] = (),
+    ) -> tuple[Response, Mapping[str, str | bytes]]:
+        with self._tracer.client_span(method, self._address):
+            metadata = (*metadata, *self._tracer.metadata().items())
+            return await self._inner.unary(
+                method, request, response_type, timeout=timeout, metadata=metadata
+            )
+
+    def duplex(
+        self,
+        method: str,
+        requests: AsyncIterator[Message],
+        response_type: type[Response],
+        *,
+        timeout: float | None = None,
+        metadata: Sequence[tuple[str, str]] = (),
+    ) -> AsyncIterator[Response]:
+        """Open a stream. The replica traces each AllocateStream message under the current span."""
+        metadata = (*metadata, *self._tracer.metadata().items())
+        return self._inner.duplex(
+            method, requests, response_type, timeout=timeout, metadata=metadata
+        )

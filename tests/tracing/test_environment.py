@@ -1,0 +1,123 @@
+"""A process configured by OTEL_* variables: off by default, flushed at exit, never held up."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from tests.tracing.receiver import grpc_receiver, http_receiver
+
+# The collector gets an hour, so a process that waited for it would exceed the timeout.
+SLOW_EXPORT = {"OTEL_EXPORTER_OTLP_TIMEOUT": "3600"}
+ONE_SPAN = """
+from raftalloc.tracing import export, switch
+export.FLUSH_SECONDS_MAX = {flush}
+with switch.get_tracer().span("last"):
+    pass
+"""
+ALLOCATE = """
+import sys
+from raftalloc import SyncResourceManager
+with SyncResourceManager(data_dir="data") as manager:
+    manager.register_node("m1", {"cpu": 100})
+    for _ in range(20):
+        with manager.acquire(agent_id="analyzer", cpu=1):
+            pass
+print(any(name.startswith("opentelemetry") for name in sys.modules))
+"""
+IS_OFF = "from raftalloc.tracing.switch import get_tracer; assert get_tracer() is None"
+
+
+def execute(program, directory=None, **variables):
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        env=inherited | variables,
+        cwd=directory,
+        capture_output=True,
+        text=True,
+        timeout=90,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+@pytest.fixture
+def port():
+    """A socket of this test that refuses connections, or after `listen` never answers."""
+    with socket.socket() as owned:
+        owned.bind(("127.0.0.1", 0))
+        yield owned
+
+
+def endpoint(port):
+    return {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{port.getsockname()[1]}"}
+
+
+def test_without_variables_opentelemetry_is_not_imported(tmp_path):
+    assert execute(ALLOCATE, tmp_path).stdout == "False\n"
+
+
+def test_the_api_alone_does_not_turn_tracing_on():
+    execute(f"import opentelemetry.trace; {IS_OFF}")
+
+
+def test_the_applications_provider_turns_tracing_on():
+    execute(
+        "from opentelemetry import trace; from opentelemetry.sdk.trace import TracerProvider\n"
+        "trace.set_tracer_provider(TracerProvider())\n"
+        "from raftalloc.tracing.switch import get_tracer; assert get_tracer()"
+    )
+
+
+@pytest.mark.parametrize(
+    ("variables", "warning"),
+    [
+        ({"OTEL_SDK_DISABLED": "TRUE"}, ""),
+        ({"OTEL_TRACES_EXPORTER": "none"}, ""),
+        ({"OTEL_TRACES_EXPORTER": "jaegr"}, "OTEL_TRACES_EXPORTER names 'jaegr'"),
+        ({"OTEL_EXPORTER_OTLP_PROTOCOL": "http/json"}, "is not grpc or http/protobuf"),
+        ({"OTEL_BSP_MAX_QUEUE_SIZE": "-1"}, "max_queue_size"),
+    ],
+)
+def test_settings_that_turn_tracing_off(port, variables, warning):
+    errors = execute(IS_OFF, **endpoint(port), **variables).stderr
+    assert warning in errors if warning else not errors
+
+
+def test_a_missing_extra_is_named(port):
+    program = f"import sys; sys.modules['opentelemetry'] = None; {IS_OFF}"
+    assert "pip install 'raftalloc[otel]'" in execute(program, **endpoint(port)).stderr
+
+
+@pytest.mark.parametrize(
+    ("protocol", "start"), [("grpc", grpc_receiver), ("http/protobuf", http_receiver)]
+)
+def test_the_last_spans_are_sent_at_exit(protocol, start):
+    with start() as receiver:
+        execute(
+            ONE_SPAN.format(flush=3600),
+            OTEL_EXPORTER_OTLP_ENDPOINT=receiver.endpoint,
+            OTEL_EXPORTER_OTLP_PROTOCOL=protocol,
+            OTEL_SERVICE_NAME="analyzer",
+        )
+    assert [span.resource["service.name"] for span in receiver.find("last")] == ["analyzer"]
+
+
+@pytest.mark.parametrize("protocol", ["grpc", "http/protobuf"])
+def test_exit_does_not_wait_for_a_collector_that_is_down(port, protocol):
+    variables = endpoint(port) | SLOW_EXPORT | {"OTEL_EXPORTER_OTLP_PROTOCOL": protocol}
+    done = execute(ONE_SPAN.format(flush=3600), **variables)
+    assert done.stderr.count("could not export spans") == 1
+
+
+def test_a_hung_collector_blocks_neither_calls_nor_exit(tmp_path, port):
+    port.listen()
+    small_queue = {"OTEL_BSP_MAX_QUEUE_SIZE": "8", "OTEL_BSP_MAX_EXPORT_BATCH_SIZE": "2"}
+    variables = endpoint(port) | SLOW_EXPORT | {"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}
+    assert execute(ALLOCATE, tmp_path, **variables, **small_queue).stdout == "True\n"
