@@ -253,6 +253,7 @@ def metrics_page() -> Iterator[str]:
     sample = replace(
         GaugeSample(*zeros),
         nodes=(("", 0),),
+        certificate_expiry=(("", 0),),
         kinds=(KindUse("", 0, 0, 0, 0),),
         rate_limits=(ProviderSample("", 0, False, False, 0),),
         pools=(

@@ -6,16 +6,28 @@ from typing import TYPE_CHECKING
 
 from raftalloc.security.certificates import CertificateAndKey, create_ca, create_leaf
 from raftalloc.security.files import TlsFiles
+from raftalloc.security.inspection import ReplicaCredentials
 from raftalloc.security.names import CLIENT, REPLICA, Identity
 from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
 
 def now_s() -> int:
     return SystemClock().wall_ms() // 1000
+
+
+def load_replica(
+    files: TlsFiles,
+    cluster_id: str = "g",
+    *,
+    host: str = "127.0.0.1",
+    now: Callable[[], int] = now_s,
+) -> ReplicaCredentials:
+    """Load the files as replica n1 does at startup."""
+    return ReplicaCredentials(files, Identity(cluster_id, REPLICA, "n1"), host, now)
 
 
 class Authority:

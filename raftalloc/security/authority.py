@@ -23,10 +23,14 @@ from raftalloc.security.certificates import (
     CertificateInfo,
     create_ca,
     create_leaf,
-    is_signed_by,
+    find_extra_hosts,
+    find_issuers,
     parse_certificates,
+    select_issuer,
 )
+from raftalloc.security.expiry import RENEW_SECONDS
 from raftalloc.security.names import CLIENT, REPLICA, Identity
+from raftalloc.security.requirements import check_issuer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -35,9 +39,6 @@ CA_DAYS: Final = 3_650
 LEAF_DAYS: Final = 365
 LOCAL_CLIENT: Final = "local"
 """Principal of client.pem. Callers also have this name when TLS is off."""
-DAY_SECONDS: Final = 86_400
-RENEW_SECONDS: Final = 30 * DAY_SECONDS
-"""Remaining validity below which certificates cause a warning or are renewed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,24 +100,34 @@ class CertificateAuthority:
         *,
         days: int = LEAF_DAYS,
         force: bool = False,
+        extra_hosts: Sequence[str] = (),
     ) -> IssueResult:
-        """Issue a replica certificate that is valid for the given IP addresses."""
+        """Issue a replica certificate that is valid for the given IP addresses and DNS names.
+
+        Without `extra_hosts`, it keeps the extra hosts of the certificate that it replaces.
+        """
         identity = Identity(self._cluster_id, REPLICA, replica_id)
-        return self._issue(replica_id, identity, addresses, days, force=force)
+        extra_hosts = extra_hosts or self._previous_extra_hosts(replica_id)
+        return self._issue(replica_id, identity, addresses, extra_hosts, days=days, force=force)
 
     def issue_client(
         self, principal: str, *, days: int = LEAF_DAYS, force: bool = False, file: str = ""
     ) -> IssueResult:
         """Issue a client certificate as `<file>.pem`, by default `client-<principal>.pem`."""
         identity = Identity(self._cluster_id, CLIENT, principal)
-        return self._issue(file or f"client-{principal}", identity, (), days, force=force)
+        return self._issue(file or f"client-{principal}", identity, (), (), days=days, force=force)
 
     def issue_all(
-        self, replicas: Mapping[str, Sequence[str]], *, days: int = LEAF_DAYS, force: bool = False
+        self,
+        replicas: Mapping[str, Sequence[str]],
+        *,
+        days: int = LEAF_DAYS,
+        force: bool = False,
+        extra_hosts: Sequence[str] = (),
     ) -> list[IssueResult]:
-        """Issue client.pem and all replica certificates. `replicas` maps IDs to IP addresses."""
+        """Issue client.pem and all replica certificates. `replicas` maps IDs to hosts."""
         issued = [
-            self.issue_replica(name, addresses, days=days, force=force)
+            self.issue_replica(name, addresses, days=days, force=force, extra_hosts=extra_hosts)
             for name, addresses in replicas.items()
         ]
         return [*issued, self.issue_client(LOCAL_CLIENT, days=days, force=force, file="client")]
@@ -150,27 +161,58 @@ class CertificateAuthority:
 
     def list_certificates(self) -> list[tuple[str, CertificateInfo]]:
         """Return the path and details of every certificate in the directory."""
-        paths = sorted(self.directory.glob("*.pem"))
-        certificate_paths = [path for path in paths if not path.name.endswith("-key.pem")]
+        paths = sorted([*self.directory.glob("*.pem"), *self.directory.glob("*.crt")])
         return [
             (str(path), info)
-            for path in certificate_paths
+            for path in paths
+            if path.name != "key.pem" and not path.name.endswith("-key.pem")
             for info in parse_certificates(_read(path), str(path))
         ]
 
+    def _previous_extra_hosts(self, replica_id: str) -> tuple[str, ...]:
+        path = self.directory / f"{replica_id}.pem"
+        try:
+            return find_extra_hosts(parse_certificates(_read(path), str(path))[0])
+        except ConfigError:
+            return ()  # A missing or damaged certificate can still be issued.
+
+    def _load_issuer(self) -> CertificateAndKey:
+        """Read the CA key and its certificate. Raises `ConfigError` if peers would reject them."""
+        ca_path, key_path = str(self.ca_path), self.directory / "ca-key.pem"
+        bundle = _read(self.ca_path)
+        parse_certificates(bundle, ca_path)
+        ca = select_issuer(CertificateAndKey(bundle, _read(key_path)), ca_path, str(key_path))
+        if problem := check_issuer(parse_certificates(ca.certificate, ca_path)[0], self._now_s):
+            raise ConfigError(
+                f"{ca_path}: {problem}; replace the CA, or run: raftalloc certs init --force"
+            )
+        return ca
+
     def _issue(
-        self, file: str, identity: Identity, addresses: Sequence[str], days: int, *, force: bool
+        self,
+        file: str,
+        identity: Identity,
+        addresses: Sequence[str],
+        extra_hosts: Sequence[str],
+        *,
+        days: int,
+        force: bool,
     ) -> IssueResult:
         path = self.directory / f"{file}.pem"
         if path.exists() and not force:
             info = parse_certificates(_read(path), str(path))[0]
-            stale_reason = self._stale_reason(info, identity, addresses, path)
+            stale_reason = self._stale_reason(info, identity, [*addresses, *extra_hosts], path)
             return IssueResult(
                 str(path), "stale" if stale_reason else "kept", info.not_after_s, stale_reason
             )
-        ca = CertificateAndKey(_read(self.ca_path), _read(self.directory / "ca-key.pem"))
-        now = self._now_s
-        pair = create_leaf(ca, identity, addresses=sorted({*addresses}), now_s=now, days=days)
+        pair = create_leaf(
+            self._load_issuer(),
+            identity,
+            addresses=sorted({*addresses}),
+            now_s=self._now_s,
+            days=days,
+            extra_hosts=extra_hosts,
+        )
         # Write the key first, so that readers never find a certificate without its key.
         self._write_atomically(f"{file}-key.pem", pair.key, 0o600)
         self._write_atomically(f"{file}.pem", pair.certificate, 0o644)
@@ -183,9 +225,11 @@ class CertificateAuthority:
     ) -> str:
         if info.identity != identity:
             return f"issued to {info.identity.uri if info.identity else 'an unrecognized identity'}"
-        if missing := sorted(set(addresses) - set(info.addresses)):
+        if missing := sorted({host for host in addresses if not info.covers(host)}):
             return f"not valid for {', '.join(missing)}"
-        if not is_signed_by(_read(path), _read(self.ca_path)):
+        bundle = _read(self.ca_path)
+        parse_certificates(bundle, str(self.ca_path))
+        if not find_issuers(_read(path), bundle):
             return "signed by another CA"
         if self._needs_renewal(info):
             return "expired or expiring soon"

@@ -8,96 +8,113 @@ from __future__ import annotations
 
 import logging
 import ssl
-from typing import TYPE_CHECKING
+import threading
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import ConfigError
-from raftalloc.security.channel import TlsChannel
+from raftalloc.security.channel import ChannelError, TlsChannel
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from raftalloc.security.files import Pem, Signature, TlsFiles
 
 logger = logging.getLogger(__name__)
 
-
-class _FileWatcher:
-    """Change detector for TLS files. Invalid files are logged per change, not per handshake."""
-
-    def __init__(self, files: TlsFiles) -> None:
-        self._files = files
-        self._signature: Signature = files.signature()
-
-    def reload(self, load: Callable[[TlsFiles], None]) -> bool:
-        """Call `load` if the files changed, and return whether they were reloaded."""
-        try:
-            signature: Signature = self._files.signature()
-            stat_error = None
-        except ConfigError as error:
-            signature, stat_error = (), error
-        if signature == self._signature:
-            return False
-        self._signature = signature
-        try:
-            if stat_error is not None:
-                raise stat_error
-            load(self._files)
-        except ConfigError as error:
-            logger.warning(
-                "certificate reload failed; keeping the previous certificates: %s", error
-            )
-            return False
-        return True
-
-
-class TlsContexts:
-    """Factory for TLS channels. Checks for new files with three `stat` calls per handshake."""
-
-    def __init__(self, files: TlsFiles) -> None:
-        """Load the files. Raises `ConfigError` if they are invalid."""
-        self._files = files
-        self._watcher = _FileWatcher(files)
-        self._load(files)
-
-    def new_channel(self, *, server: bool) -> TlsChannel:
-        """Create a channel that uses the most recent valid certificates."""
-        if self._watcher.reload(self._load):
-            logger.info("reloaded certificate %s for new connections", self._files.certificate)
-        return TlsChannel(self._server if server else self._client, server=server)
-
-    def _load(self, files: TlsFiles) -> None:
-        self._server, self._client = _build_contexts(files)
+_HANDSHAKE_FLIGHTS: Final = 5
+"""TLS 1.3 needs three flights, or five after a HelloRetryRequest."""
 
 
 class PemReloader:
-    """Reloadable PEM data for libraries that run TLS themselves, such as gRPC."""
+    """The most recent valid contents of the TLS files. Any thread may use it.
+
+    Attributes:
+        pem: The contents in use, for libraries that run TLS themselves, such as gRPC.
+        problem: The reason why the files on disk are not in use, or "".
+    """
 
     def __init__(self, files: TlsFiles) -> None:
         """Load the files. Raises `ConfigError` if they are invalid."""
-        self._watcher = _FileWatcher(files)
-        self.pem = _read_validated(files)
+        self.files = files
+        self.problem = ""
+        self._lock = threading.Lock()
+        self._signature: Signature = files.signature()
+        self.pem = files.read()
+        self._adopt(self.pem)
 
-    def reload(self) -> bool:
-        """Reload the files if needed and return whether `pem` changed. Any thread may call."""
-        previous = self.pem
-        return self._watcher.reload(self._load) and self.pem != previous
+    def reload(self, *, retry: bool = False) -> bool:
+        """Load the files if they changed, and return whether `pem` did. Costs three `stat` calls.
 
-    def _load(self, files: TlsFiles) -> None:
-        self.pem = _read_validated(files)
+        With `retry`, rejected files are tried again: they may have become valid or readable since.
+        Each problem is logged once.
+        """
+        with self._lock:
+            try:
+                return self._reload(retry=retry)
+            except ConfigError as error:
+                if str(error) != self.problem:
+                    logger.warning(
+                        "certificate reload failed; keeping the previous certificates: %s", error
+                    )
+                self.problem = str(error)
+                return False
+
+    def _reload(self, *, retry: bool) -> bool:
+        previous, self._signature = self._signature, ()  # Stays empty while a file is missing.
+        self._signature = self.files.signature()
+        if self._signature == previous and not (retry and self.problem):
+            return False
+        pem = self.files.read()
+        is_new = pem != self.pem
+        if is_new:
+            self._adopt(pem)
+            self.pem = pem
+            logger.info("reloaded certificate %s for new connections", self.files.certificate)
+        self.problem = ""
+        return is_new
+
+    def _adopt(self, pem: Pem) -> None:
+        """Validate new contents and derive any state from them. Raises `ConfigError`."""
+        ContextPair(self.files, pem)
 
 
-def _read_validated(files: TlsFiles) -> Pem:
-    """Read the files and check that the key matches the certificate. Raises `ConfigError`."""
-    pem = files.read()
-    _build_contexts(files)
-    return pem
+class TlsContexts(PemReloader):
+    """Factory for TLS channels."""
+
+    def new_channel(self, *, server: bool) -> TlsChannel:
+        """Create a channel that uses the most recent valid certificates."""
+        self.reload()
+        return self._contexts.new_channel(server=server)
+
+    def _adopt(self, pem: Pem) -> None:
+        self._contexts = ContextPair(self.files, pem)
 
 
-def _build_contexts(files: TlsFiles) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    files.read()
-    return _build_context(ssl.PROTOCOL_TLS_SERVER, files), _build_context(
-        ssl.PROTOCOL_TLS_CLIENT, files
-    )
+class ContextPair:
+    """OpenSSL's server and client contexts for one version of the files."""
+
+    def __init__(self, files: TlsFiles, pem: Pem) -> None:
+        """Load `files`, which must still hold `pem`. Raises `ConfigError`."""
+        self._server = _build_context(ssl.PROTOCOL_TLS_SERVER, files)
+        self._client = _build_context(ssl.PROTOCOL_TLS_CLIENT, files)
+        # The ssl module loads keys only by path, so it may have seen newer contents than `pem`.
+        if files.read() != pem:
+            raise ConfigError(f"{files.certificate}: changed while it was being read; try again")
+
+    def new_channel(self, *, server: bool) -> TlsChannel:
+        """Create one end of a connection."""
+        return TlsChannel(self._server if server else self._client, server=server)
+
+    def try_handshake(self) -> str:
+        """Connect the two contexts in memory, and return OpenSSL's objection or ""."""
+        sender, receiver = self.new_channel(server=False), self.new_channel(server=True)
+        try:
+            flight = sender.start_handshake()
+            for _ in range(_HANDSHAKE_FLIGHTS):
+                receiver.receive(memoryview(flight))
+                flight = receiver.take_outgoing()
+                sender, receiver = receiver, sender
+        except ChannelError as error:
+            return str(getattr(error.__cause__, "verify_message", error))
+        return ""
 
 
 def _build_context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
@@ -105,6 +122,8 @@ def _build_context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
+    # As in gRPC, every certificate in the CA file is a trust anchor, even an intermediate.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         # Disable session resumption, so that every connection verifies the peer's certificate.
         context.num_tickets = 0
@@ -115,7 +134,8 @@ def _build_context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
             f"{files.ca}: cannot be loaded: {error}; the file must contain the CA certificate"
         ) from error
     try:
-        context.load_cert_chain(files.certificate, files.key)
+        # Without a password, OpenSSL would prompt on the terminal for an encrypted key.
+        context.load_cert_chain(files.certificate, files.key, password=b"")
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(
             f"{files.certificate}, {files.key}: cannot be loaded: {error}; "

@@ -9,6 +9,7 @@ certificate from being used in another cluster.
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -19,6 +20,10 @@ if TYPE_CHECKING:
 REPLICA: Final = "replica"
 CLIENT: Final = "client"
 NAME_PATTERN: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
+HOST_NAME_MAX: Final = 253
+_LABEL: Final = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
+# A numeric last label would make the name a mistyped IPv4 address.
+_HOST_NAME: Final = re.compile(rf"({_LABEL}\.)*(?![0-9]+$){_LABEL}")
 _URI: Final = re.compile(
     rf"spiffe://raftalloc/(?P<cluster>{NAME_PATTERN})/(?P<role>replica|client)/(?P<name>{NAME_PATTERN})"
 )
@@ -41,6 +46,20 @@ class Identity:
 def is_valid_name(text: str) -> bool:
     """Return whether `text` is a valid cluster ID, replica ID or principal."""
     return re.fullmatch(NAME_PATTERN, text) is not None
+
+
+def is_ip_address(text: str) -> bool:
+    """Return whether `text` is an IPv4 or IPv6 address."""
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def is_host_name(text: str) -> bool:
+    """Return whether `text` is a valid DNS name."""
+    return len(text) <= HOST_NAME_MAX and _HOST_NAME.fullmatch(text) is not None
 
 
 def parse_identity(uris: Iterable[str]) -> Identity | None:

@@ -19,15 +19,13 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.config import load_config
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
 from raftalloc.memory import keep_freed_memory, refreeze_gc
-from raftalloc.security.contexts import PemReloader
-from raftalloc.security.inspection import check_replica_certificate
 from raftalloc.server.transport.grpc_server import GrpcServer, raise_descriptor_limit
 from raftalloc.server.transport.http import HttpServer
 from raftalloc.server.wiring.bootstrap import initial_commands
 from raftalloc.server.wiring.components import system_ports
+from raftalloc.server.wiring.credentials import load_credentials, watch_credentials
 from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.replica import installed_version, open_replica
-from raftalloc.system import SystemClock
 from raftalloc.telemetry.logs import configure, get_logger
 
 if TYPE_CHECKING:
@@ -75,12 +73,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return 0
         replica = config.replica(parsed.replica)
         directory = parsed.data_dir or config.data_directory(replica.replica_id)
-        warning = check_tls(config, replica)
+        credentials = load_credentials(config, replica.replica_id)
         if parsed.check:
-            return 0
+            warning = credentials.expiry_warning() if credentials else ""
+            return _report_error(f"warning: {warning}", 0) if warning else 0
         configure(config.logging.level, config.logging.format, replica.replica_id)
-        if warning:
-            log.warning("certificate expires soon", what=warning)
         keep_freed_memory()
         asyncio.run(serve(config, replica, os.path.abspath(directory), system_ports()))
     except ConfigError as error:
@@ -106,7 +103,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
     grpc_server = GrpcServer(
         running.dispatcher,
         message_bytes=config.limits.message_bytes,
-        tls=PemReloader(files) if (files := config.tls_files(replica.replica_id)) else None,
+        tls=running.credentials,
         cluster_id=config.cluster_id,
         connections_max=connections_max,
         on_handshake=running.metrics.record_handshake,
@@ -116,6 +113,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         health=running.unhealthy_reason,
         ready=running.not_ready_reason,
     )
+    watcher = asyncio.create_task(watch_credentials(running.credentials, ports.clock))
     try:
         await _listen(config, replica, grpc_server, http_server)
         # Startup objects are long-lived, so exclude them from garbage collection.
@@ -125,17 +123,8 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         log.info("replica is up", grpc=str(replica.grpc), http=str(replica.http), data=directory)
         await _publish_readiness(stop, running, grpc_server)
     finally:
+        watcher.cancel()
         await _shut_down(config, running, grpc_server, http_server)
-
-
-def check_tls(config: Config, replica: Replica) -> str:
-    """Validate the certificates and return an expiry warning or "". Raises ConfigError."""
-    files = config.tls_files(replica.replica_id)
-    if files is None:
-        return ""
-    now_s = SystemClock().wall_ms() // 1000
-    addresses = config.tls_addresses()[replica.replica_id]
-    return check_replica_certificate(files, config.cluster_id, replica.replica_id, addresses, now_s)
 
 
 def check_ports(net: Net | LocalNetwork, config: Config, replica: Replica) -> None:

@@ -74,6 +74,7 @@ class GaugeSample:
     quotas_over: int = 0
     quotas_bursting: int = 0
     rate_limits: tuple[ProviderSample, ...] = ()
+    certificate_expiry: tuple[tuple[str, int], ...] = ()
     nodes_throttled: int = 0
     reservations_at_risk: int = 0
     reservations_unbooked: int = 0
@@ -610,6 +611,15 @@ class _Gauges(Collector):
         for state, count in sample.nodes:
             nodes.add_metric([state], count)
         yield nodes
+        expiry = GaugeMetricFamily(
+            "raftalloc_certificate_expiry_timestamp_seconds",
+            "Unix time at which a certificate in use expires: replica for the replica's own, "
+            "ca for the earliest among its issuers. Absent if TLS is off.",
+            labels=["certificate"],
+        )
+        for certificate, not_after_s in sample.certificate_expiry:
+            expiry.add_metric([certificate], not_after_s)
+        yield expiry
         for name, help_text, field in _RATE_LIMIT_GAUGES:
             family = GaugeMetricFamily(name, help_text, labels=["provider"])
             for provider in sample.rate_limits:

@@ -155,6 +155,8 @@ def forged(group: LocalCluster, directory: Path, who: str) -> TlsFiles | None:
     days, made = 30, now_s()
     if who == "expired":
         days, made = 1, now_s() - 10 * 86_400
+    if who == "not yet valid":
+        made = now_s() + 86_400
     if who == "other group":
         cluster_id = "others"
     ca = create_ca("others", now_s=now_s(), days=1)
@@ -171,7 +173,8 @@ def forged(group: LocalCluster, directory: Path, who: str) -> TlsFiles | None:
     [
         ("plaintext", Unavailable, "probably requires TLS"),
         ("other CA", Unavailable, r"probably rejected .*eve.pem"),
-        ("expired", Unavailable, r"probably rejected .*eve.pem"),
+        ("expired", Unavailable, r"eve.pem has expired"),
+        ("not yet valid", Unavailable, r"eve.pem is not valid before"),
         (
             "other group",
             Unauthenticated,

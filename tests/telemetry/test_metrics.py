@@ -23,6 +23,7 @@ from tests.core.throttle.harness import Cluster, Holder, cost, rate
 
 DOCS = Path(__file__).resolve().parents[2] / "docs" / "reference" / "metrics.md"
 SAMPLE = GaugeSample(
+    certificate_expiry=(("replica", 1_800_000_000),),
     is_leader=True,
     has_leader=True,
     is_ready=False,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -15,19 +14,19 @@ from raftalloc.config import load_config
 from raftalloc.errors import ConfigError
 from raftalloc.security.authority import (
     CA_DAYS,
-    DAY_SECONDS,
     LEAF_DAYS,
     CertificateAuthority,
     IssueResult,
 )
-from raftalloc.security.names import is_valid_name
-from raftalloc.system import SystemClock
+from raftalloc.security.expiry import DAY_SECONDS, format_date, system_time_s
+from raftalloc.security.names import is_host_name, is_ip_address, is_valid_name
 
 if TYPE_CHECKING:
     from raftalloc.config import Config
     from raftalloc.security.certificates import CertificateInfo
 
 DAYS_MAX: Final = 36_500
+EXTRA_HOSTS_MAX: Final = 100
 app = typer.Typer(no_args_is_help=True, help="Manage the cluster's CA and TLS certificates.")
 
 ConfigFile = Annotated[
@@ -106,6 +105,15 @@ def issue(
             help="Issue a client certificate for this principal; repeatable.",
         ),
     ] = None,
+    san: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--san",
+            metavar="HOST",
+            help="Add a DNS name or IP address, such as a load balancer's, to the replica"
+            " certificates; repeatable. Default: those added to the certificates being replaced.",
+        ),
+    ] = None,
     days: Days = LEAF_DAYS,
     force: Annotated[bool, typer.Option("--force", help="Replace existing certificates.")] = False,
 ) -> None:
@@ -114,6 +122,9 @@ def issue(
     By default, covers every replica and the local client. Existing certificates
     are replaced only with --force. Exits with 1 if an existing certificate is
     stale.
+
+    The CA is ca.pem and ca-key.pem in the certificate directory. It can be an
+    external root or intermediate with an RSA, ECDSA or Ed25519 key.
     """
     cluster_config = _find_config(config)
     authority = _issuing_authority(cluster_config, directory)
@@ -125,16 +136,21 @@ def issue(
             raise ConfigError(
                 f"--client {name!r}: is not a valid name; use up to 64 letters, digits, '.', '-' and '_'"
             )
+    extra_hosts = _parse_extra_hosts(san or [])
+    if extra_hosts and client and not replica:
+        raise ConfigError("--san: applies to replica certificates; add --replica or omit --client")
     if replica or client:
         issued = [
             *(
-                authority.issue_replica(r, addresses[r], days=days, force=force)
+                authority.issue_replica(
+                    r, addresses[r], days=days, force=force, extra_hosts=extra_hosts
+                )
                 for r in replica or ()
             ),
             *(authority.issue_client(name, days=days, force=force) for name in client or ()),
         ]
     else:
-        issued = authority.issue_all(addresses, days=days, force=force)
+        issued = authority.issue_all(addresses, days=days, force=force, extra_hosts=extra_hosts)
     if as_json:
         output.show_json(
             {
@@ -153,8 +169,8 @@ def issue(
 @app.command("show")
 @local_command
 def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) -> None:
-    """List certificates with their subjects and expiry dates."""
-    now_s = _now_s()
+    """List certificates with their subjects, expiry dates and serial numbers."""
+    now_s = system_time_s()
     authority = _authority(_find_config(config), directory)
     certificates = authority.list_certificates()
     if as_json:
@@ -173,17 +189,31 @@ def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) 
         (
             Path(path).name,
             "CA" if certificate.is_ca else _format_subject(certificate),
-            " ".join(certificate.addresses),
-            _format_date(certificate.not_after_s),
+            " ".join(certificate.hosts),
+            format_date(certificate.not_after_s),
             _format_remaining(certificate.not_after_s - now_s),
+            certificate.serial,
         )
         for path, certificate in certificates
     ]
-    output.console().print(
-        output.table(
-            str(authority.directory), ("file", "subject", "addresses", "expires", "remaining"), rows
-        )
-    )
+    columns = ("file", "subject", "addresses", "expires", "remaining", "serial")
+    table = output.table(str(authority.directory), columns, rows)
+    table.columns[-1].no_wrap = True  # A serial number must stay in one piece to be copied.
+    output.console().print(table)
+
+
+def _parse_extra_hosts(hosts: list[str]) -> list[str]:
+    """Validate the values of --san. Raises ConfigError."""
+    if len(hosts) > EXTRA_HOSTS_MAX:
+        raise ConfigError(f"--san: has {len(hosts)} values; use at most {EXTRA_HOSTS_MAX}")
+    for host in hosts:
+        name = host.removeprefix("*.") if host.count(".") > 1 else host
+        if not (is_host_name(name) or (is_ip_address(host) and "%" not in host)):
+            raise ConfigError(
+                f"--san {host!r:.80}: is not a DNS name or IP address; "
+                "use a form such as lb.example.com, *.example.com or 10.0.0.9, without a port"
+            )
+    return hosts
 
 
 def _find_config(explicit_path: Path | None) -> Config:
@@ -222,11 +252,9 @@ def _issuing_authority(config: Config, directory: Path | None) -> CertificateAut
 
 
 def _authority(config: Config, directory: Path | None) -> CertificateAuthority:
-    return CertificateAuthority(directory or config.tls.directory, config.cluster_id, _now_s())
-
-
-def _now_s() -> int:
-    return SystemClock().wall_ms() // 1000
+    return CertificateAuthority(
+        directory or config.tls.directory, config.cluster_id, system_time_s()
+    )
 
 
 def _issued_to_json(issued: IssueResult, cluster_id: str) -> output.JsonValue:
@@ -234,7 +262,7 @@ def _issued_to_json(issued: IssueResult, cluster_id: str) -> output.JsonValue:
         "cluster_id": cluster_id,
         "path": issued.path,
         "what": issued.status,
-        "until": _format_date(issued.not_after_s),
+        "until": format_date(issued.not_after_s),
     }
     return {**record, "why": issued.stale_reason} if issued.stale_reason else record
 
@@ -246,9 +274,11 @@ def _certificate_to_json(path: str, certificate: CertificateInfo) -> output.Json
         "role": certificate.identity.role if certificate.identity else "",
         "name": certificate.identity.name if certificate.identity else "",
         "cluster_id": certificate.identity.cluster_id if certificate.identity else "",
-        "addresses": list(certificate.addresses),
-        "from": _format_date(certificate.not_before_s),
-        "until": _format_date(certificate.not_after_s),
+        "addresses": [host for host in certificate.hosts if is_ip_address(host)],
+        "dns_names": [host for host in certificate.hosts if not is_ip_address(host)],
+        "key_type": certificate.key_type,
+        "from": format_date(certificate.not_before_s),
+        "until": format_date(certificate.not_after_s),
         "serial": certificate.serial,
         "sha256": certificate.fingerprint,
     }
@@ -256,7 +286,7 @@ def _certificate_to_json(path: str, certificate: CertificateInfo) -> output.Json
 
 def _print_issued(issued: list[IssueResult], cluster_id: str) -> None:
     for certificate in issued:
-        note = f"cluster {cluster_id}, valid until {_format_date(certificate.not_after_s)}"
+        note = f"cluster {cluster_id}, valid until {format_date(certificate.not_after_s)}"
         if certificate.status == "stale":
             note = f"{certificate.stale_reason}; use --force to replace it"
         output.print_line(f"{certificate.status}  {certificate.path}", note=note)
@@ -266,10 +296,6 @@ def _format_subject(certificate: CertificateInfo) -> str:
     if certificate.identity is None:
         return certificate.subject
     return f"{certificate.identity.role} {certificate.identity.name} of {certificate.identity.cluster_id}"
-
-
-def _format_date(seconds: int) -> str:
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _format_remaining(seconds: int) -> str:

@@ -21,6 +21,7 @@ from raftalloc.errors import (
     Unauthenticated,
     Unavailable,
 )
+from raftalloc.security.expiry import describe_expiry, system_time_s
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -303,6 +304,27 @@ def _print_rules_notice(current: int, responses: Sequence[admin_pb2.StatusRespon
     )
 
 
+def certificate_warnings(responses: Sequence[admin_pb2.StatusResponse], now_s: int) -> list[str]:
+    """Describe certificates that expire soon and rejected TLS files, once for all replicas."""
+    replicas: dict[str, list[str]] = {}
+    for response in responses:
+        warnings = [
+            f"the {name} certificate {text}; renew it"
+            for name, expires_ms in (
+                ("replica", response.certificate_expires_ms),
+                ("CA", response.ca_expires_ms),
+            )
+            if expires_ms and (text := describe_expiry(expires_ms // 1000, now_s))
+        ]
+        if response.certificate_problem:
+            warnings.append(
+                f"still using the previous certificates: {response.certificate_problem}"
+            )
+        for warning in warnings:
+            replicas.setdefault(warning, []).append(response.replica_id)
+    return [f"{', '.join(names)}: {warning}" for warning, names in replicas.items()]
+
+
 def _print_status(statuses: Statuses, summary: Health) -> None:
     output.console().print(replicas_table(statuses))
     responses = _successful_responses(statuses)
@@ -350,6 +372,8 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
             warning = f"{response.replica_id} is not a member: the cluster does not recognize its data directory"
             note = f"if it lost its disk: raftalloc replica replace {response.replica_id}"
             output.print_line(warning, note=note, error=True)
+    for warning in certificate_warnings(responses, system_time_s()):
+        output.print_line(warning, error=True)
     if summary.violation:
         output.print_line(f"invariant violated: {summary.violation}", error=True)
     _print_digests(statuses)

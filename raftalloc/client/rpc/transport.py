@@ -19,12 +19,13 @@ from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.status import from_rpc_error, parse_trailers
 from raftalloc.errors import ConfigError, Unavailable
 from raftalloc.security.contexts import PemReloader
+from raftalloc.security.expiry import system_time_s
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 
     from raftalloc.errors import RaftallocError
-    from raftalloc.security.files import TlsFiles
+    from raftalloc.security.files import Pem, TlsFiles
 
 Response = TypeVar("Response", bound=Message)
 
@@ -71,6 +72,12 @@ _HOSTNAME_MISMATCH_MARKERS: tuple[str, ...] = (
     "hostname verification",
     "hostname mismatch",
     "peer name",
+)
+_HANDSHAKE_FAILURE_MARKERS: Final = (
+    "handshake",
+    "socket closed",
+    "connection reset",
+    "broken pipe",
 )
 _PEER_ADDRESS = re.compile(r"ipv[46]:(\S+:\d+): ")
 
@@ -251,16 +258,40 @@ class Untrusted(Unavailable):
     """The server is reachable, but a certificate was rejected or only one side uses TLS."""
 
 
+class ClientCredentials(PemReloader):
+    """A client's TLS files. A replacement that no replica would accept is not adopted."""
+
+    _is_loaded = False
+
+    def diagnose(self) -> str:
+        """Return the requirement that the certificate in use does not meet, or ""."""
+        return self._check(self.pem)
+
+    def _adopt(self, pem: Pem) -> None:
+        super()._adopt(pem)
+        if self._is_loaded and (problem := self._check(pem)):
+            raise ConfigError(f"{self.files.certificate}: {problem}")
+        self._is_loaded = True
+
+    def _check(self, pem: Pem) -> str:
+        # `cryptography` is slow to import, so only rotation and failed connections pay for it.
+        from raftalloc.security.requirements import check_client
+
+        return check_client(pem.certificate, self.files.certificate, system_time_s())
+
+
 class SecureChannels:
     """The current channel to an address, and those superseded by certificate rotation."""
 
     def __init__(
-        self, address: str, tls: TlsFiles | None, options: Sequence[tuple[str, Any]]
+        self, address: str, tls: TlsFiles | PemReloader | None, options: Sequence[tuple[str, Any]]
     ) -> None:
+        """Take the paths of a client's files, a replica's shared credentials, or None for plaintext."""
         self._address = address
-        self._tls = tls
+        self._tls = tls.files if isinstance(tls, PemReloader) else tls
         self._options = tuple(options)
-        self._files: PemReloader | None = None
+        self._files = tls if isinstance(tls, PemReloader) else None
+        self._pem: Pem | None = None
         self._channels: list[grpc.aio.Channel] = []
 
     def current(self) -> grpc.aio.Channel:
@@ -276,7 +307,10 @@ class SecureChannels:
 
         Calls in flight continue on the old channel until `close`.
         """
-        if self._files is None or not self._files.reload():
+        if self._files is None:
+            return False
+        self._files.reload(retry=True)
+        if self._files.pem == self._pem:
             return False
         self._channels.append(self._open())
         return True
@@ -287,14 +321,12 @@ class SecureChannels:
             return None
         match = _PEER_ADDRESS.search(details)
         peer_address = unquote(match[1]) if match else self._address
-        if peer_address == self._address:
-            reason = (
-                "the server certificate is not valid for this address; "
-                "on the server, run: raftalloc certs issue --force"
-            )
-        else:
-            host = self._address.rpartition(":")[0]
-            reason = f"the server certificate is not valid for {host}; use {peer_address}"
+        host = self._address.rpartition(":")[0].strip("[]")
+        alternative = "" if peer_address == self._address else f"use {peer_address}, or "
+        reason = (
+            f"the server certificate is not valid for {host}; "
+            f"{alternative}on the server, run: raftalloc certs issue --force --san {host}"
+        )
         return WrongName(f"{self._address}: {reason}")
 
     def diagnose_tls(self, details: str) -> str:
@@ -310,10 +342,17 @@ class SecureChannels:
         for marker, hint in _TLS_HINTS:
             if marker in lowered:
                 return hint.format(ca=self._tls.ca)
+        if (
+            isinstance(self._files, ClientCredentials)
+            and "failed to connect" in lowered
+            and any(marker in lowered for marker in _HANDSHAKE_FAILURE_MARKERS)
+            and (problem := self._files.diagnose())
+        ):
+            return f"the client certificate {self._tls.certificate} {problem}; reissue it"
         if "failed to connect" in lowered and "socket closed" in lowered:
             return (
                 f"the server closed the connection and probably rejected {self._tls.certificate} "
-                "(expired, or signed by another CA); run: raftalloc certs show"
+                "(signed by another CA, or without its intermediates); run: raftalloc certs show"
             )
         return ""
 
@@ -327,8 +366,8 @@ class SecureChannels:
         if self._tls is None:
             return grpc.aio.insecure_channel(self._address, options=self._options)
         if self._files is None:
-            self._files = PemReloader(self._tls)
-        pem = self._files.pem
+            self._files = ClientCredentials(self._tls)
+        pem = self._pem = self._files.pem
         try:
             credentials = grpc.ssl_channel_credentials(pem.ca, pem.key, pem.certificate)
         except ValueError as error:

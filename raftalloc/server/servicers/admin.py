@@ -19,6 +19,7 @@ from raftalloc.server.status import NO_OTHER_REPLICA
 if TYPE_CHECKING:
     from raftalloc.config import Config
     from raftalloc.ports import Clock, Consensus, EventReader
+    from raftalloc.security.inspection import ReplicaCredentials
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writer import Writer
@@ -40,6 +41,7 @@ class AdminServicer(ReplicasServicer):
         consensus: Consensus,
         leadership: Leadership,
         gossip: Gossip,
+        credentials: ReplicaCredentials | None,
         writer: Writer,
         clock: Clock,
         version: str,
@@ -50,6 +52,7 @@ class AdminServicer(ReplicasServicer):
         self._consensus = consensus
         self._leadership = leadership
         self._gossip = gossip
+        self._credentials = credentials
         self._writer = writer
         self._clock = clock
         self._version = version
@@ -98,6 +101,10 @@ class AdminServicer(ReplicasServicer):
             without_seat=not consensus.is_member,
             removed=consensus.is_removed,
         )
+        if (credentials := self._credentials) is not None:
+            response.certificate_expires_ms = credentials.expiry_s["replica"] * 1000
+            response.ca_expires_ms = credentials.expiry_s["ca"] * 1000
+            response.certificate_problem = credentials.problem
         if digest is not None:
             response.MergeFrom(digest)
             response.digest_index = digest.digest_index  # Merging skips a zero.

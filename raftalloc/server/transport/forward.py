@@ -13,7 +13,7 @@ from raftalloc.server.status import PassedOn, Status
 from raftalloc.tracing.switch import CONTEXT_KEYS
 
 if TYPE_CHECKING:
-    from raftalloc.security.files import TlsFiles
+    from raftalloc.security.contexts import PemReloader
     from raftalloc.server.rpc import Call, Rpc
 
 _OPTIONS: Final = (
@@ -32,8 +32,8 @@ _NEVER_SENT: Final = ("failed to connect", "connection refused")
 class Forwarder:
     """Forwards calls over lazily opened channels to the other replicas."""
 
-    def __init__(self, tls: TlsFiles | None = None) -> None:
-        """Use this replica's TLS files, or plaintext if `tls` is None."""
+    def __init__(self, tls: PemReloader | None = None) -> None:
+        """Use this replica's credentials, or plaintext if `tls` is None."""
         self._tls = tls
         self._channels: dict[str, SecureChannels] = {}
         self._calls: dict[tuple[str, str], grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = {}

@@ -18,7 +18,7 @@ from grpc_reflection.v1alpha import reflection
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import Unauthenticated
-from raftalloc.security.names import REPLICA, Identity, parse_identity
+from raftalloc.security.names import REPLICA, Identity, explain_missing_identity, parse_identity
 from raftalloc.server.rpc import PRINCIPAL_KEY, SERVICES, Call
 from raftalloc.server.status import error_to_status
 from raftalloc.server.transport import accept_pool
@@ -138,12 +138,10 @@ class GrpcServer:
         seconds = context.time_remaining()
         if self._tls_files is None:
             return Call(metadata=metadata, timeout_seconds=seconds)
-        identity = _identity(tuple(context.auth_context().get(_PEER_URI_KEY, ())))
+        uris = tuple(context.auth_context().get(_PEER_URI_KEY, ()))
+        identity = _identity(uris)
         if identity is None or identity.cluster_id != self._cluster_id:
-            subject = identity.uri if identity else "an unknown identity"
-            problem = (
-                f"the certificate is for {subject}; use one issued for cluster {self._cluster_id!r}"
-            )
+            problem = _explain_rejection(uris, self._cluster_id)
             await _abort(context, Call(), Unauthenticated(problem))
             raise AssertionError("abort must raise")
         principal = identity.name
@@ -242,6 +240,14 @@ def build_server_credentials(
 def _identity(names: tuple[bytes, ...]) -> Identity | None:
     """Parse the identity from a certificate's URI names."""
     return parse_identity(name.decode("ascii", "replace") for name in names)
+
+
+def _explain_rejection(names: tuple[bytes, ...], cluster_id: str) -> str:
+    """Say why a certificate with these URI names has no identity in this cluster."""
+    identity = _identity(names)
+    uris = [name.decode("ascii", "replace") for name in names]
+    problem = f"is for {identity.uri}" if identity else explain_missing_identity(uris)
+    return f"the certificate {problem}; use one issued for cluster {cluster_id!r}"
 
 
 def _set_trailing(context: _Context, call: Call) -> None:

@@ -23,7 +23,6 @@ from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import check_log
 from raftalloc.raft.wal.segments import Identity
-from raftalloc.security.contexts import TlsContexts
 from raftalloc.server.leadership import Leadership
 from raftalloc.server.wiring.bootstrap import initial_commands, initial_members
 from raftalloc.server.wiring.instrumented import (
@@ -69,6 +68,7 @@ if TYPE_CHECKING:
         Rng,
         Spawner,
     )
+    from raftalloc.security.inspection import ReplicaCredentials
     from raftalloc.security.keyring import Keyring
     from raftalloc.storage.directory import DataDirectory
     from raftalloc.telemetry.metrics import Metrics
@@ -122,6 +122,7 @@ class Components:
     digests: DivergenceDetector
     gossip: Gossip
     quarantine: Quarantine
+    credentials: ReplicaCredentials | None
     keyring: Keyring
 
 
@@ -137,6 +138,7 @@ class ComponentBuilder:
     exit_stack: AsyncExitStack
     version: str = "0"
     tracer: Tracer | None = None
+    credentials: ReplicaCredentials | None = None
 
     async def open(self, path: str) -> Components:
         """Start all components on a data directory. Raises ConfigError or DataDirectoryError."""
@@ -201,6 +203,7 @@ class ComponentBuilder:
             digests=gossip.digests,
             gossip=gossip,
             quarantine=quarantine,
+            credentials=self.credentials,
             keyring=directory.keyring,
         )
 
@@ -301,7 +304,7 @@ class ComponentBuilder:
                 may_apply=lambda index: engine.has_capacity and gossip.skips.may_apply(index),
             ),
             timing=self._timing(),
-            security=self._tls_contexts(),
+            security=self.credentials,
             initial_members=initial_members(self.config, lambda: b""),
             count=self.metrics.record_transport_failure,
             machine=snapshot_transfer,
@@ -406,13 +409,6 @@ class ComponentBuilder:
         )
         self.exit_stack.push_async_callback(estimates.close)
         return estimates
-
-    def _tls_contexts(self) -> TlsContexts | None:
-        """Return the TLS contexts for Raft, or None if TLS is off or the network is in-memory."""
-        files = self.config.tls_files(self.replica_id)
-        if files is None or isinstance(self.ports.net, LocalNetwork):
-            return None
-        return TlsContexts(files)
 
     def _peers(self) -> dict[str, tuple[str, int]]:
         """Map replica ids to Raft addresses. An embedded replica gets a placeholder."""

@@ -17,6 +17,7 @@ from raftalloc.core.query.pools import pools as pool_views
 from raftalloc.core.query.reservations import count_at_risk, count_unbooked
 from raftalloc.core.query.throttle import sample_providers
 from raftalloc.errors import RaftallocError, ReplicaFailed
+from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.auth import Roles
 from raftalloc.server.convert.placement import parse_default_policy
 from raftalloc.server.rpc import build_rpc_table
@@ -39,6 +40,7 @@ from raftalloc.server.transport.dispatch import Dispatcher
 from raftalloc.server.transport.forward import Forwarder
 from raftalloc.server.transport.interceptors import CallInterceptor
 from raftalloc.server.wiring.components import ComponentBuilder
+from raftalloc.server.wiring.credentials import load_credentials
 from raftalloc.server.wiring.settings import quota_defaults
 from raftalloc.server.wiring.traced import TracedForwarder, TracedInterceptor
 from raftalloc.telemetry.logs import get_logger
@@ -85,6 +87,7 @@ class RunningReplica:
         self.dispatcher = dispatcher
         self.metrics = metrics
         self.failure: BaseException | None = None
+        self.credentials = components.credentials
         self.gate = components.engine.gate
         self._engine = components.engine
         self._consensus = components.consensus
@@ -112,6 +115,8 @@ class RunningReplica:
             return self.unhealthy_reason()
         if self._consensus.is_removed:
             return f"{REMOVED}: stop it"
+        if self.credentials is not None and self.credentials.has_expired:
+            return self.credentials.expiry_warning()
         if not self._consensus.is_member:
             return (
                 "this replica has not joined the cluster; for a new cluster, start all replicas; "
@@ -170,6 +175,7 @@ class RunningReplica:
             reservations_at_risk=count_at_risk(state),
             reservations_unbooked=count_unbooked(state),
             pools=tuple(each for each in pool_views(state) if each.definition.version),
+            certificate_expiry=tuple(self.credentials.expiry_s.items()) if self.credentials else (),
             nodes_throttled=len(fleet.throttled),
             rate_limits=sample_providers(state),
             quotas_over=len(state.quotas.overruns),
@@ -244,6 +250,8 @@ async def open_replica(
         on_error=partial(metrics.guard.report, "tracing"),
     )
     replica: RunningReplica | None = None
+    is_in_memory = isinstance(ports.net, LocalNetwork)
+    credentials = None if is_in_memory else load_credentials(config, replica_id)
     async with AsyncExitStack() as exit_stack:
         components = await ComponentBuilder(
             config,
@@ -254,6 +262,7 @@ async def open_replica(
             exit_stack,
             installed_version(),
             tracer,
+            credentials=credentials,
         ).open(directory)
         dispatcher = _build_dispatcher(config, ports, components, metrics, exit_stack, tracer)
         replica = RunningReplica(replica_id, components, dispatcher, metrics, ports.clock)
@@ -278,7 +287,7 @@ def _build_dispatcher(
         calls_max=config.limits.concurrent_calls,
         call_seconds_max=config.timeouts.call_ms / 1000,
     )
-    tls = config.tls_files(components.leadership.replica_id)
+    tls = components.credentials
     forwarder = TracedForwarder(tracer, tls) if tracer else Forwarder(tls)
     exit_stack.push_async_callback(forwarder.close)
     quarantine, consensus = components.quarantine, components.consensus
@@ -337,6 +346,7 @@ def _build_servicers(
             consensus=components.consensus,
             leadership=components.leadership,
             gossip=components.gossip,
+            credentials=components.credentials,
             writer=writer,
             clock=ports.clock,
             version=installed_version(),

@@ -6,15 +6,16 @@ import json
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from cryptography import x509
 from typer.testing import CliRunner
 
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
-from raftalloc.errors import ConfigError
-from raftalloc.security.authority import DAY_SECONDS, CertificateAuthority
+from raftalloc.security.authority import CertificateAuthority
+from raftalloc.security.expiry import DAY_SECONDS
 from raftalloc.security.files import TlsFiles
-from raftalloc.security.inspection import check_replica_certificate
-from tests.certificates import now_s
+from tests.certificates import load_replica, now_s
+from tests.security.external_ca import Certificate, issue_ca
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -136,33 +137,77 @@ def test_without_the_cas_key_a_local_group_leaves_everything_as_it_is(tmp_path: 
     )
 
 
-def test_a_replica_refuses_files_that_no_other_would_take(tmp_path: Path):
-    now = now_s()
-    authority = CertificateAuthority(tmp_path, "g", now)
-    authority.ensure_valid(REPLICAS)
-    own = TlsFiles.of_client(tmp_path, "n1")
-    assert check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now) == ""
-    assert "expires in 5 days" in check_replica_certificate(
-        own, "g", "n1", REPLICAS["n1"], now + 360 * DAY_SECONDS
-    )
-    with pytest.raises(ConfigError, match="has expired"):
-        check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now + 366 * DAY_SECONDS)
-    with pytest.raises(ConfigError, match="issued to spiffe://raftalloc/g/replica/n1, expected"):
-        check_replica_certificate(own, "g", "n2", (), now)
-    with pytest.raises(ConfigError, match="issued to spiffe://raftalloc/g/client/local, expected"):
-        check_replica_certificate(TlsFiles.of_client(tmp_path), "g", "client", (), now)
-    with pytest.raises(ConfigError, match=r"not valid for 10\.0\.0\.9"):
-        check_replica_certificate(own, "g", "n1", ("10.0.0.9",), now)
-    authority.init(force=True)
-    authority.remove_old_cas()
-    with pytest.raises(ConfigError, match="not signed by a CA in"):
-        check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now)
-    mixed = TlsFiles(own.ca, own.certificate, str(tmp_path / "client-key.pem"))
-    with pytest.raises(ConfigError, match="provide a certificate and its matching"):
-        check_replica_certificate(mixed, "g", "n1", REPLICAS["n1"], now)
-    (tmp_path / "n1-key.pem").unlink()
-    with pytest.raises(ConfigError, match="no such file; create certificates with"):
-        check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now)
+def shown(file: str) -> Any:
+    return next(each for each in certs("show")["certificates"] if each["path"].endswith(file))
+
+
+def test_serial_numbers_are_shown_in_lowercase_hex(here: Path):
+    certs("init")
+    certs("issue")
+    number = x509.load_pem_x509_certificate((here / "certs/client.pem").read_bytes()).serial_number
+    assert shown("client.pem")["serial"] == f"{number:x}"
+    assert f"{number:x}" in CliRunner().invoke(app, ["certs", "show"]).output.split()
+
+
+def test_extra_names_are_added_and_survive_renewal(here: Path):
+    certs("init")
+    certs("issue")
+    extras = ("--san", "lb.example.com", "--san", "*.ra.example.com", "--san", "FD00:0::9")
+    assert whats(certs("issue", *extras, code=1)) == ["stale", "kept"]
+    certs("issue", "--force", *extras)
+    assert whats(certs("issue", *extras)) == ["kept", "kept"]
+    (here / "cluster.toml").write_text(TOML.replace("10.0.0.1", "10.0.0.2"))
+    certs("issue", "--force")
+    assert shown("n1.pem")["addresses"] == ["10.0.0.2", "10.0.1.1", "fd00::9"]
+    assert shown("n1.pem")["dns_names"] == ["n1", "lb.example.com", "*.ra.example.com"]
+    certs("issue", "--force", "--san", "other.example.com")
+    assert shown("n1.pem")["dns_names"] == ["n1", "other.example.com"]
+    assert "--replica" in certs("issue", "--client", "a", *extras, code=2)["error"]["message"]
+
+
+@pytest.mark.parametrize(
+    "host", ["", "lb:7001", "a b", "*", "*.com", "a..b", "ä.com", "10.0.0.256", "x" * 64, "a\n"]
+)
+def test_an_invalid_extra_name_is_refused(here: Path, host: str):
+    certs("init")
+    assert "not a DNS name" in certs("issue", "--san", host, code=2)["error"]["message"]
+
+
+def install_ca(here: Path, key_pem: bytes, *bundle: Certificate) -> None:
+    (here / "certs").mkdir(exist_ok=True)
+    (here / "certs/ca.pem").write_bytes(b"".join(each.pem for each in bundle))
+    (here / "certs/ca-key.pem").write_bytes(key_pem)
+
+
+@pytest.mark.parametrize("key", ["rsa", "p384", "ed25519"])
+def test_an_external_intermediate_issues_chains_that_need_only_the_root(here: Path, key: str):
+    root = issue_ca("root", key="rsa")
+    intermediate = issue_ca("intermediate", root, key=key)
+    install_ca(here, intermediate.key_pem(), root, intermediate)
+    assert whats(certs("issue")) == ["made", "made"]
+    (here / "certs/ca.pem").write_bytes(root.pem)
+    assert whats(certs("issue")) == ["kept", "kept"]
+    load_replica(TlsFiles.of_client(here / "certs", "n1"), "agents", host="10.0.0.1")
+
+
+def test_an_unusable_ca_is_refused_before_anything_is_written(here: Path):
+    root, expired, ed448 = issue_ca("root"), issue_ca("old", days=-1), issue_ca("e", key="ed448")
+    for key_pem, certificate, problem in (
+        (expired.key_pem(), root, "is not the key of a CA certificate"),
+        (root.key_pem(b"secret"), root, "is encrypted"),
+        (root.pem, root, "is not a PEM private key"),
+        (expired.key_pem(), expired, "the CA CN=old has expired"),
+        (ed448.key_pem(), ed448, "Ed448 keys are not supported"),
+    ):
+        install_ca(here, key_pem, certificate)
+        assert problem in certs("issue", code=2)["error"]["message"]
+        assert not (here / "certs/n1-key.pem").exists()
+
+
+def test_the_longest_cluster_id_gets_a_ca(here: Path):
+    (here / "cluster.toml").write_text(TOML.replace("agents", "a" * 64))
+    certs("init")
+    assert whats(certs("issue")) == ["made", "made"]
 
 
 @pytest.fixture
@@ -183,7 +228,7 @@ def test_the_group_that_runs_is_the_one_that_is_meant(running: LocalCluster):
     said = CliRunner().invoke(app, ["certs", "issue", "--force"]).output
     assert said.count("cluster local, valid until") == 2
     own = TlsFiles.of_client(running.config.tls.directory, "n1")
-    assert check_replica_certificate(own, "local", "n1", ("127.0.0.1",), now_s()) == ""
+    assert load_replica(own, "local").expiry_warning() == ""
 
 
 def test_certificates_of_another_group_do_not_replace_those_of_one_that_runs(

@@ -37,7 +37,7 @@ def test_a_certificate_for_another_address_ends_the_call_with_what_would_help(
                 ("localhost", f"not valid for localhost; use 127.0.0.1:{port}"),
                 (
                     "127.0.0.1",
-                    "not valid for this address; on the server, run: raftalloc certs issue --force",
+                    "not valid for 127.0.0.1; on the server, run: .* issue --force --san 127.0.0.1",
                 ),
             ):
                 async with Client(
