@@ -12,8 +12,9 @@ from raftalloc.errors import DataDirectoryError, InvalidRequest
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import LOCK, Journal
 from raftalloc.raft.wal.records import KIND_NAMES, Record
-from raftalloc.raft.wal.recovery import read_log
-from raftalloc.raft.wal.segments import SUFFIX, Identity
+from raftalloc.raft.wal.recovery import read_header, read_log
+from raftalloc.raft.wal.segments import SUFFIX, Identity, parse_sequence
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, MissingKey
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,7 +31,7 @@ class LogSummary:
     """Summary of a WAL.
 
     The log is empty if `last_index < first_index`. `unfinished_bytes` is the size of a torn final
-    write, which the next start discards.
+    write, which the next start discards. `key_id` is empty if the log is not encrypted.
     """
 
     directory: str
@@ -44,6 +45,7 @@ class LogSummary:
     vote: str | None
     commit_index: int
     unfinished_bytes: int
+    key_id: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,8 +89,21 @@ def check_unused(directory: str) -> None:
         os.close(descriptor)
 
 
+def select_log_key(directory: str, keyring: Keyring) -> Keyring:
+    """Return the key of the WAL's first segment, or no key. Raises `DataDirectoryError`."""
+    disk = SystemLogDisk()
+    first = next(filter(parse_sequence, disk.list(directory)), None)
+    try:
+        return keyring.select(read_header(disk, f"{directory}/{first}").key_id if first else "")
+    except MissingKey as error:
+        raise error.at(directory) from None
+
+
 def inspect_log(
-    directory: str, on_record: Callable[[RecordView], None] | None = None
+    directory: str,
+    on_record: Callable[[RecordView], None] | None = None,
+    *,
+    keyring: Keyring = NO_ENCRYPTION,
 ) -> LogSummary:
     """Read and verify the whole WAL, passing each record to `on_record`.
 
@@ -101,7 +116,8 @@ def inspect_log(
             for record in records:
                 on_record(_view_record(segment, offset, batch, record))
 
-    recovered = read_log(SystemLogDisk(), directory, None, visit)
+    keyring = select_log_key(directory, keyring)
+    recovered = read_log(SystemLogDisk(), directory, None, visit, keyring=keyring)
     if recovered is None:
         raise DataDirectoryError(f"{directory}: no Raft log found")
     contents, header = recovered.contents, recovered.segments[-1].header
@@ -117,6 +133,7 @@ def inspect_log(
         vote=contents.vote,
         commit_index=min(contents.commit, contents.next_index - 1),
         unfinished_bytes=recovered.torn_end - recovered.end,
+        key_id=header.key_id,
     )
 
 
@@ -136,7 +153,13 @@ def _view_record(segment: Segment, offset: int, batch: int, record: Record) -> R
 
 
 def skip_entry(
-    directory: str, index: int, *, at_ms: int, reason: str, token: Callable[[int], bytes]
+    directory: str,
+    index: int,
+    *,
+    at_ms: int,
+    reason: str,
+    token: Callable[[int], bytes],
+    keyring: Keyring = NO_ENCRYPTION,
 ) -> RecordView:
     """Append a skip record to the WAL in `directory` and return the skipped entry.
 
@@ -152,10 +175,12 @@ def skip_entry(
         if record.kind == "entry" and record.a == index:
             entries[index] = record
 
-    summary = inspect_log(directory, see)
+    summary = inspect_log(directory, see, keyring=keyring)
     _validate_skip(index, summary.first_index, summary.last_index, entries.get(index), reason)
     identity = Identity(summary.cluster_id, summary.replica_id)
-    journal = Journal(SystemLogDisk(), directory, identity, token=token)
+    journal = Journal(
+        SystemLogDisk(), directory, identity, token=token, keyring=keyring.select(summary.key_id)
+    )
     try:
         if index in journal.skips:
             raise InvalidRequest("index", f"entry {index} is already skipped", "start the replica")

@@ -68,6 +68,7 @@ class Replica(RaftNode):
             Identity(self.cluster_id, self.replica_id),
             token=self.rng.token,
             segment_bytes=self.timing.segment_bytes,
+            keyring=self.keyring,
         )
         transport = self._create_transport(nodes)
         transport.make_non_member = Peer

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from raftalloc.errors import ConfigError, DataDirectoryError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
 KEY_BYTES: Final = 32
 KEYS_MAX: Final = 64
@@ -37,6 +37,10 @@ _ENCODED_KEY: Final = re.compile(r"[A-Za-z0-9+/]{43}=")
 class MissingKey(DataDirectoryError):
     """The data was sealed with a key that the keyring does not hold."""
 
+    def at(self, path: object) -> MissingKey:
+        """Return the same error for a named file or directory."""
+        return MissingKey(f"{path}: {self}")
+
 
 class Tampered(DataDirectoryError):
     """The data failed authentication: it was altered, or moved from another place."""
@@ -45,10 +49,12 @@ class Tampered(DataDirectoryError):
 class Key:
     """One secret key. It prints as its id, which is derived from it and is safe to show."""
 
-    __slots__ = ("_blinding", "_prefix", "_sealing", "_secret", "id")
+    __slots__ = ("_blinding", "_prefix", "_sealing", "_secret", "_token", "id")
 
-    def __init__(self, secret: bytes) -> None:
+    def __init__(self, secret: bytes, token: Callable[[int], bytes] = os.urandom) -> None:
+        """Wrap a secret. `token` supplies the nonces; only the simulator replaces it."""
         assert len(secret) == KEY_BYTES
+        self._token = token
         self._secret = secret
         self._sealing = hmac.digest(secret, b"raftalloc seal", "sha256")
         self._blinding = hashlib.blake2s(
@@ -70,7 +76,7 @@ class Key:
         return base64.b64encode(self._secret).decode()
 
     def seal(self, plain: bytes, context: bytes) -> bytes:
-        header = self._prefix + os.urandom(_HEADER_BYTES - _ID_END)
+        header = self._prefix + self._token(_HEADER_BYTES - _ID_END)
         return header + self._cipher(header).encrypt(header[_SALT_END:], plain, context)
 
     def open(self, sealed: bytes, context: bytes) -> bytes:
@@ -124,6 +130,9 @@ class Keyring:
     def __repr__(self) -> str:
         return f"Keyring({', '.join(self._keys)})"
 
+    def __iter__(self) -> Iterator[Key]:
+        return iter(self._keys.values())
+
     @property
     def is_enabled(self) -> bool:
         """Whether encryption is on."""
@@ -169,7 +178,7 @@ class Keyring:
         if not self._keys:
             raise MissingKey(
                 f"encrypted with key {key_id}, but no key is configured; "
-                "set encryption.key_file, encryption.key_env or encryption.key_command"
+                "set encryption.key_file, key_env or key_command, or give a tool --key-file"
             )
         raise MissingKey(
             f"encrypted with key {key_id}, which is not among the configured keys "
@@ -178,6 +187,11 @@ class Keyring:
 
 
 NO_ENCRYPTION: Final = Keyring()
+
+
+def looks_like_key(text: str) -> bool:
+    """Return whether `text` starts with a key, and so must not be shown."""
+    return _ENCODED_KEY.match(text.strip()) is not None
 
 
 def sealing_key_id(data: bytes) -> str:

@@ -11,6 +11,7 @@ each. A directory that could be recreated later would rejoin as a voter without 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -21,6 +22,7 @@ from raftalloc.raft import membership
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from raftalloc.server.wiring.bootstrap import initial_members
 from raftalloc.service.fsm.indexing import build_index_keys
 from raftalloc.service.fsm.recovery import Manifest, hash_state
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
 
     from raftalloc.config import Config
     from raftalloc.raft.membership import Configuration
+    from raftalloc.storage.directory import DataDirectory
 
 FIRST_TERM: Final = 1
 """Term of the base entry of a restored log. The first election uses a higher term."""
@@ -50,6 +53,7 @@ class RestoreResult:
     blocks: int
     first_event: int
     directories: tuple[str, ...]
+    unencrypted_directories: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,29 +62,32 @@ class _VerifiedBackup:
     state: bytes
     blocks: int
     first_event: int
+    keyring: Keyring
 
 
 def restore(
     path: Path,
     config: Config,
     progress: Callable[[str], None] = lambda _what: None,
+    backup_keys: Keyring = NO_ENCRYPTION,
 ) -> RestoreResult:
-    """Create the data directory of every replica.
+    """Create the data directory of every replica, under that replica's active key.
 
-    Raises DataDirectoryError. A failure never leaves a partial directory under its final name.
+    The backup is opened with `backup_keys` or the key of any replica. Raises ConfigError or
+    DataDirectoryError. A failure never leaves a partial directory under its final name.
     """
     rng = SystemRng()
     members = initial_members(config, lambda: rng.token(membership.INCARNATION_BYTES))
     directories = [Path(config.data_directory(member.replica_id)) for member in members]
     for directory in directories:
         _require_empty(directory)
+    keyrings = [config.load_keyring(member.replica_id) for member in members]
     progress("checking the backup")
-    backup = _verify_backup(path)
-    for member, directory in zip(members, directories, strict=True):
+    backup = _verify_backup(path, Keyring(itertools.chain(backup_keys, *keyrings)))
+    for member, directory, keyring in zip(members, directories, keyrings, strict=True):
         progress(f"creating {directory}")
-        _create_directory(
-            path, backup, directory, Identity(config.cluster_id, member.replica_id), members
-        )
+        identity = Identity(config.cluster_id, member.replica_id)
+        _create_directory(path, backup, directory, identity, members=members, keyring=keyring)
     return RestoreResult(
         index=backup.head.index,
         cluster_id=config.cluster_id,
@@ -89,6 +96,11 @@ def restore(
         blocks=backup.blocks,
         first_event=backup.first_event,
         directories=tuple(str(each) for each in directories),
+        unencrypted_directories=tuple(
+            str(each)
+            for each, keyring in zip(directories, keyrings, strict=True)
+            if not keyring.is_enabled
+        ),
     )
 
 
@@ -107,12 +119,12 @@ def _staging_path(directory: Path) -> Path:
     return directory.with_name(directory.name + ".restoring")
 
 
-def _verify_backup(path: Path) -> _VerifiedBackup:
+def _verify_backup(path: Path, keyring: Keyring) -> _VerifiedBackup:
     """Verify the whole backup, keeping only the snapshot in memory."""
     head: BackupHeader | None = None
     parts: list[bytes] = []
     chain, count, first = b"", 0, 0
-    for kind, content in read_backup(path):
+    for kind, content in read_backup(path, keyring):
         if kind == "head":
             head = parse_header(content)
         elif kind == "state":
@@ -132,7 +144,7 @@ def _verify_backup(path: Path) -> _VerifiedBackup:
         raise DataDirectoryError(
             f"{path}: the snapshot index does not match the header; use another backup"
         )
-    return _VerifiedBackup(head, state, count, first)
+    return _VerifiedBackup(head, state, count, first, keyring)
 
 
 def _verify_chain(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
@@ -148,16 +160,22 @@ def _verify_chain(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
 
 
 def _create_directory(
-    path: Path, backup: _VerifiedBackup, directory: Path, identity: Identity, members: Configuration
+    path: Path,
+    backup: _VerifiedBackup,
+    directory: Path,
+    identity: Identity,
+    *,
+    members: Configuration,
+    keyring: Keyring,
 ) -> None:
     staging = _staging_path(directory)
     cluster_id, replica_id = identity.cluster_id, identity.replica_id
     opened = open_directory(
-        SystemDisk(), str(staging), cluster_id=cluster_id, replica_id=replica_id
+        SystemDisk(), str(staging), cluster_id=cluster_id, replica_id=replica_id, keyring=keyring
     )
     try:
-        asyncio.run(_fill_event_store(path, backup, opened.events_path, cluster_id))
-        _create_log(opened.raft_path, backup.head.index, identity, members)
+        asyncio.run(_fill_event_store(path, backup, opened))
+        _create_log(opened.raft_path, backup.head.index, identity, members, keyring)
     finally:
         opened.close()
     if directory.exists():
@@ -166,23 +184,26 @@ def _create_directory(
     sync_directory(str(directory.parent))
 
 
-def _create_log(path: str, index: int, identity: Identity, members: Configuration) -> None:
+def _create_log(
+    path: str, index: int, identity: Identity, members: Configuration, keyring: Keyring
+) -> None:
     """Create a Raft log that starts after the backup's index, with the given members."""
     local_member = membership.find_member(members, identity.replica_id)
     assert local_member is not None
-    journal = Journal(SystemLogDisk(), path, identity, token=SystemRng().token)
+    journal = Journal(SystemLogDisk(), path, identity, token=SystemRng().token, keyring=keyring)
     journal.ensure_incarnation(local_member.incarnation)
     journal.rebase(index + 1, FIRST_TERM, membership.encode(members))
     journal.setCurrentTerm(FIRST_TERM, None)
     journal.close()
 
 
-async def _fill_event_store(
-    path: Path, backup: _VerifiedBackup, events_path: str, cluster_id: str
-) -> None:
-    store = RocksStore(SystemDisk(), events_path)
+async def _fill_event_store(path: Path, backup: _VerifiedBackup, directory: DataDirectory) -> None:
+    cluster_id = directory.cluster_id
+    store = RocksStore(
+        SystemDisk(), directory.events_path, keyring=directory.keyring, cluster_id=cluster_id
+    )
     try:
-        for kind, content in read_backup(path):
+        for kind, content in read_backup(path, backup.keyring):
             if kind == "blocks":
                 await store.append_all(
                     [(index, data, _index_keys(data)) for index, data in content]

@@ -7,6 +7,9 @@ checksum are 4 bytes each, big-endian. Payloads are msgpack arrays, in this orde
     ["state", bytes]                   repeated
     ["blocks", [[index, block], ...]]  repeated
     ["end", {...}]                     block count and a digest of all preceding bytes
+
+An encrypted backup starts with `raftalloc-backup 2`. Each payload is sealed and bound to the digest
+of all preceding bytes, so frames cannot be dropped, reordered or taken from another backup.
 """
 
 from __future__ import annotations
@@ -22,6 +25,13 @@ import msgpack
 from google_crc32c import value
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.security.keyring import (
+    NO_ENCRYPTION,
+    OVERHEAD_BYTES,
+    Keyring,
+    MissingKey,
+    sealing_key_id,
+)
 from raftalloc.system import sync_directory, sync_file
 
 if TYPE_CHECKING:
@@ -30,6 +40,7 @@ if TYPE_CHECKING:
     from typing import BinaryIO
 
 MAGIC: Final = b"raftalloc-backup 1\n"
+ENCRYPTED_MAGIC: Final = b"raftalloc-backup 2\n"
 FORMAT: Final = 1
 TEMP_SUFFIX: Final = ".part"
 FRAME_BYTES_MAX: Final = 1 << 30
@@ -59,8 +70,9 @@ class BackupHeader:
 class BackupWriter:
     """Context manager that writes a backup atomically through a temporary file."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, keyring: Keyring = NO_ENCRYPTION) -> None:
         """Prepare to write `path`. Raises `DataDirectoryError` if it exists."""
+        self._keyring = keyring
         self._path = path
         self._temp_path = path.with_name(path.name + TEMP_SUFFIX)
         if path.exists():
@@ -78,7 +90,7 @@ class BackupWriter:
                 f"{self._temp_path} already exists: another backup is running or was interrupted; "
                 "remove the file if no backup is running"
             ) from error
-        self._write(MAGIC)
+        self._write(ENCRYPTED_MAGIC if self._keyring.is_enabled else MAGIC)
         return self
 
     def __exit__(
@@ -94,7 +106,7 @@ class BackupWriter:
             with file:
                 if kind is None:
                     trailer = {"blocks": self._block_count, "digest": self._hash.digest()}
-                    file.write(_encode_frame(["end", trailer]))
+                    file.write(self._encode_frame(["end", trailer]))
                     file.flush()
                     sync_file(file.fileno())
             if kind is None:
@@ -104,16 +116,20 @@ class BackupWriter:
 
     def write_header(self, header: BackupHeader) -> None:
         """Write the header, which must be the first frame."""
-        self._write(_encode_frame(["head", asdict(header)]))
+        self._write(self._encode_frame(["head", asdict(header)]))
 
     def write_state(self, chunk: bytes) -> None:
         """Append the next chunk of the serialized state."""
-        self._write(_encode_frame(["state", chunk]))
+        self._write(self._encode_frame(["state", chunk]))
 
     def write_blocks(self, blocks: Sequence[tuple[int, bytes]]) -> None:
         """Append (index, block) pairs, which must be in ascending order."""
         self._block_count += len(blocks)
-        self._write(_encode_frame(["blocks", list(blocks)]))
+        self._write(self._encode_frame(["blocks", list(blocks)]))
+
+    def _encode_frame(self, payload: list[object]) -> bytes:
+        data = self._keyring.seal(msgpack.packb(payload), _frame_context(self._hash))
+        return _FRAME_HEADER.pack(len(data), value(data)) + data
 
     def _write(self, data: bytes) -> None:
         assert self._file is not None
@@ -131,23 +147,20 @@ class BackupWriter:
         sync_directory(str(self._path.parent))
 
 
-def read_backup(path: Path) -> Iterator[tuple[str, Any]]:
+def read_backup(path: Path, keyring: Keyring = NO_ENCRYPTION) -> Iterator[tuple[str, Any]]:
     """Yield (kind, content) for each frame before the trailer, verifying checksums.
 
     The backup is only known to be complete once the iterator is exhausted. Raises
-    `DataDirectoryError` if the file is missing or corrupt.
+    `DataDirectoryError` if the file is missing or corrupt, or needs another key.
     """
     file_hash = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     try:
         with path.open("rb") as file:
-            magic = file.read(len(MAGIC))
-            if magic != MAGIC:
-                raise DataDirectoryError(
-                    f"{path} is not a raftalloc backup, or its format is unsupported"
-                )
-            file_hash.update(magic)
+            keyring = keyring.select(_read_key_id(path, file))
+            file.seek(0)
+            file_hash.update(file.read(len(MAGIC)))
             while True:
-                data, kind, content = _read_frame(path, file)
+                data, kind, content = _read_frame(path, file, keyring, _frame_context(file_hash))
                 if kind == "end":
                     _check_trailer(path, file, content, file_hash.digest())
                     return
@@ -155,6 +168,14 @@ def read_backup(path: Path) -> Iterator[tuple[str, Any]]:
                 yield kind, content
     except FileNotFoundError as error:
         raise DataDirectoryError(f"{path}: no such file") from error
+    except MissingKey as error:
+        raise error.at(path) from None
+
+
+def backup_key_id(path: Path) -> str:
+    """Return the id of a backup's key, or "" if it is not encrypted. Raises `DataDirectoryError`."""
+    with path.open("rb") as file:
+        return _read_key_id(path, file)
 
 
 def parse_header(content: Any) -> BackupHeader:
@@ -165,12 +186,25 @@ def parse_header(content: Any) -> BackupHeader:
         raise DataDirectoryError(f"invalid backup header ({error})") from error
 
 
-def _encode_frame(payload: list[object]) -> bytes:
-    data: bytes = msgpack.packb(payload)
-    return _FRAME_HEADER.pack(len(data), value(data)) + data
+def _frame_context(preceding: hashlib.blake2b) -> bytes:
+    return b"backup" + preceding.digest()
 
 
-def _read_frame(path: Path, file: BinaryIO) -> tuple[bytes, str, Any]:
+def _read_key_id(path: Path, file: BinaryIO) -> str:
+    magic = file.read(len(MAGIC))
+    if magic == MAGIC:
+        return ""
+    if magic != ENCRYPTED_MAGIC:
+        raise DataDirectoryError(f"{path} is not a raftalloc backup, or its format is unsupported")
+    key_id = sealing_key_id(file.read(_FRAME_HEADER.size + OVERHEAD_BYTES)[_FRAME_HEADER.size :])
+    if not key_id:
+        raise _corruption_error(path, len(magic), "the first frame is not encrypted")
+    return key_id
+
+
+def _read_frame(
+    path: Path, file: BinaryIO, keyring: Keyring, context: bytes
+) -> tuple[bytes, str, Any]:
     offset = file.tell()
     header = file.read(_FRAME_HEADER.size)
     if len(header) < _FRAME_HEADER.size:
@@ -180,8 +214,8 @@ def _read_frame(path: Path, file: BinaryIO) -> tuple[bytes, str, Any]:
     if len(data) != size or value(data) != crc:
         raise _corruption_error(path, offset, "checksum mismatch")
     try:
-        kind, content = msgpack.unpackb(data)
-    except (ValueError, TypeError) as error:
+        kind, content = msgpack.unpackb(keyring.open(data, context))
+    except (ValueError, TypeError, DataDirectoryError) as error:
         raise _corruption_error(path, offset, str(error)) from error
     return header + data, str(kind), content
 

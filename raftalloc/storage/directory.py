@@ -1,6 +1,6 @@
 """Create, validate and lock a replica's data directory.
 
-    identity.json   cluster ID, replica ID and format version; written once, before any data
+    identity.json   cluster ID, replica ID and format version, and the key ID if encrypted
     lock            exclusive lock containing the holder's PID
     raft/           the Raft log
     events/         the event store and snapshots
@@ -8,38 +8,63 @@
     diverged.json   present if the replica diverged from its peers; prevents startup
 
 A directory is rejected, unmodified, if it belongs to another cluster or replica, has a newer
-format, or holds unrelated files. It is also rejected if the Raft log is missing, because the
-replica would have forgotten its vote and the entries it acknowledged.
+format, needs a key that is not configured, or holds unrelated files. It is also rejected if the
+Raft log is missing, because the replica would have forgotten its vote and the entries it
+acknowledged.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, MissingKey
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftalloc.ports import Disk
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""Format 2 adds encryption. An unencrypted directory is still written in format 1."""
+_PLAIN_FORMAT: Final = 1
 IDENTITY: Final = "identity.json"
 LOCK: Final = "lock"
 DIVERGED: Final = "diverged.json"
 STOPPED: Final = "stopped.json"
 JOURNAL: Final = "raft"
 SUBDIRECTORIES: Final = (JOURNAL, "events")
+REKEY_PREFIX: Final = "rekey-"
+"""Starts the name of a subdirectory's copy, while the copy is written under a new key."""
 FREE_BYTES_MIN: Final = 4 << 20
 """Free space required for a new replica, whose Raft log starts at 1 MiB and doubles."""
 
 
 @dataclass(frozen=True, slots=True)
+class DirectoryIdentity:
+    """The content of `identity.json`. `key_id` is empty if the directory is not encrypted."""
+
+    cluster_id: str
+    replica_id: str
+    key_id: str = ""
+
+    def encode(self) -> bytes:
+        fields = {"format": FORMAT, **asdict(self)}
+        if not self.key_id:
+            fields["format"] = _PLAIN_FORMAT
+            del fields["key_id"]
+        return (json.dumps(fields, indent=2) + "\n").encode()
+
+
+@dataclass(frozen=True, slots=True)
 class DataDirectory:
-    """A locked data directory. `close` releases the lock."""
+    """A locked data directory. `close` releases the lock.
+
+    `found_key_id` is the key that it was under when opened. If that is not the active key, it must
+    be rewritten before its stores are opened.
+    """
 
     path: str
     cluster_id: str
@@ -48,14 +73,16 @@ class DataDirectory:
     events_path: str
     close: Callable[[], None]
     keyring: Keyring = NO_ENCRYPTION
+    found_key_id: str = ""
 
 
 def open_directory(
     disk: Disk, path: str, *, cluster_id: str, replica_id: str, keyring: Keyring = NO_ENCRYPTION
 ) -> DataDirectory:
     """Open and lock a data directory, creating it if needed. Raises `DataDirectoryError`."""
+    wanted = DirectoryIdentity(cluster_id, replica_id, keyring.active_id)
     try:
-        unlock = _lock_and_initialize(disk, path, cluster_id, replica_id)
+        unlock, found = _lock_and_initialize(disk, path, wanted, keyring)
     except OSError as error:
         raise DataDirectoryError(
             f"{path}: the data directory cannot be used ({error.strerror or error}); "
@@ -69,53 +96,74 @@ def open_directory(
         events_path=f"{path}/events",
         close=unlock,
         keyring=keyring,
+        found_key_id=found.key_id,
     )
 
 
 def _lock_and_initialize(
-    disk: Disk, path: str, cluster_id: str, replica_id: str
-) -> Callable[[], None]:
-    """Lock, validate and initialize the directory, and return the unlock function.
+    disk: Disk, path: str, wanted: DirectoryIdentity, keyring: Keyring
+) -> tuple[Callable[[], None], DirectoryIdentity]:
+    """Lock, validate and initialize the directory. Return the unlock function and its identity.
 
     The identity is written last, so its presence proves that initialization finished.
     """
-    _check_identity(disk, path, cluster_id, replica_id)
+    _check_identity(disk, path, wanted, keyring)
     disk.make_directory(path)
     unlock = disk.lock(f"{path}/{LOCK}")
     try:
         # Check again: another process may have initialized the directory before it was locked.
-        initialized = _check_identity(disk, path, cluster_id, replica_id)
+        found = _check_identity(disk, path, wanted, keyring)
         _check_not_diverged(disk, path)
-        if initialized and JOURNAL not in disk.list(path):
+        if found and JOURNAL not in disk.list(path):
             raise DataDirectoryError(
                 f"{path}: the Raft log ({JOURNAL}/) is missing, so this replica has lost its vote "
                 "and acknowledged entries; restore the log, or move the whole directory away "
                 "and rebuild the replica from its peers"
             )
-        if not initialized and not disk.has_free_space(path, FREE_BYTES_MIN):
+        if not found and not disk.has_free_space(path, FREE_BYTES_MIN):
             raise DataDirectoryError(
                 f"{path}: a new replica needs at least {FREE_BYTES_MIN >> 20} MiB of free disk space; "
                 "free some space, or use another directory"
             )
         for name in SUBDIRECTORIES:
             disk.make_directory(f"{path}/{name}")
-        if not initialized:
-            disk.write(f"{path}/{IDENTITY}", _encode_identity(cluster_id, replica_id))
+        if not found:
+            disk.write(f"{path}/{IDENTITY}", wanted.encode())
     except BaseException:
         unlock()
         raise
-    return unlock
+    return unlock, found or wanted
+
+
+def commit_active_key(disk: Disk, directory: DataDirectory) -> None:
+    """Record that the directory's data is under the active key. Raises `OSError`."""
+    path, keyring = directory.path, directory.keyring
+    disk.remove_tree(f"{path}/{STOPPED}.tmp")
+    if disk.read(f"{path}/{STOPPED}") is not None:
+        mark_stopped(disk, path, index=read_stopped_index(disk, path), reason="", keyring=keyring)
+    identity = DirectoryIdentity(directory.cluster_id, directory.replica_id, keyring.active_id)
+    disk.write(f"{path}/{IDENTITY}", identity.encode())
+
+
+def is_being_rewritten(disk: Disk, path: str) -> bool:
+    """Return whether a rewrite under a new key is in progress or was interrupted."""
+    names = (name for parent in SUBDIRECTORIES for name in disk.list(f"{path}/{parent}"))
+    return any(name.startswith(REKEY_PREFIX) for name in names)
 
 
 def mark_diverged(disk: Disk, path: str, *, index: int, reason: str) -> None:
     """Record a divergence, so that the directory cannot be opened again. Raises `OSError`."""
-    marker = {"format": FORMAT, "index": index, "reason": reason}
+    marker = {"format": _PLAIN_FORMAT, "index": index, "reason": reason}
     disk.write(f"{path}/{DIVERGED}", (json.dumps(marker, indent=2) + "\n").encode())
 
 
-def mark_stopped(disk: Disk, path: str, *, index: int, reason: str) -> None:
+def mark_stopped(
+    disk: Disk, path: str, *, index: int, reason: str, keyring: Keyring = NO_ENCRYPTION
+) -> None:
     """Record the log entry that the replica failed to apply. Raises `OSError`."""
-    marker = {"format": FORMAT, "index": index, "reason": reason}
+    if keyring.is_enabled:  # An exception's text can quote the entry.
+        reason = "see the replica's log"
+    marker = {"format": _PLAIN_FORMAT, "index": index, "reason": reason}
     disk.write(f"{path}/{STOPPED}", (json.dumps(marker, indent=2) + "\n").encode())
 
 
@@ -143,18 +191,47 @@ def _check_not_diverged(disk: Disk, path: str) -> None:
     )
 
 
-def _encode_identity(cluster_id: str, replica_id: str) -> bytes:
-    identity = {"format": FORMAT, "cluster_id": cluster_id, "replica_id": replica_id}
-    return (json.dumps(identity, indent=2) + "\n").encode()
+def read_identity(disk: Disk, path: str) -> DirectoryIdentity | None:
+    """Return the directory's identity, or None if it has none. Raises `DataDirectoryError`."""
+    content = disk.read(f"{path}/{IDENTITY}")
+    if content is None:
+        return None
+    try:
+        fields = json.loads(content)
+        found_format = int(fields["format"])
+        identity = DirectoryIdentity(
+            str(fields["cluster_id"]), str(fields["replica_id"]), str(fields.get("key_id", ""))
+        )
+    except (ValueError, KeyError, TypeError) as error:
+        raise DataDirectoryError(
+            f"{path}/{IDENTITY}: damaged ({error}); "
+            "copy it from another replica and set replica_id to this replica's ID"
+        ) from error
+    if found_format > FORMAT:
+        raise DataDirectoryError(
+            f"{path}: written in format {found_format}, but this build supports up to {FORMAT}; "
+            "use a newer raftalloc"
+        )
+    return identity
 
 
-def _check_identity(disk: Disk, path: str, cluster_id: str, replica_id: str) -> bool:
-    """Return True if the directory belongs to this replica, or False if it is uninitialized.
+def select_key(path: str, identity: DirectoryIdentity, keyring: Keyring) -> Keyring:
+    """Return the key that a directory is under, or no key. Raises `MissingKey`."""
+    try:
+        return keyring.select(identity.key_id)
+    except MissingKey as error:
+        raise error.at(path) from None
+
+
+def _check_identity(
+    disk: Disk, path: str, wanted: DirectoryIdentity, keyring: Keyring
+) -> DirectoryIdentity | None:
+    """Return the identity if this replica can open the directory, or None if it is uninitialized.
 
     Raises `DataDirectoryError` in all other cases. Does not modify the directory.
     """
-    content = disk.read(f"{path}/{IDENTITY}")
-    if content is None:
+    found = read_identity(disk, path)
+    if found is None:
         unrelated_files = [
             name
             for name in disk.list(path)
@@ -166,27 +243,14 @@ def _check_identity(disk: Disk, path: str, cluster_id: str, replica_id: str) -> 
                 f"{path}: contains other files ({unrelated_files[0]}) but no {IDENTITY}; "
                 "use an empty or new directory"
             )
-        return False
-    try:
-        identity = json.loads(content)
-        found_format = int(identity["format"])
-        found_cluster, found_replica = str(identity["cluster_id"]), str(identity["replica_id"])
-    except (ValueError, KeyError, TypeError) as error:
-        raise DataDirectoryError(
-            f"{path}/{IDENTITY}: damaged ({error}); "
-            "copy it from another replica and set replica_id to this replica's ID"
-        ) from error
-    if found_format > FORMAT:
-        raise DataDirectoryError(
-            f"{path}: written in format {found_format}, but this build supports up to {FORMAT}; "
-            "use a newer raftalloc"
-        )
-    if found_cluster != cluster_id:
-        raise DataDirectoryError(
-            f"{path}: belongs to cluster {found_cluster!r}, not {cluster_id!r}; use another directory"
-        )
-    if found_replica != replica_id:
-        raise DataDirectoryError(
-            f"{path}: belongs to replica {found_replica!r}, not {replica_id!r}; use another directory"
-        )
-    return True
+        return None
+    for kind, theirs, ours in (
+        ("cluster", found.cluster_id, wanted.cluster_id),
+        ("replica", found.replica_id, wanted.replica_id),
+    ):
+        if theirs != ours:
+            raise DataDirectoryError(
+                f"{path}: belongs to {kind} {theirs!r}, not {ours!r}; use another directory"
+            )
+    select_key(path, found, keyring)
+    return found

@@ -1,10 +1,11 @@
 """Run the event store in a child process, so that RocksDB cannot stall decisions.
 
-    python -m raftalloc.storage.process DIRECTORY
+    python -m raftalloc.storage.process DIRECTORY CLUSTER_ID
 
 The processes exchange msgpack frames over pipes, in order. A request is [id, method, arguments] and
 a response is [id, error, result], where error is None or [exception name, message]. The child first
-reports the result of opening the store as [0, error, None], and exits when its stdin closes.
+receives its keys (see `key_pipe`) and reports the result of opening the store as [0, error, None].
+It exits when its stdin closes.
 
 Appends are pipelined up to `PENDING_BYTES_MAX`. They are batched for `BATCH_DELAY_SECONDS`, because
 waking the child costs more than writing a block.
@@ -16,18 +17,22 @@ import asyncio
 import os
 import signal
 import sys
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgpack
 
 from raftalloc.errors import DataDirectoryError, RaftallocError, ReplicaFailed
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
+from raftalloc.storage.key_pipe import KeyedSpawner, receive_keyring
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.system import SystemClock, SystemDisk, read_frame, write_frame
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from raftalloc.ports import ChildProcess, Clock, Disk, Spawner
+
+Store = TypeVar("Store", bound=RocksStore)
 
 PENDING_BYTES_MAX: Final = 16 << 20
 """Unacknowledged bytes above which `append` applies backpressure."""
@@ -59,13 +64,20 @@ _METHODS: Final = (
 
 
 async def open_process_store(
-    spawn: Spawner, path: str, *, clock: Clock | None = None
+    spawn: Spawner,
+    path: str,
+    *,
+    clock: Clock | None = None,
+    keyring: Keyring = NO_ENCRYPTION,
+    cluster_id: str = "",
 ) -> ProcessStore:
     """Start the child and wait until it has opened the store at the absolute `path`.
 
     Raises `DataDirectoryError` if the store cannot be opened.
     """
-    child = await spawn.start_child("raftalloc.storage.process", [path])
+    child = await KeyedSpawner(spawn, keyring).start_child(
+        "raftalloc.storage.process", [path, cluster_id]
+    )
     try:
         _, error, _ = msgpack.unpackb(await child.receive())
     except EOFError as eof:
@@ -280,8 +292,8 @@ def _decode_error(error: Sequence[str]) -> Exception:
 class _ChildStore(RocksStore):
     """The child's store, extended with chunked snapshot transfers keyed by a parent-chosen ID."""
 
-    def __init__(self, disk: Disk, path: str) -> None:
-        super().__init__(disk, path)
+    def __init__(self, disk: Disk, path: str, keyring: Keyring, cluster_id: str) -> None:
+        super().__init__(disk, path, keyring=keyring, cluster_id=cluster_id)
         self._transfers: dict[int, bytearray] = {}
 
     async def write_chunk(self, transfer_id: int, chunk: bytes) -> None:
@@ -319,13 +331,16 @@ def main() -> None:
     # Redirect stdout, so that library output cannot corrupt the frame stream.
     response_fd = os.dup(sys.stdout.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-    asyncio.run(_serve(sys.argv[1], sys.stdin.fileno(), response_fd))
+    asyncio.run(_serve(sys.argv[1], sys.argv[2], sys.stdin.fileno(), response_fd))
 
 
-async def _serve(path: str, request_fd: int, response_fd: int) -> None:
+async def _serve(path: str, cluster_id: str, request_fd: int, response_fd: int) -> None:
     """Serve requests sequentially. Blocking is safe because the loop has no other tasks."""
+    keyring = receive_keyring(request_fd)
     try:
-        store = await _open_with_retry(path)
+        store = await open_when_unlocked(
+            lambda: _ChildStore(SystemDisk(), path, keyring, cluster_id)
+        )
     except DataDirectoryError as error:
         write_frame(response_fd, msgpack.packb((0, ("DataDirectoryError", str(error)), None)))
         return
@@ -339,12 +354,13 @@ async def _serve(path: str, request_fd: int, response_fd: int) -> None:
         await store.close()
 
 
-async def _open_with_retry(path: str) -> _ChildStore:
+async def open_when_unlocked(open_store: Callable[[], Store]) -> Store:
+    """Call `open_store`, retrying while an earlier store process is still exiting."""
     clock = SystemClock()
     deadline = clock.monotonic() + OPEN_SECONDS_MAX
     while True:
         try:
-            return _ChildStore(SystemDisk(), path)
+            return open_store()
         except DataDirectoryError as error:
             if "in use" not in str(error) or clock.monotonic() > deadline:
                 raise

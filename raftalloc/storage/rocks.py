@@ -5,6 +5,10 @@ Key layout, with log indexes as 8 bytes, big-endian:
     b + index                 the block's secondary keys, followed by the block
     k + key + 0x00 + index    secondary index entry, with an empty value
     n                         the caller's metadata record
+    e                         in an encrypted store, a sealed empty value that proves the key
+
+With encryption, a secondary key is replaced by its keyed hash, and each other value is sealed and
+bound to the cluster and its database key. RocksDB never sees a name, so none of its files holds one.
 
 A block and its keys are written atomically. RocksDB's WAL is synced after each megabyte; an
 unsynced tail lost in a power failure is replayed from the Raft log. Recovery truncates a torn tail
@@ -17,6 +21,7 @@ store in a child process (see `process`).
 from __future__ import annotations
 
 import struct
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from rocksdict import (
@@ -31,10 +36,11 @@ from rocksdict import (
 
 from raftalloc.errors import DataDirectoryError
 from raftalloc.ports import UNSYNCED_BYTES_MAX
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, sealing_key_id
 from raftalloc.storage.snapshots import SnapshotStore
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import AsyncIterator, Iterator, Sequence
 
     from rocksdict import RdictIter
 
@@ -43,21 +49,33 @@ if TYPE_CHECKING:
 READ_BYTES_MAX: Final = 4 << 20
 """Soft size limit for a page of blocks, which grows about tenfold when rendered as JSON."""
 PRUNE_BLOCKS_MAX: Final = 1000
+STORE_FILES: Final = ("db", "snapshots")
+_COPY_PAGE_BYTES: Final = 1 << 20
 _WRITE_BUFFER_BYTES: Final = 16 << 20
 _BACKGROUND_BYTES_PER_S: Final = 64 << 20
 """Combined flush and compaction rate limit. Too low to sustain 20 MB/s of appended blocks."""
 _BLOCK_PREFIX: Final = b"b"
 _SECONDARY_PREFIX: Final = b"k"
 _METADATA_KEY: Final = b"n"
+_KEY_CHECK_KEY: Final = b"e"
 _INDEX: Final = struct.Struct(">Q")
 _INDEX_MAX: Final = (1 << 64) - 1
 _KEYS_LENGTH: Final = struct.Struct(">I")
+_REBUILD: Final = "move this directory away and restart to rebuild it from the Raft log"
 
 
 class RocksStore:
     """An in-process `ports.EventStore`. Its methods block the event loop."""
 
-    def __init__(self, disk: Disk, path: str, *, read_only: bool = False) -> None:
+    def __init__(
+        self,
+        disk: Disk,
+        path: str,
+        *,
+        read_only: bool = False,
+        keyring: Keyring = NO_ENCRYPTION,
+        cluster_id: str = "",
+    ) -> None:
         """Open or create the store. Raises `DataDirectoryError` if it is locked or corrupt.
 
         With `read_only`, open a point-in-time view of an existing store without locking it.
@@ -67,13 +85,20 @@ class RocksStore:
             disk.make_directory(path)
         self._path = path
         self._read_only = read_only
+        self._keyring = keyring
+        self._context = f"events {cluster_id} ".encode()
         self._unsynced_bytes = 0
-        self._snapshots = SnapshotStore(disk, f"{path}/snapshots")
+        self._snapshots = SnapshotStore(disk, f"{path}/snapshots", keyring)
         try:
             self._db: Rdict | None = Rdict(f"{path}/db", options=_options(), access_type=access)
         except Exception as error:
             # rocksdict raises plain `Exception`, so only the message identifies the cause.
             raise DataDirectoryError(f"{path}: {_describe_open_error(error)}") from error
+        try:
+            self._check_key(self._db)
+        except BaseException:
+            self._db.close()
+            raise
 
     async def append(self, index: int, block: bytes, keys: Sequence[str]) -> None:
         await self.append_all([(index, block, keys)])
@@ -81,7 +106,7 @@ class RocksStore:
     async def append_all(self, blocks: Sequence[tuple[int, bytes, Sequence[str]]]) -> None:
         """Write several (index, block, keys) entries atomically."""
         batch = WriteBatch(raw_mode=True)
-        _put_all(batch, blocks)
+        self._put_all(batch, blocks)
         self._unsynced_bytes += batch.size_in_bytes()
         self._require_db().write(batch)
         if self._unsynced_bytes > UNSYNCED_BYTES_MAX:
@@ -95,7 +120,7 @@ class RocksStore:
         for key, value in _scan(
             self._require_db(), _BLOCK_PREFIX + _INDEX.pack(from_index), _BLOCK_PREFIX
         ):
-            blocks.append((_INDEX.unpack(key[1:])[0], _decode_value(value)[0]))
+            blocks.append((_INDEX.unpack(key[1:])[0], self._open_block(key, value)[0]))
             size += len(value)
             if len(blocks) >= limit or size >= READ_BYTES_MAX:
                 break
@@ -106,15 +131,18 @@ class RocksStore:
         if before_index <= 0:
             return []
         db = self._require_db()
-        prefix = _secondary_prefix(key)
+        prefix = self._secondary_prefix(key)
         blocks: list[tuple[int, bytes]] = []
         for db_key, _ in _scan_reverse(db, prefix + _INDEX.pack(before_index - 1), prefix):
-            value = db.get(_BLOCK_PREFIX + db_key[-_INDEX.size :])
-            if value is None:
+            block_key = _BLOCK_PREFIX + db_key[-_INDEX.size :]
+            value = db.get(block_key)
+            block, keys = (b"", []) if value is None else self._open_block(block_key, value)
+            # Index entries have no value to authenticate, so the block must confirm them.
+            if value is None or (self._keyring.is_enabled and key not in keys):
                 raise DataDirectoryError(
                     f"the event store is damaged: no block for the key {db_key!r}"
                 )
-            blocks.append((_INDEX.unpack(db_key[-_INDEX.size :])[0], _decode_value(value)[0]))
+            blocks.append((_INDEX.unpack(db_key[-_INDEX.size :])[0], block))
             if len(blocks) >= limit:
                 break
         return blocks
@@ -143,8 +171,8 @@ class RocksStore:
             encoded_index = db_key[1:]
             if _INDEX.unpack(encoded_index)[0] >= below_index or count == PRUNE_BLOCKS_MAX:
                 break
-            for key in _decode_value(value)[1]:
-                batch.delete(_secondary_prefix(key) + encoded_index)
+            for key in self._open_block(db_key, value)[1]:
+                batch.delete(self._secondary_prefix(key) + encoded_index)
             batch.delete(db_key)
             count += 1
         if count:
@@ -165,17 +193,38 @@ class RocksStore:
 
     async def note(self) -> bytes:
         """Return the metadata record, or empty bytes if it was never set."""
-        return self._require_db().get(_METADATA_KEY) or b""
+        value = self._require_db().get(_METADATA_KEY)
+        return b"" if value is None else self._open(_METADATA_KEY, value)
 
     async def set_note(
         self, note: bytes, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
         """Write the metadata record and older blocks atomically, then sync."""
         batch = WriteBatch(raw_mode=True)
-        _put_all(batch, blocks)
-        batch.put(_METADATA_KEY, note)
+        self._put_all(batch, blocks)
+        batch.put(_METADATA_KEY, self._seal(_METADATA_KEY, note))
         self._require_db().write(batch)
         await self.sync()
+
+    async def copy_to(self, target: RocksStore) -> AsyncIterator[int]:
+        """Copy everything into an empty store, yielding the index reached after each page.
+
+        Raises `DataDirectoryError` if this store is damaged, and `OSError` if a write fails.
+        """
+        page: list[tuple[int, bytes, Sequence[str]]] = []
+        size = 0
+        with _translate_write_errors():
+            for key, value in _scan(self._require_db(), _BLOCK_PREFIX, _BLOCK_PREFIX):
+                page.append((_INDEX.unpack(key[1:])[0], *self._open_block(key, value)))
+                size += len(value)
+                if size >= _COPY_PAGE_BYTES:
+                    await target.append_all(page)
+                    yield page[-1][0]
+                    page, size = [], 0
+            await target.set_note(await self.note(), page)
+            for index in reversed(self._snapshots.indices()):
+                if snapshot := self._snapshots.load_at(index):
+                    await target.save_snapshot(*snapshot)
 
     async def sync(self) -> None:
         """Make all appended blocks durable."""
@@ -193,6 +242,65 @@ class RocksStore:
         if self._db is None:
             raise DataDirectoryError(f"{self._path}: the event store is closed")
         return self._db
+
+    def _check_key(self, db: Rdict) -> None:
+        """Refuse a store that is not under the active key, and mark a new encrypted one."""
+        check = db.get(_KEY_CHECK_KEY)
+        if check is None and not self._keyring.is_enabled:
+            return
+        if check is None and next(_scan(db, b"", b""), None) is None:
+            if not self._read_only:
+                db.put(_KEY_CHECK_KEY, self._seal(_KEY_CHECK_KEY, b""))
+                db.flush_wal(sync=True)
+            return
+        found, active = sealing_key_id(check or b""), self._keyring.active_id
+        if check is None or found != active:
+            raise DataDirectoryError(
+                f"{self._path}: the event store's key is {found or 'none'}, not {active or 'none'}; "
+                + _REBUILD
+            )
+        self._open(_KEY_CHECK_KEY, check)
+
+    def _seal(self, db_key: bytes, value: bytes) -> bytes:
+        return self._keyring.seal(value, self._context + db_key)
+
+    def _open(self, db_key: bytes, value: bytes) -> bytes:
+        try:
+            return self._keyring.open(value, self._context + db_key)
+        except DataDirectoryError as error:
+            is_block = db_key.startswith(_BLOCK_PREFIX)
+            place = f"index {_INDEX.unpack(db_key[1:])[0]}" if is_block else "its metadata"
+            raise DataDirectoryError(
+                f"{self._path}: the event store is damaged at {place}: {error}; {_REBUILD}"
+            ) from error
+
+    def _open_block(self, db_key: bytes, value: bytes) -> tuple[bytes, list[str]]:
+        return _decode_value(self._open(db_key, value))
+
+    def _put_all(
+        self, batch: WriteBatch, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
+    ) -> None:
+        for index, block, keys in blocks:
+            encoded_index = _INDEX.pack(index)
+            db_key = _BLOCK_PREFIX + encoded_index
+            batch.put(db_key, self._seal(db_key, _encode_value(block, keys)))
+            for key in keys:
+                batch.put(self._secondary_prefix(key) + encoded_index, b"")
+
+    def _secondary_prefix(self, key: str) -> bytes:
+        """Encode a secondary key. The NUL terminator stops it from matching longer keys."""
+        assert "\0" not in key, f"index key {key!r} contains a zero byte"
+        return _SECONDARY_PREFIX + self._keyring.blind(key.encode()) + b"\0"
+
+
+@contextmanager
+def _translate_write_errors() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        if type(error) is Exception:  # rocksdict raises plain `Exception`.
+            raise OSError(str(error)) from error
+        raise
 
 
 def _options() -> Options:
@@ -217,28 +325,11 @@ def _describe_open_error(error: Exception) -> str:
         return f"the event store is in use by another process ({text})"
     if "no space left" in text.lower() or "read-only" in text.lower():
         return f"the event store cannot be written ({text}); check disk space and permissions"
-    return (
-        f"the event store cannot be opened ({text}); move this directory away and restart "
-        "to rebuild it from the Raft log"
-    )
+    return f"the event store cannot be opened ({text}); {_REBUILD}"
 
 
 def _checkpoint(db: Rdict, path: str) -> None:
     Checkpoint(db).create_checkpoint(path)
-
-
-def _put_all(batch: WriteBatch, blocks: Sequence[tuple[int, bytes, Sequence[str]]]) -> None:
-    for index, block, keys in blocks:
-        encoded_index = _INDEX.pack(index)
-        batch.put(_BLOCK_PREFIX + encoded_index, _encode_value(block, keys))
-        for key in keys:
-            batch.put(_secondary_prefix(key) + encoded_index, b"")
-
-
-def _secondary_prefix(key: str) -> bytes:
-    """Encode a secondary key. The NUL terminator stops it from matching longer keys."""
-    assert "\0" not in key, f"index key {key!r} contains a zero byte"
-    return _SECONDARY_PREFIX + key.encode() + b"\0"
 
 
 def _encode_value(block: bytes, keys: Sequence[str]) -> bytes:

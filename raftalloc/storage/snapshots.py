@@ -6,15 +6,23 @@
 
 The manifest holds the index, the format, the state's size and SHA-256, and the caller's own
 manifest. It is written last, so a partially written snapshot is never loaded.
+
+With encryption, the caller's manifest is sealed and bound to the index and size. The state is sealed
+in pieces, each bound to its position and to that sealed manifest. Sizes and digests describe the
+stored bytes, so accidental damage is still told apart from tampering.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
+import io
 import json
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
+
+from raftalloc.errors import DataDirectoryError
+from raftalloc.security.keyring import NO_ENCRYPTION, OVERHEAD_BYTES, Keyring, sealing_key_id
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,6 +34,7 @@ logger = logging.getLogger(__name__)
 FORMAT: Final = 1
 SNAPSHOTS_KEPT: Final = 2
 """The newest snapshot and one fallback."""
+_PIECE_BYTES: Final = 4 << 20
 _MANIFEST: Final = "MANIFEST"
 _STATE: Final = "state"
 _PREFIX: Final = "snap-"
@@ -34,7 +43,8 @@ _PREFIX: Final = "snap-"
 class SnapshotStore:
     """A directory of snapshots, created on the first save."""
 
-    def __init__(self, disk: Disk, path: str) -> None:
+    def __init__(self, disk: Disk, path: str, keyring: Keyring = NO_ENCRYPTION) -> None:
+        self._keyring = keyring
         self._disk = disk
         self._path = path
 
@@ -50,13 +60,17 @@ class SnapshotStore:
             self._disk.remove_tree(directory)
             self._disk.make_directory(directory)
             checkpoint(f"{directory}/db")
-            self._disk.write(f"{directory}/{_STATE}", state)
-            self._disk.write(f"{directory}/{_MANIFEST}", _encode_manifest(index, state, manifest))
+            stored, manifest = self._seal(index, state, manifest)
+            self._disk.write(f"{directory}/{_STATE}", stored)
+            self._disk.write(f"{directory}/{_MANIFEST}", _encode_manifest(index, stored, manifest))
         self._prune()
         return directory, len(state)
 
     def load(self) -> tuple[int, bytes, bytes] | None:
-        """Return (index, state, manifest) of the newest valid snapshot, or None."""
+        """Return (index, state, manifest) of the newest valid snapshot, or None.
+
+        Raises `DataDirectoryError` if its checksums are valid but it cannot be decrypted.
+        """
         for index in self._all_indices():
             snapshot = self._load(index)
             if snapshot is not None:
@@ -110,7 +124,36 @@ class SnapshotStore:
             return None
         if hashlib.sha256(state).hexdigest() != manifest["state_sha256"]:
             return None
-        return state, base64.b64decode(str(manifest["manifest"]))
+        try:
+            return self._open(index, state, base64.b64decode(str(manifest["manifest"])))
+        except DataDirectoryError as error:
+            raise DataDirectoryError(
+                f"{self._directory(index)}: the snapshot is refused: {error}; "
+                "if it is not this replica's own, move it away and restart"
+            ) from error
+
+    def _seal(self, index: int, state: bytes, manifest: bytes) -> tuple[bytes, bytes]:
+        if not self._keyring.is_enabled:
+            return state, manifest
+        starts = range(0, len(state), _PIECE_BYTES)
+        size = len(state) + len(starts) * OVERHEAD_BYTES
+        manifest = self._keyring.seal(manifest, _manifest_context(index, size))
+        stored = bytearray()
+        for start in starts:
+            piece = state[start : start + _PIECE_BYTES]
+            stored += self._keyring.seal(piece, _piece_context(len(stored), manifest))
+        return cast("bytes", stored), manifest  # Safe: the buffer is not modified again.
+
+    def _open(self, index: int, stored: bytes, manifest: bytes) -> tuple[bytes, bytes]:
+        if not self._keyring.is_enabled:
+            self._keyring.select(sealing_key_id(manifest))
+            return stored, manifest
+        opened = self._keyring.open(manifest, _manifest_context(index, len(stored)))
+        step, state = _PIECE_BYTES + OVERHEAD_BYTES, io.BytesIO()
+        for start in range(0, len(stored), step):
+            piece = stored[start : start + step]
+            state.write(self._keyring.open(piece, _piece_context(start, manifest)))
+        return state.getvalue(), opened
 
     def _prune(self) -> None:
         complete = self.indices()
@@ -118,6 +161,14 @@ class SnapshotStore:
         for index in self._all_indices():
             if index not in keep and index < complete[0]:
                 self._disk.remove_tree(self._directory(index))
+
+
+def _manifest_context(index: int, stored_bytes: int) -> bytes:
+    return b"snapshot %d %d" % (index, stored_bytes)
+
+
+def _piece_context(offset: int, sealed_manifest: bytes) -> bytes:
+    return b"snapshot piece %d " % offset + sealed_manifest
 
 
 def _encode_manifest(index: int, state: bytes, manifest: bytes) -> bytes:

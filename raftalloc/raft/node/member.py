@@ -26,6 +26,7 @@ from raftalloc.raft.config import DEFAULT_TIMING, check_addresses, check_timing
 from raftalloc.raft.node.driver import TICK_SECONDS, Driver
 from raftalloc.raft.node.interfaces import NodeHooks, NoSnapshotMachine
 from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Mapping
@@ -71,6 +72,7 @@ class RaftNode:
         security: TlsContexts | None = None,
         count: Callable[[str, str], None] = lambda kind, reason: None,  # noqa: ARG005
         initial_members: Configuration = (),
+        keyring: Keyring = NO_ENCRYPTION,
     ) -> None:
         """Validate the settings. Nothing is opened until `start`.
 
@@ -96,6 +98,7 @@ class RaftNode:
             security: TLS contexts for peer connections, or None for plaintext.
             count: Counts connection failures and dropped messages; see `TcpTransport`.
             initial_members: Bootstrap configuration. Defaults to `peers` as voters.
+            keyring: Encrypts the WAL and incoming snapshots on disk.
 
         Raises:
             ConfigError: The addresses or timeouts are invalid.
@@ -125,6 +128,7 @@ class RaftNode:
         self.cluster_id = cluster_id
         self.directory = directory
         self.log_disk = log_disk
+        self.keyring = keyring
         self._core: RaftCore | None = None
         self._failure: BaseException | None = None
         self._pending: dict[asyncio.Future[object], None] = {}  # in proposal order

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.errors import DataDirectoryError
@@ -24,6 +25,7 @@ from raftalloc.ports import RaftSnapshot
 from raftalloc.raft.protocol.handlers import Message
 from raftalloc.raft.protocol.snapshot_send import EncodedSnapshot, SnapshotSendMixin
 from raftalloc.raft.wal.recovery import REMEDY
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,8 +38,6 @@ DISK_RETRY_SECONDS: Final = 5.0
 """Time for which snapshots are ignored after a spool I/O error."""
 SPOOL_FILE: Final = "incoming.tmp"
 OUT_OF_ORDER_CHUNKS_MAX: Final = 8
-READ_BYTES: Final = 4 << 20
-"""Size of each read from the spool file, so that other disk work can run in between."""
 
 
 class SnapshotInstallMixin(SnapshotSendMixin):
@@ -161,7 +161,11 @@ class SnapshotInstallMixin(SnapshotSendMixin):
         self.discard_spool()
         owner = self._owner
         spool = SnapshotSpool(
-            owner.log_disk, owner.directory, message, on_written=self._on_spool_written
+            owner.log_disk,
+            owner.directory,
+            message,
+            on_written=self._on_spool_written,
+            keyring=owner.keyring,
         )
         self._spool = spool
         return spool
@@ -293,12 +297,17 @@ def remove_stale_spool(disk: LogDisk, directory: str) -> None:
         disk.remove(f"{directory}/{SPOOL_FILE}")
 
 
+def _spool_context(offset: int) -> bytes:
+    return b"spool %d" % offset
+
+
 class SnapshotSpool:
     """A temporary file that collects the chunks of one snapshot.
 
     Chunks are written in order, off the event loop, and acknowledged only once written. Memory use
     is therefore bounded by the leader's window plus a few out-of-order chunks. The file is never
-    synced, because a restart discards it. It is hashed again when read back.
+    synced, because a restart discards it. Each write is sealed separately, and the file is read
+    back and hashed again in the same pieces, so that other disk work can run in between.
     """
 
     def __init__(
@@ -308,6 +317,7 @@ class SnapshotSpool:
         message: dict[str, Any],
         *,
         on_written: Callable[[SnapshotSpool, OSError | None], None],
+        keyring: Keyring = NO_ENCRYPTION,
     ) -> None:
         """Take the metadata from the first chunk. `on_written` is called after each write."""
         self.index: int = message["index"]
@@ -322,6 +332,8 @@ class SnapshotSpool:
         self._hash = hashlib.blake2b(digest_size=len(self.digest) or 1)
         self._out_of_order: dict[int, bytes] = {}
         self._pending: list[bytes] = []
+        self._keyring = keyring
+        self._piece_ends = [0]
         self._disk = disk
         self._path = f"{directory}/{SPOOL_FILE}"
         self._file: LogFile | None = None
@@ -364,8 +376,11 @@ class SnapshotSpool:
         """Read the complete file; return None on a digest mismatch. Raises `OSError`."""
         pieces: list[bytes] = []
         hasher = hashlib.blake2b(digest_size=len(self.digest) or 1)
-        for offset in range(0, self.size, READ_BYTES):
-            piece = await self._read(offset)
+        for start, end in pairwise(self._piece_ends):
+            try:
+                piece = self._keyring.open(await self._read(start, end), _spool_context(start))
+            except DataDirectoryError:
+                return None
             hasher.update(piece)
             pieces.append(piece)
         return b"".join(pieces) if hasher.digest() == self.digest else None
@@ -389,13 +404,15 @@ class SnapshotSpool:
         if self._is_writing or not self._pending or self._is_discarded:
             return
         content, self._pending = b"".join(self._pending), []
-        at = self.written
+        at = self._piece_ends[-1]
         self._is_writing = True
 
         def work() -> None:
             if self._file is None:
                 self._file = self._disk.create(self._path, max(self.size, 1))
-            self._file.write_at(at, content)
+            stored = self._keyring.seal(content, _spool_context(at))
+            self._file.write_at(at, stored)
+            self._piece_ends.append(at + len(stored))
 
         def done(error: OSError | None) -> None:
             self._is_writing = False
@@ -408,13 +425,13 @@ class SnapshotSpool:
 
         self._disk.submit(work, done)
 
-    async def _read(self, offset: int) -> bytes:
+    async def _read(self, start: int, end: int) -> bytes:
         read: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         found: list[bytes] = []
 
         def work() -> None:
             assert self._file is not None, "the spool file must be written before it is read"
-            found.append(self._file.read(offset, min(READ_BYTES, self.size - offset)))
+            found.append(self._file.read(start, end - start))
 
         def done(error: OSError | None) -> None:
             if read.done():

@@ -21,6 +21,7 @@ from raftalloc.raft.wal.records import BASE, COMMIT, ENTRY, INCARNATION, PROMISE
 from raftalloc.raft.wal.recovery import check_directory, read_log
 from raftalloc.raft.wal.segments import SUFFIX, TEMP_SUFFIX, Identity
 from raftalloc.raft.wal.writer import SegmentWriter
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -50,10 +51,12 @@ def _translate_os_errors(directory: str) -> Iterator[None]:
         ) from error
 
 
-def check_log(disk: LogDisk, directory: str, identity: Identity) -> None:
-    """Verify ownership from the segment headers, read-only. Raises `DataDirectoryError`."""
+def check_log(
+    disk: LogDisk, directory: str, identity: Identity, keyring: Keyring = NO_ENCRYPTION
+) -> None:
+    """Verify owner and key from the segment headers, read-only. Raises `DataDirectoryError`."""
     with _translate_os_errors(directory):
-        check_directory(disk, directory, identity)
+        check_directory(disk, directory, identity, keyring)
 
 
 class Journal:
@@ -72,6 +75,7 @@ class Journal:
         *,
         token: Callable[[int], bytes],
         segment_bytes: int = SEGMENT_BYTES,
+        keyring: Keyring = NO_ENCRYPTION,
     ) -> None:
         """Recover the log in an existing directory and make its contents durable.
 
@@ -83,15 +87,15 @@ class Journal:
         self._disk = disk
         self._directory = directory
         self._writer = SegmentWriter(
-            disk, directory, identity, token=token, segment_bytes=segment_bytes
+            disk, directory, identity, token=token, segment_bytes=segment_bytes, keyring=keyring
         )
         self._state = LogState()
         # Check before locking: the directory may belong to another replica.
-        check_log(disk, directory, identity)
+        check_log(disk, directory, identity, keyring)
         with _translate_os_errors(directory):
             self._unlock = disk.lock(f"{directory}/{LOCK}")
             try:
-                self._recover(identity)
+                self._recover(identity, keyring)
             except BaseException:
                 self._writer.close()
                 self._unlock()
@@ -110,8 +114,8 @@ class Journal:
         self._writing_vote = self._durable_vote
         self._token = token
 
-    def _recover(self, identity: Identity) -> None:
-        recovered = read_log(self._disk, self._directory, identity)
+    def _recover(self, identity: Identity, keyring: Keyring) -> None:
+        recovered = read_log(self._disk, self._directory, identity, keyring=keyring)
         for name in self._disk.list(self._directory):
             if name.endswith(SUFFIX + TEMP_SUFFIX):
                 self._disk.remove(f"{self._directory}/{name}")

@@ -39,6 +39,7 @@ class LogState:
         base_term: Term of the entry at `base - 1`.
         base_members: Encoded configuration as of that entry, or empty if none was recorded.
         skips: The reason for each skipped entry, by index.
+        skipped_ms: The time of each skip, by index. It may outlive the skip.
     """
 
     entries: list[Entry] = field(default_factory=list)
@@ -50,6 +51,7 @@ class LogState:
     vote: str | None = None
     commit: int = 0
     skips: dict[int, str] = field(default_factory=dict)
+    skipped_ms: dict[int, int] = field(default_factory=dict, compare=False)
     incarnation: bytes = b""
     promise: bytes = b""
 
@@ -114,7 +116,7 @@ class LogState:
         elif kind == SKIP:
             if a >= self.next_index:
                 raise Impossible(f"cannot skip entry {a}: the log ends at {self.next_index - 1}")
-            self.skips[a] = payload.decode()
+            self.skips[a], self.skipped_ms[a] = payload.decode(), b
         elif kind == INCARNATION:
             self.incarnation = payload
         elif kind == PROMISE:

@@ -14,6 +14,7 @@ the record and is seeded per segment, so a record from another segment fails the
     INCARNATION                                            random id of the data directory
     PROMISE                                                bootstrap configuration
     SEAL         next segment number                       segment nonce
+    ENCRYPTED                                              the batch's records; see `encryption`
 
 A batch is a BATCH header, its records, zero padding to a multiple of 8 bytes, and the nonce again.
 A SEAL follows a segment's last batch. Each batch is synced before the next is written, so only the
@@ -37,6 +38,7 @@ SKIP: Final = 7
 INCARNATION: Final = 8
 PROMISE: Final = 9
 SEAL: Final = 10
+ENCRYPTED: Final = 11
 KIND_NAMES: Final = {
     BATCH: "batch",
     ENTRY: "entry",

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.raft.wal.encryption import open_batch, verify_header
 from raftalloc.raft.wal.log_state import Impossible, LogState
 from raftalloc.raft.wal.records import Damage, Record, decode_batch_header, decode_records
 from raftalloc.raft.wal.segments import (
@@ -24,6 +25,7 @@ from raftalloc.raft.wal.segments import (
     encode_seal,
     parse_sequence,
 )
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, MissingKey
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -71,10 +73,13 @@ class RecoveredLog:
     seal_offset: int
 
 
-def check_directory(disk: LogDisk, directory: str, identity: Identity | None) -> list[Segment]:
+def check_directory(
+    disk: LogDisk, directory: str, identity: Identity | None, keyring: Keyring = NO_ENCRYPTION
+) -> list[Segment]:
     """List the segments, verifying only their headers. Raises `DataDirectoryError`.
 
-    All segments must belong to `identity` or, if that is None, to the same replica.
+    All segments must belong to `identity` or, if that is None, to the same replica, and be
+    under the active key.
     """
     names = disk.list(directory)
     if PYSYNCOBJ_JOURNAL in names:
@@ -88,8 +93,9 @@ def check_directory(disk: LogDisk, directory: str, identity: Identity | None) ->
         if sequence is None:
             continue
         path = f"{directory}/{name}"
-        header = _read_header(disk, path)
+        header = read_header(disk, path)
         _check_identity(path, header, identity)
+        _check_key(path, header, keyring)
         identity = header.identity
         if header.sequence != sequence:
             raise _corruption_error(path, Damage(0, f"the file holds segment {header.sequence}"))
@@ -105,12 +111,14 @@ def read_log(
     directory: str,
     identity: Identity | None,
     visit: Callable[[Segment, int, int, list[Record]], None] | None = None,
+    *,
+    keyring: Keyring = NO_ENCRYPTION,
 ) -> RecoveredLog | None:
     """Read the whole log, or return None if it has no segments. Raises `DataDirectoryError`.
 
     `visit` is called with the segment, offset, number and records of each batch.
     """
-    segments = check_directory(disk, directory, identity)
+    segments = check_directory(disk, directory, identity, keyring)
     if not segments:
         return None
     first = segments[0].header
@@ -127,12 +135,12 @@ def read_log(
     )
     number, seal_offset = first.batch, 0
     for segment, next_segment in zip(segments, [*segments[1:], None], strict=True):
-        scan = _SegmentScanner(segment, contents, number, visit)
+        scan = _SegmentScanner(segment, contents, number, visit, keyring)
         try:
             data = _read_whole(disk, segment.path)
             scan.run(data, None if next_segment is None else next_segment.header.batch)
         except Damage as damage:
-            raise _corruption_error(segment.path, damage) from damage
+            raise scan.error(damage) from damage
         number = scan.number
         seal_offset = seal_offset if next_segment is None else scan.end
     if contents.start > contents.base:
@@ -162,7 +170,9 @@ class _SegmentScanner:
         contents: LogState,
         number: int,
         visit: Callable[[Segment, int, int, list[Record]], None] | None,
+        keyring: Keyring,
     ) -> None:
+        self._keyring = keyring
         self._segment = segment
         self._contents = contents
         self._visit = visit
@@ -196,6 +206,11 @@ class _SegmentScanner:
         if last_of_segment is not None and self.number != last_of_segment:
             raise Damage(self.end, f"batches {self.number + 1}..{last_of_segment} are missing")
 
+    def error(self, damage: Damage) -> DataDirectoryError:
+        """Describe damage at the current position, with the index that cannot be reached."""
+        problem = f"{damage.problem}; the log is unreadable from index {self._contents.next_index}"
+        return _corruption_error(self._segment.path, Damage(damage.offset, problem))
+
     def _check_not_sealed(self, data: bytes) -> None:
         """Raise `Damage` if the last segment is sealed, which means its successor is lost."""
         header = self._segment.header
@@ -211,16 +226,18 @@ class _SegmentScanner:
         if number != self.number + 1:
             raise Damage(offset, f"batch {number} follows batch {self.number}")
         try:
+            records = open_batch(records, header, number, self._keyring)
             self._contents.apply_records(records)
-        except Impossible as error:
+        except (Impossible, DataDirectoryError) as error:
             # The checksums are valid, so this is not a torn write and must not be discarded.
-            raise _corruption_error(self._segment.path, Damage(offset, str(error))) from error
+            raise self.error(Damage(offset, str(error))) from error
         if self._visit is not None:
             self._visit(self._segment, offset, number, records)
         self.number, self.last_batch_offset, self.end = number, offset, offset + length
 
 
-def _read_header(disk: LogDisk, path: str) -> Header:
+def read_header(disk: LogDisk, path: str) -> Header:
+    """Read a segment's header without authenticating it. Raises `DataDirectoryError`."""
     file = disk.open(path, writable=False)
     try:
         return decode_header(file.read(0, HEADER_BYTES))
@@ -250,6 +267,15 @@ def _check_identity(path: str, header: Header, identity: Identity | None) -> Non
         f"{path}: belongs to replica {header.replica_id!r} of cluster {header.cluster_id!r}, not to "
         f"{identity.replica_id!r} of {identity.cluster_id!r}; nothing was changed; use another directory"
     )
+
+
+def _check_key(path: str, header: Header, keyring: Keyring) -> None:
+    try:
+        verify_header(header, keyring)
+    except MissingKey as error:
+        raise error.at(path) from None
+    except Damage as damage:
+        raise _corruption_error(path, damage) from damage
 
 
 def _corruption_error(path: str, damage: Damage) -> DataDirectoryError:

@@ -29,7 +29,8 @@ from raftalloc.raft.wal.records import (
     encode_record,
 )
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""Format 2 adds encryption. An unencrypted segment is still written in format 1."""
 MAGIC: Final = b"raftalog"
 SUFFIX: Final = ".wal"
 TEMP_SUFFIX: Final = ".tmp"
@@ -65,6 +66,7 @@ class Header:
         sequence: Segment number, consecutive from 1.
         batch: Number of the last batch before this segment.
         nonce: Random bytes that delimit batches and seed their checksums.
+        key_id, tag: Present only in an encrypted segment; see `encryption`.
     """
 
     cluster_id: str
@@ -81,6 +83,8 @@ class Header:
     base_members: bytes = b""
     incarnation: bytes = b""
     promise: bytes = b""
+    key_id: str = ""
+    tag: bytes = b""
 
     @property
     def identity(self) -> Identity:
@@ -112,8 +116,11 @@ def make_nonce(token: bytes) -> bytes:
 
 def encode_header(header: Header) -> bytes:
     """Encode a header, padded to `HEADER_BYTES`."""
-    body: bytes = msgpack.packb(asdict(header))
-    prefix = _PREFIX.pack(MAGIC, FORMAT, len(body))
+    fields = asdict(header)
+    if not header.key_id:
+        del fields["key_id"], fields["tag"]
+    body: bytes = msgpack.packb(fields)
+    prefix = _PREFIX.pack(MAGIC, FORMAT if header.key_id else 1, len(body))
     data = prefix + _CRC.pack(value(prefix)) + body + _CRC.pack(value(body))
     assert len(data) <= HEADER_BYTES, "the segment header is too large"
     return data.ljust(HEADER_BYTES, b"\0")

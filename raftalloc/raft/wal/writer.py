@@ -14,7 +14,8 @@ import posixpath
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.raft.wal.records import NONCE_BYTES, Record, batch_bytes, encode_batch
+from raftalloc.raft.wal.encryption import OutgoingBatch, sign_header
+from raftalloc.raft.wal.records import NONCE_BYTES, Record, encode_batch
 from raftalloc.raft.wal.recovery import Segment
 from raftalloc.raft.wal.segments import (
     HEADER_BYTES,
@@ -27,6 +28,7 @@ from raftalloc.raft.wal.segments import (
     make_nonce,
     segment_name,
 )
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -92,7 +94,9 @@ class SegmentWriter:
         *,
         token: Callable[[int], bytes],
         segment_bytes: int,
+        keyring: Keyring = NO_ENCRYPTION,
     ) -> None:
+        self._keyring = keyring
         self._disk = disk
         self._directory = directory
         self._identity = identity
@@ -138,7 +142,8 @@ class SegmentWriter:
 
     def plan(self, records: list[Record], state_after: LogState) -> BatchWrite:
         """Encode and position the next batch. `state_after` must already include `records`."""
-        length = batch_bytes(records)
+        outgoing = OutgoingBatch(records, self._keyring)
+        length = outgoing.length
         new_segment: Segment | None = None
         seal, seal_offset = b"", self._offset
         if self._offset + length + SEAL_BYTES > self._size:
@@ -148,8 +153,9 @@ class SegmentWriter:
         self.batch += 1
         if header is not self._seed_header:
             self._seed_header, self._seed = header, header.seed
+        stored = outgoing.stored_records(header, self.batch)
         content = encode_batch(
-            self.batch, records, seed=self._seed, nonce=header.nonce, length=length
+            self.batch, stored, seed=self._seed, nonce=header.nonce, length=length
         )
         assert len(content) == length
         write = BatchWrite(self, self._offset, content, new_segment, self._size, seal, seal_offset)
@@ -225,6 +231,7 @@ class SegmentWriter:
             promise=state.promise,
             nonce=make_nonce(self._token(NONCE_BYTES)),
         )
+        header = sign_header(header, self._keyring)
         segment = Segment(posixpath.join(self._directory, segment_name(sequence)), header)
         self.segments.append(segment)
         wanted = max(FIRST_SEGMENT_BYTES, 2 * self._size)

@@ -9,8 +9,10 @@ from raftalloc.api.v1 import admin_pb2, events_pb2
 from raftalloc.core.codec import entries
 from raftalloc.core.state.root import State
 from raftalloc.errors import Compacted, InvalidRequest
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from raftalloc.service.fsm.retention import first_index_since
 from raftalloc.service.reads.rewind import MissingBlocks, StateCursor
+from raftalloc.storage.directory import DirectoryIdentity, read_identity, select_key
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.snapshots import SnapshotStore
 from raftalloc.system import SystemDisk
@@ -48,7 +50,7 @@ class LogSource(Protocol):
 class DirectorySource:
     """Reads a replica's data directory, preferably that of a stopped replica or a copy."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, keyring: Keyring = NO_ENCRYPTION) -> None:
         """Open the event store. Raise InvalidRequest if absent, DataDirectoryError if corrupt."""
         disk = SystemDisk()
         events = f"{path}/events"
@@ -56,8 +58,12 @@ class DirectorySource:
             raise InvalidRequest(
                 "directory", f"{path} contains no event store", "use a replica's data directory"
             )
-        self._snapshots = SnapshotStore(disk, f"{events}/snapshots")
-        self._store = RocksStore(disk, events, read_only=True)
+        identity = read_identity(disk, path) or DirectoryIdentity("", "")
+        keyring = select_key(path, identity, keyring)
+        self._snapshots = SnapshotStore(disk, f"{events}/snapshots", keyring)
+        self._store = RocksStore(
+            disk, events, read_only=True, keyring=keyring, cluster_id=identity.cluster_id
+        )
 
     async def end_ms(self) -> int:
         """Return the last entry's time, which serves as "now" for relative times."""

@@ -32,6 +32,7 @@ from raftalloc.server.wiring.instrumented import (
 )
 from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.quarantine import Quarantine
+from raftalloc.server.wiring.rekey import rekey
 from raftalloc.server.wiring.traced import TracedEngine, TracedProposer
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine, EntryFailed
@@ -48,6 +49,7 @@ from raftalloc.service.reads.history import HistoryQueries
 from raftalloc.service.reads.past_states import PastStates
 from raftalloc.service.watch.streams import WatchHub
 from raftalloc.storage.directory import mark_stopped, open_directory, read_stopped_index
+from raftalloc.storage.key_pipe import KeyedSpawner
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.system import SystemClock, SystemDisk, SystemNet, SystemRng, SystemSpawn
@@ -150,11 +152,13 @@ class ComponentBuilder:
             keyring=self.config.load_keyring(self.replica_id),
         )
         self.exit_stack.callback(directory.close)
+        await rekey(directory, self.ports, self.config.raft.segment_bytes)
         # Check the Raft log first, because opening the event store modifies its files.
         check_log(
             self.ports.log_disk,
             directory.raft_path,
             Identity(self.config.cluster_id, self.replica_id),
+            directory.keyring,
         )
         store = await self._open_store(directory)
         retention = self._build_retention(store)
@@ -210,10 +214,13 @@ class ComponentBuilder:
     async def _open_store(self, directory: DataDirectory) -> PrunableStore:
         """Open the event store in a subprocess or inline, as configured."""
         inner: PrunableStore
+        path, keyring, cluster_id = directory.events_path, directory.keyring, directory.cluster_id
         if self.config.storage.event_store == "process":
-            inner = await open_process_store(self.ports.spawn, directory.events_path)
+            inner = await open_process_store(
+                self.ports.spawn, path, keyring=keyring, cluster_id=cluster_id
+            )
         else:
-            inner = RocksStore(self.ports.disk, directory.events_path)
+            inner = RocksStore(self.ports.disk, path, keyring=keyring, cluster_id=cluster_id)
         store = InstrumentedStore(inner, self.ports.clock, self.metrics)
         self.exit_stack.push_async_callback(store.close)
         return store
@@ -255,7 +262,13 @@ class ComponentBuilder:
                     replicas=names,
                 )
             with suppress(OSError, RaftallocError):
-                mark_stopped(self.ports.disk, directory.path, index=error.index, reason=str(error))
+                mark_stopped(
+                    self.ports.disk,
+                    directory.path,
+                    index=error.index,
+                    reason=str(error),
+                    keyring=directory.keyring,
+                )
         self.on_fatal(error)
 
     def _build_gossip(
@@ -308,6 +321,7 @@ class ComponentBuilder:
             initial_members=initial_members(self.config, lambda: b""),
             count=self.metrics.record_transport_failure,
             machine=snapshot_transfer,
+            keyring=directory.keyring,
         )
         consensus.metrics = self.metrics
         gossip.skips.attach(consensus)
@@ -388,7 +402,7 @@ class ComponentBuilder:
         past_states = PastStates(
             engine=engine,
             store=engine.history,
-            spawn=self.ports.spawn,
+            spawn=KeyedSpawner(self.ports.spawn, directory.keyring),
             clock=self.ports.clock,
             cluster_clock=cluster_clock,
             program=(

@@ -29,6 +29,7 @@ from raftalloc.server.worker_errors import serialize_error
 from raftalloc.service.reads.forecast import forecast
 from raftalloc.service.reads.past_states import REPLY_OK
 from raftalloc.service.reads.rewind import MissingBlocks, SnapshotDirectory, StateCursor
+from raftalloc.storage.key_pipe import receive_keyring
 from raftalloc.storage.snapshots import SnapshotStore
 from raftalloc.system import SystemDisk, read_frame, write_frame
 
@@ -118,8 +119,9 @@ def main() -> None:
 
 async def _serve(path: str, policy: str, request_fd: int, response_fd: int) -> None:
     """Serve requests sequentially. Blocking is safe because nothing else uses this loop."""
+    keyring = receive_keyring(request_fd)
     worker = QueryWorker(
-        SnapshotStore(SystemDisk(), f"{path}/snapshots"),
+        SnapshotStore(SystemDisk(), f"{path}/snapshots", keyring),
         default_policy=parse_default_policy(policy),
     )
     try:
