@@ -119,7 +119,7 @@ def _resolve_encryption(source: Source, encryption: Encryption) -> Encryption:
         return encryption
     is_overridden = env_var_name("encryption", "key_file") in source.environment
     base = Path.cwd() if is_overridden else source.directory("encryption", "key_file")
-    return replace(encryption, key_file=str(base / encryption.key_file))
+    return replace(encryption, key_file=os.path.join(base, encryption.key_file))
 
 
 def _build_section(name: str, table: Mapping[str, Any]) -> Any:

@@ -7,8 +7,9 @@ the name gives another unit.
 
 from __future__ import annotations
 
+import os
 import re
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -174,13 +175,26 @@ class Http:
     beyond_loopback: str = option("refuse", choices=("refuse", "allow"))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class Encryption:
-    """The source of the keys for encryption at rest, if any. `{name}` is a replica id."""
+    """The source of the keys for encryption at rest. No repr: a command may hold a credential."""
 
     key_file: str = option("")
     key_env: str = option("")
     key_command: str = option("")
+
+    @classmethod
+    def from_environment(cls) -> Self:
+        """Return the source that the `RAFTALLOC_ENCRYPTION_*` variables name."""
+        names = (f"RAFTALLOC_ENCRYPTION_{each.name.upper()}" for each in fields(cls))
+        return cls(*(os.environ.get(name, "") for name in names))
+
+    def load(self) -> Keyring:
+        """Fetch the keys, or return `NO_ENCRYPTION` without a source. Raises ConfigError."""
+        # Deferred: clients read a configuration too, and cryptography is slow to import.
+        from raftalloc.security.key_sources import load_keys
+
+        return load_keys(self.key_file, self.key_env, self.key_command)
 
 
 SECTIONS: Final[Mapping[str, type]] = {
@@ -289,17 +303,8 @@ class Config:
 
     def load_keyring(self, replica_id: str) -> Keyring:
         """Fetch a replica's encryption keys, which may run a command. Raises ConfigError."""
-        # Imported here, because clients read a configuration too and cryptography loads slowly.
-        from raftalloc.security import key_sources, keyring
-
-        for source, load in (
-            (self.encryption.key_file, key_sources.read_key_file),
-            (self.encryption.key_env, key_sources.read_key_variable),
-            (self.encryption.key_command, key_sources.run_key_command),
-        ):
-            if source:
-                return load(source.replace("{name}", replica_id))
-        return keyring.NO_ENCRYPTION
+        sources = (source.replace("{name}", replica_id) for source in astuple(self.encryption))
+        return Encryption(*sources).load()
 
     def tls_addresses(self) -> dict[str, tuple[str, ...]]:
         """Map each replica id to the IP addresses that its certificate must cover."""

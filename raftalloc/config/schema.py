@@ -71,7 +71,10 @@ def _text(value: object) -> str:
 
 
 def _optional_text(value: object) -> str:
-    return "" if value == "" else _text(value)
+    """Accept any string. The error does not quote the value, which may be a misplaced secret."""
+    if not isinstance(value, str) or "\0" in value:
+        raise _Invalid("is not a valid string", "use text, in quotes")
+    return value
 
 
 def _choice(choices: tuple[str, ...], value: object) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
+from fnmatch import fnmatchcase
 from functools import reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -56,10 +57,17 @@ class Source:
             if variable in known:
                 section, option = known[variable]
                 values = _merge(values, {section: {option: self.environment[variable]}})
-            elif variable.startswith(prefixes):
+            elif variable.startswith(prefixes) and not self._holds_keys(variable):
                 remedy = suggest(variable, known)
                 raise ConfigError(f"environment: {variable}: unknown variable; {remedy}")
         return values
+
+    def _holds_keys(self, variable: str) -> bool:
+        """Return whether `encryption.key_env` names the variable, for any replica."""
+        section = self.document.values.get("encryption")
+        name = section.get("key_env", "") if isinstance(section, dict) else ""
+        name = self.environment.get(env_var_name("encryption", "key_env"), name)
+        return fnmatchcase(variable, str(name).replace("{name}", "*"))
 
     def directory(self, section: str, option: str) -> Path:
         """Return the base of a relative path: the directory of the file that sets the option."""

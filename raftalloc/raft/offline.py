@@ -89,7 +89,7 @@ def check_unused(directory: str) -> None:
         os.close(descriptor)
 
 
-def select_log_key(directory: str, keyring: Keyring) -> Keyring:
+def _select_log_key(directory: str, keyring: Keyring) -> Keyring:
     """Return the key of the WAL's first segment, or no key. Raises `DataDirectoryError`."""
     disk = SystemLogDisk()
     first = next(filter(parse_sequence, disk.list(directory)), None)
@@ -116,7 +116,7 @@ def inspect_log(
             for record in records:
                 on_record(_view_record(segment, offset, batch, record))
 
-    keyring = select_log_key(directory, keyring)
+    keyring = _select_log_key(directory, keyring)
     recovered = read_log(SystemLogDisk(), directory, None, visit, keyring=keyring)
     if recovered is None:
         raise DataDirectoryError(f"{directory}: no Raft log found")

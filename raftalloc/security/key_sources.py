@@ -12,14 +12,32 @@ from pathlib import Path
 from typing import Final
 
 from raftalloc.errors import ConfigError
-from raftalloc.security.keyring import Keyring
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, looks_like_key
 
 TEXT_BYTES_MAX: Final = 64 << 10
 COMMAND_SECONDS_MAX: Final = 30
 
 
+def load_keys(file: str, variable: str, command: str) -> Keyring:
+    """Load the keys from the one source that is not empty, if any. Raises ConfigError."""
+    if sum(map(bool, (file, variable, command))) > 1:
+        raise ConfigError("several sources of keys are set; use a file, a variable or a command")
+    if file:
+        return read_key_file(file)
+    if variable:
+        return _read_variable(variable)
+    return _run_command(command) if command else NO_ENCRYPTION
+
+
+def refuse_literal_key(setting: str, text: str) -> None:
+    """Raise ConfigError if a key was given in place of a name, which errors would quote."""
+    if looks_like_key(text):
+        raise ConfigError(f"{setting}: got a secret key instead of a name; keep it in a key file")
+
+
 def read_key_file(path: str) -> Keyring:
     """Read the keys in a file. Raises ConfigError."""
+    refuse_literal_key("key file", path)
     try:
         with Path(path).open("rb") as file:
             return _parse(file.read(TEXT_BYTES_MAX + 1), path)
@@ -30,14 +48,14 @@ def read_key_file(path: str) -> Keyring:
         ) from None
 
 
-def read_key_variable(name: str) -> Keyring:
-    """Read the keys in an environment variable. Raises ConfigError."""
+def _read_variable(name: str) -> Keyring:
+    refuse_literal_key("encryption.key_env", name)
     if name not in os.environ:
         raise ConfigError(f"encryption.key_env: {name} is not set; set it to the keys")
     return _parse(os.fsencode(os.environ[name]), f"environment: {name}")
 
 
-def run_key_command(command: str) -> Keyring:
+def _run_command(command: str) -> Keyring:
     """Run a command, without a shell, and read the keys that it prints. Raises ConfigError."""
     source = "encryption.key_command"
     try:

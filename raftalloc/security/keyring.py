@@ -190,8 +190,8 @@ NO_ENCRYPTION: Final = Keyring()
 
 
 def looks_like_key(text: str) -> bool:
-    """Return whether `text` starts with a key, and so must not be shown."""
-    return _ENCODED_KEY.match(text.strip()) is not None
+    """Return whether `text` contains a key, and so must not be shown."""
+    return re.search(_ENCODED_KEY.pattern + r"([\s,]|$)", text) is not None
 
 
 def sealing_key_id(data: bytes) -> str:

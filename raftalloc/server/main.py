@@ -12,11 +12,13 @@ import argparse
 import asyncio
 import gc
 import os
+import resource
 import signal
 import sys
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.config import load_config
+from raftalloc.config.options import Encryption
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
 from raftalloc.memory import keep_freed_memory, refreeze_gc
 from raftalloc.server.transport.grpc_server import GrpcServer, raise_descriptor_limit
@@ -75,8 +77,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         directory = parsed.data_dir or config.data_directory(replica.replica_id)
         credentials = load_credentials(config, replica.replica_id)
         if parsed.check:
+            config.load_keyring(replica.replica_id)
             warning = credentials.expiry_warning() if credentials else ""
             return _report_error(f"warning: {warning}", 0) if warning else 0
+        if config.encryption != Encryption():
+            # A core dump would hold the keys and the state. Child processes inherit the limit.
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         configure(config.logging.level, config.logging.format, replica.replica_id)
         keep_freed_memory()
         asyncio.run(serve(config, replica, os.path.abspath(directory), system_ports()))

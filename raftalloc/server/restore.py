@@ -26,7 +26,7 @@ from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from raftalloc.server.wiring.bootstrap import initial_members
 from raftalloc.service.fsm.indexing import build_index_keys
 from raftalloc.service.fsm.recovery import Manifest, hash_state
-from raftalloc.storage.backups import BackupHeader, parse_header, read_backup
+from raftalloc.storage.backups import BackupHeader, backup_key_id, parse_header, read_backup
 from raftalloc.storage.directory import open_directory
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.system import SystemDisk, SystemRng, sync_directory
@@ -44,7 +44,12 @@ FIRST_TERM: Final = 1
 
 @dataclass(frozen=True, slots=True)
 class RestoreResult:
-    """Summary of a restore. `first_event` is the lowest event index, or 0 without events."""
+    """Summary of a restore.
+
+    Attributes:
+        first_event: The lowest event index, or 0 without events.
+        decrypted_directories: The directories that are not encrypted although the backup is.
+    """
 
     index: int
     cluster_id: str
@@ -53,7 +58,7 @@ class RestoreResult:
     blocks: int
     first_event: int
     directories: tuple[str, ...]
-    unencrypted_directories: tuple[str, ...]
+    decrypted_directories: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,10 +101,10 @@ def restore(
         blocks=backup.blocks,
         first_event=backup.first_event,
         directories=tuple(str(each) for each in directories),
-        unencrypted_directories=tuple(
+        decrypted_directories=tuple(
             str(each)
             for each, keyring in zip(directories, keyrings, strict=True)
-            if not keyring.is_enabled
+            if backup_key_id(path) and not keyring.is_enabled
         ),
     )
 

@@ -348,6 +348,11 @@ class Metrics:
             "version",
         )
         info.labels(replica_id, cluster_id, version).set(1)
+        self._encryption = self._gauge(
+            "raftalloc_encryption_info",
+            "Always 1. The label is the id of the key for encryption at rest, or `none`.",
+            "key_id",
+        )
         self._rpc_seconds = self._histogram(
             "raftalloc_rpc_seconds",
             "RPC latency, including forwarding to the leader. Streams are recorded when they end.",
@@ -497,6 +502,11 @@ class Metrics:
     def rpc_forwarded(self, method: str) -> None:
         """Count an RPC forwarded to the leader."""
         self._forwarded.labels(method).inc()
+
+    @_guarded
+    def record_encryption_key(self, key_id: str) -> None:
+        """Publish the id of the key that the data directory is under, or "" for none."""
+        self._encryption.labels(key_id or "none").set(1)
 
     @_guarded
     def record_handshake(self) -> None:

@@ -16,6 +16,7 @@ from raftalloc.raft.config import Timing
 from raftalloc.raft.membership import voter_ids
 from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.syncobj import Replica
+from raftalloc.security.keyring import Keyring
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.fsm.gate import Gate
@@ -146,6 +147,7 @@ class Ground:
     clock: ReplicaClock
     network: SimNetwork
     dice: Dice
+    keyring: Keyring
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,6 +239,7 @@ class Life:
             clock=ground.clock,
             net=ground.network,
             rng=ground.dice,
+            keyring=ground.keyring,
             apply=partial(self.engine.gate.call, self._apply),
             on_fatal=self._fatal,
             get_cluster_time=self.cluster_clock.published_ms,

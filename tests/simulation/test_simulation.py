@@ -99,6 +99,7 @@ def test_short_runs_under_every_fault_violate_nothing():
     assert report["counts"]["admitted"] > 100
     for name in ("throttled", "limiter-crashed", "draw-lost", "draw-delayed"):
         assert report["counts"][name] > 0
+    assert report["counts"]["encrypted-disks"] > 0
     assert report["faults"]["edge"] > 0
     for name in ("triggered", "occurrences", "opened", "pool-grants", "node-ordered"):
         assert report["counts"][name] > 0

@@ -15,6 +15,7 @@ from tests.simulation import faults
 from tests.simulation.clock import CURRENT, ReplicaClock
 from tests.simulation.disk import new_disk
 from tests.simulation.edges import EdgeFailovers
+from tests.simulation.encryption import find_plaintext, keyring_of
 from tests.simulation.flips import Flipped, flip
 from tests.simulation.loop import START_SECONDS, TimeStandsStill, new_loop
 from tests.simulation.member import Ground, Life, Observers, SimStore, unpaused
@@ -150,8 +151,9 @@ class World:
             tasks += nemeses
             for task in tasks:
                 task.cancel()
-            for replica_id in list(self.lives):
-                self.lives[replica_id].kill()
+            for life in list(self.lives.values()):
+                life.kill()
+                self._check_encrypted(life)
             await asyncio.wait(tasks)
         for task in tasks:
             error = None if task.cancelled() else task.exception()
@@ -308,6 +310,7 @@ class World:
                 clock=clock,
                 network=self.network,
                 dice=Dice(self.seed, f"life/{self._starts}"),
+                keyring=keyring_of(self.seed, replica_id, self._starts),
             ),
             mix=self.mix,
             content_entries=(
@@ -341,6 +344,13 @@ class World:
             return
         self.trace = crc32(f"{self.loop.now:.6f} kill {replica_id}".encode(), self.trace)
         life.kill(power=power)
+        self._check_encrypted(life)
+
+    def _check_encrypted(self, life: Life) -> None:
+        if life.raft.keyring.is_enabled:
+            self.count("encrypted-disks")
+            if path := find_plaintext(self._disks[life.replica_id]):
+                self.violate("plaintext", f"{life.replica_id} has a name in {path}")
 
     def pause(self, replica_id: str, seconds: float) -> None:
         life = self.lives.get(replica_id)

@@ -44,7 +44,7 @@ def test_a_new_directory_is_made_and_is_the_same_ones_again(tmp_path: Path):
     [
         ({"format": 1, "cluster_id": "other", "replica_id": "r1"}, "belongs to cluster 'other'"),
         ({"format": 1, "cluster_id": "c", "replica_id": "r2"}, "belongs to replica 'r2'"),
-        ({"format": 2, "cluster_id": "c", "replica_id": "r1"}, "use a newer raftalloc"),
+        ({"format": 3, "cluster_id": "c", "replica_id": "r1"}, "use a newer raftalloc"),
         ({"format": 1}, "damaged"),
         ([], "damaged"),
     ],

@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Protocol
 
 import pytest
 
+from raftalloc.security.keyring import NO_ENCRYPTION
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.system import SystemDisk, SystemSpawn
+from tests.keys import FIRST
 from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
@@ -26,15 +28,16 @@ class Opener(Protocol):
         """The store, as it was left when it was last closed."""
 
 
-@pytest.fixture(params=["memory", "rocks", "process"])
+@pytest.fixture(params=["memory", "rocks", "process", "rocks-encrypted"])
 def opened(request: pytest.FixtureRequest, tmp_path: Path) -> Opener:
     memory = MemoryStore()
 
     async def made() -> PrunableStore:
         if request.param == "memory":
             return memory
-        if request.param == "rocks":
-            return RocksStore(SystemDisk(), str(tmp_path))
+        if request.param.startswith("rocks"):
+            keyring = FIRST if request.param.endswith("encrypted") else NO_ENCRYPTION
+            return RocksStore(SystemDisk(), str(tmp_path), keyring=keyring)
         return await open_process_store(SystemSpawn(), str(tmp_path))
 
     @contextlib.asynccontextmanager

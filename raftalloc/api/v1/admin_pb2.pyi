@@ -86,6 +86,7 @@ class StatusResponse(_message.Message):
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CA_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_PROBLEM_FIELD_NUMBER: _builtins.int
+    ENCRYPTION_KEY_ID_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     cluster_id: _builtins.str
     address: _builtins.str
@@ -149,6 +150,8 @@ class StatusResponse(_message.Message):
     """The earliest expiry time among the CAs that issued that certificate. Zero if TLS is off."""
     certificate_problem: _builtins.str
     """If the replica rejected changed TLS files and still uses the previous ones, the reason."""
+    encryption_key_id: _builtins.str
+    """The ID of the key that this replica's data is encrypted with, or empty if it is not encrypted."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___Replica]: ...
     @_builtins.property
@@ -193,10 +196,11 @@ class StatusResponse(_message.Message):
         certificate_expires_ms: _builtins.int = ...,
         ca_expires_ms: _builtins.int = ...,
         certificate_problem: _builtins.str = ...,
+        encryption_key_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "ca_expires_ms", b"ca_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "content_digest", b"content_digest", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "grants_total", b"grants_total", "http_address", b"http_address", "invariants", b"invariants", "leader_address", b"leader_address", "leader_id", b"leader_id", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "stored_index", b"stored_index", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "without_seat", b"without_seat"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "ca_expires_ms", b"ca_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "content_digest", b"content_digest", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "grants_total", b"grants_total", "http_address", b"http_address", "invariants", b"invariants", "leader_address", b"leader_address", "leader_id", b"leader_id", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "stored_index", b"stored_index", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "without_seat", b"without_seat"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,10 +11,13 @@ import typer
 
 from raftalloc.api.v1 import admin_pb2, events_pb2
 from raftalloc.cli import output
+from raftalloc.cli.commands.status import fetch_statuses
 from raftalloc.cli.connection import Connection, cluster_command, local_command, open_client
+from raftalloc.cli.key_options import KeyOptions
 from raftalloc.cli.progress import ProgressBar
 from raftalloc.config import load_config
-from raftalloc.errors import Unavailable
+from raftalloc.errors import InvalidRequest, Unavailable
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from raftalloc.server.restore import restore as make
 from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter
 from raftalloc.system import SystemClock
@@ -31,15 +34,27 @@ def backup(
     file: Annotated[
         Path, typer.Argument(metavar="FILE", help="Backup file to create; must not exist.")
     ],
+    keys: KeyOptions,
+    unencrypted: Annotated[
+        bool,
+        typer.Option("--unencrypted", help="Do not encrypt the backup of an encrypted cluster."),
+    ] = False,
 ) -> None:
-    """Back up the state and events of a running cluster to a file."""
+    """Back up the state and events of a running cluster to a file.
+
+    The backup is encrypted with the first of the given keys, which need not be the
+    cluster's own. An encrypted cluster requires keys or --unencrypted.
+    """
+    keyring = NO_ENCRYPTION if unencrypted else keys.load()
 
     async def call(client: Client) -> admin_pb2.StatusResponse:
+        if not (keyring.is_enabled or unencrypted):
+            await _require_unencrypted_cluster(client)
         return await client.admin.status()
 
     async def back_up_leader(_client: Client) -> dict[str, output.JsonValue]:
         async with open_client((leader,), connection.timeout) as client:
-            return await _write_backup(client, file)
+            return await _write_backup(client, file, keyring)
 
     leader = connection.call(call).leader_address
     if not leader:
@@ -50,15 +65,26 @@ def backup(
     else:
         output.print_line(
             f"{file}: backup of cluster {record['cluster_id']} at index {record['index']}",
-            note=f"{record['blocks']} entries with their events, {record['bytes']} bytes",
+            note=f"{record['blocks']} entries with their events, {record['bytes']} bytes"
+            + (f", encrypted with key {keyring.active_id}" if keyring.is_enabled else ""),
         )
 
 
-async def _write_backup(client: Client, file: Path) -> dict[str, output.JsonValue]:
+async def _require_unencrypted_cluster(client: Client) -> None:
+    """Ask every replica, because the leader may be the last to turn encryption on."""
+    for status in (await fetch_statuses(client)).values():
+        if isinstance(status, admin_pb2.StatusResponse) and status.encryption_key_id:
+            problem = f"is required, because replica {status.replica_id} is encrypted"
+            raise InvalidRequest("key_file", problem, "supply the keys, or use --unencrypted")
+
+
+async def _write_backup(
+    client: Client, file: Path, keyring: Keyring
+) -> dict[str, output.JsonValue]:
     status = await client.admin.status()
     at_index = status.digest_index
     blocks = 0
-    with ProgressBar() as progress, BackupWriter(file) as writer:
+    with ProgressBar() as progress, BackupWriter(file, keyring) as writer:
         index = await _write_state(client, writer, status, at_index)
         position = 0
         while position <= index:
@@ -76,6 +102,7 @@ async def _write_backup(client: Client, file: Path) -> dict[str, output.JsonValu
         "cluster_id": status.cluster_id,
         "index": index,
         "blocks": blocks,
+        "key_id": keyring.active_id,
     }
 
 
@@ -114,12 +141,14 @@ def restore(
     config: Annotated[
         Path, typer.Option("--config", "-c", metavar="FILE", help="The new cluster's cluster.toml.")
     ],
+    keys: KeyOptions,
 ) -> None:
     """Create a new cluster's data directories from a backup.
 
     The target cluster must be stopped and have no data directories. All
     directories are created on this machine; move each one to the host that runs
-    its replica.
+    its replica. An encrypted backup is opened with the given keys or those of the
+    configuration, and each directory is encrypted as the configuration says.
     """
     loaded = load_config(config)
     with ProgressBar() as progress:
@@ -129,7 +158,11 @@ def restore(
             file,
             loaded,
             lambda stage: progress.show("restoring", next(step), steps, stage),
+            keys.load(),
         )
+    if result.decrypted_directories:
+        names = ", ".join(result.decrypted_directories)
+        output.print_line(f"warning: the backup is encrypted, but not {names}", error=True)
     if as_json:
         output.show_json(dataclasses.asdict(result))
         return

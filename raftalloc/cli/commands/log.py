@@ -11,8 +11,10 @@ import typer
 
 from raftalloc.cli import output
 from raftalloc.cli.connection import local_command
+from raftalloc.cli.key_options import KeyOptions
 from raftalloc.errors import DataDirectoryError, InvalidRequest
 from raftalloc.raft.offline import check_unused, find_log_directory, inspect_log, skip_entry
+from raftalloc.security.keyring import MissingKey
 from raftalloc.storage.directory import read_stopped_index
 from raftalloc.system import SystemClock, SystemDisk, SystemRng
 
@@ -54,15 +56,18 @@ class _RecordFilter:
 
 @app.command("verify")
 @local_command
-def verify(as_json: bool, directory: Directory) -> None:
-    """Verify every checksum in the log.
+def verify(as_json: bool, directory: Directory, keys: KeyOptions) -> None:
+    """Verify every checksum in the log, and authenticate an encrypted log.
 
     Exits with 1 if the log is corrupt.
     """
     path = find_log_directory(str(directory))
     check_unused(path)
+    keyring = keys.load()
     try:
-        summary = inspect_log(path)
+        summary = inspect_log(path, keyring=keyring)
+    except MissingKey:
+        raise  # The log may be intact.
     except DataDirectoryError as error:
         if as_json:
             output.show_json({"ok": False, "problem": str(error)})
@@ -80,6 +85,7 @@ def verify(as_json: bool, directory: Directory) -> None:
 def dump(
     as_json: bool,
     directory: Directory,
+    keys: KeyOptions,
     start: Annotated[
         int, typer.Option("--from", metavar="INDEX", min=0, help="Log index to start at.")
     ] = 0,
@@ -102,7 +108,7 @@ def dump(
         else:
             output.print_line(_format_record(record), note=f"batch {record.batch}")
 
-    summary = inspect_log(find_log_directory(str(directory)), show)
+    summary = inspect_log(find_log_directory(str(directory)), show, keyring=keys.load())
     if start and not record_filter.has_matched:
         output.print_line(
             f"no entries at or after index {start}: the log holds {summary.first_index}..{summary.last_index}",
@@ -123,6 +129,7 @@ def skip(
         str,
         typer.Option("--reason", metavar="TEXT", help="Reason for skipping, recorded in the log."),
     ],
+    keys: KeyOptions,
     force: Annotated[
         bool,
         typer.Option("--force", help="Skip the entry even if this replica did not stop at it."),
@@ -145,7 +152,12 @@ def skip(
             "use --force to skip it anyway",
         )
     entry = skip_entry(
-        path, index, at_ms=SystemClock().wall_ms(), reason=reason, token=SystemRng().token
+        path,
+        index,
+        at_ms=SystemClock().wall_ms(),
+        reason=reason,
+        token=SystemRng().token,
+        keyring=keys.load(),
     )
     record: dict[str, output.JsonValue] = {
         "index": index,
@@ -168,10 +180,11 @@ def _print_overview(summary: LogSummary) -> None:
         entries = f"no entries, the next is {summary.first_index}"
     batches = f"{summary.batches} batch" + ("" if summary.batches == 1 else "es")
     segments = output.pluralize(summary.segments, "segment")
+    encryption = f", authenticated with key {summary.key_id}" if summary.key_id else ""
     output.print_line(
         f"replica {summary.replica_id} of {summary.cluster_id}: {entries}, "
         f"term {summary.term}, {vote}, committed at least up to {summary.commit_index}",
-        note=f"{batches} in {segments}, all checksums valid",
+        note=f"{batches} in {segments}, all checksums valid{encryption}",
     )
     if summary.unfinished_bytes:
         output.print_line(

@@ -11,6 +11,7 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.arguments import Policy
 from raftalloc.cli.commands.queue import Backfill, Order, Preemption, Reclaim
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, open_client
+from raftalloc.cli.key_options import KeyOptions
 from raftalloc.cli.progress import ProgressBar
 from raftalloc.core.model.commands import UNCHANGED, SetQueue
 
@@ -26,6 +27,7 @@ app = typer.Typer(no_args_is_help=True, help="Compare scheduling policies on pas
 @cluster_command
 def evaluate(
     connection: Connection,
+    keys: KeyOptions,
     policy: Annotated[
         Policy | None, typer.Option(help="Placement policy. Default: each request's own.")
     ] = None,
@@ -82,7 +84,9 @@ def evaluate(
     )
     with ProgressBar() as progress_bar:
         progress_bar.on_stop = abort_evaluation
-        report = asyncio.run(run_evaluation(connection, change, directory, since, progress_bar))
+        report = asyncio.run(
+            run_evaluation(connection, change, directory, since, progress_bar, keys=keys)
+        )
     if connection.as_json:
         output.show_json(report)
     else:
@@ -97,7 +101,13 @@ def abort_evaluation() -> None:
 
 
 async def run_evaluation(
-    connection: Connection, change: Overrides, directory: str, since: str, progress_bar: ProgressBar
+    connection: Connection,
+    change: Overrides,
+    directory: str,
+    since: str,
+    progress_bar: ProgressBar,
+    *,
+    keys: KeyOptions,
 ) -> dict[str, Any]:
     """Return the baseline and counterfactual statistics from a data directory or the cluster.
 
@@ -112,7 +122,7 @@ async def run_evaluation(
         progress_bar.show("evaluating", index, index, output.format_time(at_ms))
 
     if directory:
-        history = DirectorySource(directory)
+        history = DirectorySource(directory, keys.load())
         try:
             index, time_ms = _parse_since(since, await history.end_ms())
             return await compared(history, change, index=index, time_ms=time_ms, progress=progress)

@@ -45,6 +45,7 @@ class AdminServicer(ReplicasServicer):
         writer: Writer,
         clock: Clock,
         version: str,
+        key_id: str,
     ) -> None:
         self._config = config
         self._engine = engine
@@ -56,6 +57,7 @@ class AdminServicer(ReplicasServicer):
         self._writer = writer
         self._clock = clock
         self._version = version
+        self._key_id = key_id
         self._started = clock.monotonic()
 
     async def Status(
@@ -100,6 +102,7 @@ class AdminServicer(ReplicasServicer):
             rules_supported=RULES_VERSION,
             without_seat=not consensus.is_member,
             removed=consensus.is_removed,
+            encryption_key_id=self._key_id,
         )
         if (credentials := self._credentials) is not None:
             response.certificate_expires_ms = credentials.expiry_s["replica"] * 1000

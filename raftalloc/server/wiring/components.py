@@ -153,6 +153,7 @@ class ComponentBuilder:
         )
         self.exit_stack.callback(directory.close)
         await rekey(directory, self.ports, self.config.raft.segment_bytes)
+        self.metrics.record_encryption_key(directory.keyring.active_id)
         # Check the Raft log first, because opening the event store modifies its files.
         check_log(
             self.ports.log_disk,

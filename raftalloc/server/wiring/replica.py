@@ -350,6 +350,7 @@ def _build_servicers(
             writer=writer,
             clock=ports.clock,
             version=installed_version(),
+            key_id=components.keyring.active_id,
         ),
         "Throttle": ThrottleServicer(
             engine=engine,

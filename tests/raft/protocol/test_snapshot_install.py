@@ -13,6 +13,8 @@ from raftalloc.raft.protocol.snapshot_install import (
     SnapshotSpool,
     remove_stale_spool,
 )
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
+from tests.keys import FIRST
 from tests.raft.protocol.test_snapshots import SHORT, three, write
 from tests.raft.support.logs import disk_of
 from tests.raft.support.replicas import CLOCK, Group
@@ -30,7 +32,7 @@ PLACE = f"raft/{SPOOL_FILE}"
 
 
 def arriving(
-    disk: SimulatedDisk, content: bytes = CONTENT
+    disk: SimulatedDisk, content: bytes = CONTENT, keyring: Keyring = NO_ENCRYPTION
 ) -> tuple[SnapshotSpool, list[OSError | None]]:
     told: list[OSError | None] = []
     first = {
@@ -40,7 +42,7 @@ def arriving(
         "digest": hashlib.blake2b(content, digest_size=32).digest(),
     }
     incoming = SnapshotSpool(
-        disk, "raft", first, on_written=lambda _incoming, error: told.append(error)
+        disk, "raft", first, on_written=lambda _incoming, error: told.append(error), keyring=keyring
     )
     return incoming, told
 
@@ -58,6 +60,19 @@ def read_back(disk: SimulatedDisk, incoming: SnapshotSpool) -> bytes | None:
         return reading.result()
 
     return asyncio.run(story())
+
+
+def test_an_encrypted_spool_hides_the_snapshot_and_notices_changes():
+    disk = disk_of()
+    incoming, _ = arriving(disk, keyring=FIRST)
+    for chunk in chunks():
+        incoming.add_chunk(*chunk)
+        disk.run_one()
+    stored = disk.files[PLACE].content
+    assert CONTENT[100:116] not in stored
+    assert read_back(disk, incoming) == CONTENT
+    stored[5_000] ^= 1
+    assert read_back(disk, incoming) is None
 
 
 def test_chunks_go_to_the_disk_as_they_come_in_whatever_order_and_twice():

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity, segment_name
+from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from tests.simulation.disk import SimulatedDisk
 
 if TYPE_CHECKING:
@@ -40,10 +41,21 @@ def disk_of(seed: int = 1) -> SimulatedDisk:
 
 
 def open_journal(
-    disk: SimulatedDisk, *, identity: Identity = OURS, segment_bytes: int = SEGMENT_BYTES
+    disk: SimulatedDisk,
+    *,
+    identity: Identity = OURS,
+    segment_bytes: int = SEGMENT_BYTES,
+    keyring: Keyring = NO_ENCRYPTION,
 ) -> Journal:
     numbers = random.Random(len(disk.files))
-    return Journal(disk, DIRECTORY, identity, token=numbers.randbytes, segment_bytes=segment_bytes)
+    return Journal(
+        disk,
+        DIRECTORY,
+        identity,
+        token=numbers.randbytes,
+        segment_bytes=segment_bytes,
+        keyring=keyring,
+    )
 
 
 def append(journal: Journal, *commands: bytes, term: int = 1) -> None:

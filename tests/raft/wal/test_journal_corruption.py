@@ -202,7 +202,7 @@ def test_a_newer_format_is_refused_by_its_number():
     prefix = struct.pack("<8sII", MAGIC, 9, 100)
     data[:20] = prefix + struct.pack("<I", value(prefix))
     with pytest.raises(
-        DataDirectoryError, match=r"format 9, but this build supports format 1.*newer raftalloc"
+        DataDirectoryError, match=r"format 9, but this build supports format 2.*newer raftalloc"
     ):
         open_journal(disk)
 

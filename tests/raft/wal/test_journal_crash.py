@@ -14,6 +14,8 @@ from hypothesis import strategies as st
 from raftalloc.errors import DataDirectoryError
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.recovery import read_log
+from raftalloc.security.keyring import Keyring
+from tests.keys import with_and_without_encryption
 from tests.raft.support.logs import (
     DIRECTORY,
     OURS,
@@ -46,7 +48,8 @@ STEPS = st.one_of(
 class Story:
     """One log through its lives. `history[m]`: what it said when its mark was m."""
 
-    def __init__(self, chance: random.Random) -> None:
+    def __init__(self, chance: random.Random, keyring: Keyring) -> None:
+        self.keyring = keyring
         self.disk = SimulatedDisk(chance)
         self.term = 1
         self.number = 0
@@ -56,7 +59,7 @@ class Story:
         self._open()
 
     def _open(self) -> None:
-        self.journal = open_journal(self.disk)
+        self.journal = open_journal(self.disk, keyring=self.keyring)
         self.term = max(self.term, self.journal.getCurrentTerm())
         self.history = {self.journal.change_sequence: said(self.journal)}
 
@@ -142,27 +145,28 @@ class Story:
         assert said(self.journal) in allowed
 
 
+@with_and_without_encryption
 @settings(max_examples=300)
 @given(st.randoms(use_true_random=False), st.lists(STEPS, max_size=40))
 @pytest.mark.slow
 def test_after_any_crash_a_log_says_what_it_said_at_one_moment_and_nothing_durable_is_gone(
-    chance: random.Random, steps: list[tuple[str, Any]]
+    keyring: Keyring, chance: random.Random, steps: list[tuple[str, Any]]
 ):
-    story = Story(chance)
+    story = Story(chance, keyring)
     for name, argument in steps:
         story.step(name, argument)
     story.step("cut", 0)
     expected = said(story.journal)
     story.journal.close()
-    assert said(open_journal(story.disk)) == expected
+    assert said(open_journal(story.disk, keyring=keyring)) == expected
 
 
-def misses_its_newest_segment(disk: SimulatedDisk) -> bool:
+def misses_its_newest_segment(disk: SimulatedDisk, keyring: Keyring) -> bool:
     """Whether the log is refused without it."""
     newest = path_of(len(segments_of(disk)))
     inode = disk.files.pop(newest)
     try:
-        read_log(disk, DIRECTORY, OURS)
+        read_log(disk, DIRECTORY, OURS, keyring=keyring)
     except DataDirectoryError:
         return True
     finally:
@@ -170,15 +174,16 @@ def misses_its_newest_segment(disk: SimulatedDisk) -> bool:
     return False
 
 
+@with_and_without_encryption
 @pytest.mark.parametrize("power", [False, True])
 @pytest.mark.parametrize("seed", range(10))
 def test_a_crash_at_any_step_of_making_a_segment_costs_nothing_durable_and_is_no_missing_segment(
-    seed: int, power: bool
+    seed: int, power: bool, keyring: Keyring
 ):
     outcomes: list[tuple[bool, int]] = []
     for operations in range(12):
         disk = disk_of(seed)
-        journal = open_journal(disk)
+        journal = open_journal(disk, keyring=keyring)
         append(journal, b"x" * 2_000)
         journal.flush()
         append(journal, b"y" * 3_000)
@@ -190,11 +195,13 @@ def test_a_crash_at_any_step_of_making_a_segment_costs_nothing_durable_and_is_no
         is_durable = journal.durable_index == 2
         (disk.cut_power if power else disk.kill)()
         if is_durable:
-            assert misses_its_newest_segment(disk), "before anything in it counts"
-        again = open_journal(disk)
+            assert misses_its_newest_segment(disk, keyring), "before anything in it counts"
+        again = open_journal(disk, keyring=keyring)
         assert again.last_index in ((2,) if is_durable else (1, 2))
         outcomes.append((is_durable, len(segments_of(disk))))
         if len(segments_of(disk)) == 2:
-            assert misses_its_newest_segment(disk), "whoever was killed before it was sealed"
+            assert misses_its_newest_segment(disk, keyring), (
+                "whoever was killed before it was sealed"
+            )
     assert outcomes[0] == (False, 1)
     assert outcomes[-1] == (True, 2)

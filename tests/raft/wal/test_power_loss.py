@@ -14,6 +14,7 @@ import pytest
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
 from tests.chaos.power import NoPowerDisk, PowerDisk, run, why_not
+from tests.keys import with_and_without_encryption
 from tests.raft.support.logs import OURS
 
 if TYPE_CHECKING:
@@ -25,9 +26,11 @@ import asyncio, os, sys, time
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
+from raftalloc.security.keyring import Keyring
 
 async def main():
-    journal = Journal(SystemLogDisk(), sys.argv[1], Identity("group", "a"), token=os.urandom)
+    keyring = Keyring.parse(sys.argv[2])
+    journal = Journal(SystemLogDisk(), sys.argv[1], Identity("group", "a"), token=os.urandom, keyring=keyring)
     durable = asyncio.Event()
     stopped = asyncio.Event()
     journal.on_durable = durable.set
@@ -58,14 +61,19 @@ def power_disk(tmp_path: Path) -> Iterator[PowerDisk]:
 
 
 @pytest.mark.slow
-def test_after_a_real_power_cut_everything_that_was_called_durable_is_there(power_disk: PowerDisk):
+@with_and_without_encryption
+def test_after_a_real_power_cut_everything_that_was_called_durable_is_there(
+    power_disk: PowerDisk, keyring
+):
     directory = power_disk.mount / "raft"
     directory.mkdir()
     run("sync")
     before = 0
     for seconds in (0.3, 0.7, 0.5):
         with subprocess.Popen(
-            [sys.executable, "-c", WRITER, str(directory)], stdout=subprocess.PIPE, text=True
+            [sys.executable, "-c", WRITER, str(directory), keyring.export()],
+            stdout=subprocess.PIPE,
+            text=True,
         ) as writer:
             assert writer.stdout is not None
             assert writer.stdout.readline(), "it has begun"
@@ -79,7 +87,7 @@ def test_after_a_real_power_cut_everything_that_was_called_durable_is_there(powe
             told = [int(index) for index, at in lines if int(at) < began]
         power_disk.unmount()
         power_disk.restore()
-        journal = Journal(SystemLogDisk(), str(directory), OURS, token=os.urandom)
+        journal = Journal(SystemLogDisk(), str(directory), OURS, token=os.urandom, keyring=keyring)
         entries, last = journal[:], journal.last_index
         journal.close()
         assert told[-1] > before

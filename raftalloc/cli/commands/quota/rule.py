@@ -11,6 +11,7 @@ from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands import policy
 from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.key_options import KeyOptions
 from raftalloc.cli.progress import ProgressBar
 from raftalloc.client.model.adjustments import (
     format_adjustment,
@@ -112,6 +113,7 @@ def _rule_rows(quota: quotas_pb2.QuotaUsage) -> Iterator[tuple[str, ...]]:
 @cluster_command
 def try_rule(
     connection: Connection,
+    keys: KeyOptions,
     quota: Quota,
     rule: Rule,
     name: Annotated[
@@ -145,7 +147,7 @@ def try_rule(
     with ProgressBar() as progress_bar:
         progress_bar.on_stop = policy.abort_evaluation
         report = asyncio.run(
-            policy.run_evaluation(connection, change, directory, since, progress_bar)
+            policy.run_evaluation(connection, change, directory, since, progress_bar, keys=keys)
         )
     if connection.as_json:
         return output.show_json(report)
