@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import struct
 from contextlib import contextmanager
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
 from rocksdict import (
@@ -50,6 +51,7 @@ READ_BYTES_MAX: Final = 4 << 20
 """Soft size limit for a page of blocks, which grows about tenfold when rendered as JSON."""
 PRUNE_BLOCKS_MAX: Final = 1000
 STORE_FILES: Final = ("db", "snapshots")
+_CACHED_KEYS: Final = 16_384
 _COPY_PAGE_BYTES: Final = 1 << 20
 _WRITE_BUFFER_BYTES: Final = 16 << 20
 _BACKGROUND_BYTES_PER_S: Final = 64 << 20
@@ -87,6 +89,8 @@ class RocksStore:
         self._read_only = read_only
         self._keyring = keyring
         self._context = f"events {cluster_id} ".encode()
+        # The same agents recur in every block, and hashing a name costs as much as storing it.
+        self._secondary_prefix = lru_cache(_CACHED_KEYS)(partial(_encode_secondary, keyring))
         self._unsynced_bytes = 0
         self._snapshots = SnapshotStore(disk, f"{path}/snapshots", keyring)
         try:
@@ -287,10 +291,11 @@ class RocksStore:
             for key in keys:
                 batch.put(self._secondary_prefix(key) + encoded_index, b"")
 
-    def _secondary_prefix(self, key: str) -> bytes:
-        """Encode a secondary key. The NUL terminator stops it from matching longer keys."""
-        assert "\0" not in key, f"index key {key!r} contains a zero byte"
-        return _SECONDARY_PREFIX + self._keyring.blind(key.encode()) + b"\0"
+
+def _encode_secondary(keyring: Keyring, key: str) -> bytes:
+    """Encode a secondary key. The NUL terminator stops it from matching longer keys."""
+    assert "\0" not in key, f"index key {key!r} contains a zero byte"
+    return _SECONDARY_PREFIX + keyring.blind(key.encode()) + b"\0"
 
 
 @contextmanager
