@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
+import subprocess
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from raftalloc.cli import local_cluster
+from tests.chaos.power import NoPowerDisk, PowerDisk, why_not
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable, Coroutine, Iterator
+    from pathlib import Path
 
 T = TypeVar("T")
 
@@ -107,3 +111,17 @@ def program() -> Callable[[str], str]:
 def free_ports() -> Ports:
     """`free_ports(3)` reserves three distinct loopback ports."""
     return local_cluster.free_ports
+
+
+@pytest.fixture
+def power_disk(tmp_path: Path) -> Iterator[PowerDisk]:
+    """A file system whose power can be cut. The test is skipped where none can be mounted."""
+    if why_not():
+        pytest.skip(why_not())
+    try:
+        disk = PowerDisk(tmp_path / "image", tmp_path / "mount")
+    except NoPowerDisk as error:
+        pytest.skip(str(error))
+    yield disk
+    with contextlib.suppress(subprocess.CalledProcessError):  # the test may have left it unmounted
+        disk.unmount()

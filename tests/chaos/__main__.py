@@ -61,6 +61,7 @@ async def _course(arguments: argparse.Namespace, directory: Path, report: Report
         arguments.seed,
         arguments.agents,
         without_sync=arguments.without_sync,
+        encrypted=arguments.encrypted,
     )
     await run(plan, directory, report, say)
     if arguments.etcd == "auto" and "kill" in plan.faults and etcd.on_path():
@@ -78,6 +79,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"faults (default {ROUNDS})")
     parser.add_argument("--seed", type=int, default=1, help="of load and pauses (default 1)")
     parser.add_argument("--agents", type=int, default=40, help="at work (default 40)")
+    parser.add_argument("--encrypted", action="store_true", help="turn on encryption at rest")
     parser.add_argument("--json", default="", metavar="FILE", help="the report; - is stdout")
     parser.add_argument(
         "--etcd", choices=("auto", "off"), default="auto", help="beside it, where it is on PATH"

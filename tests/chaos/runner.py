@@ -13,6 +13,7 @@ from raftalloc.cli.commands.demo.rng import SplitMix64
 from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.errors import RaftallocError, Unavailable
+from raftalloc.security.key_files import create_key_file
 from tests.chaos import audit, faults
 from tests.chaos.faults import FAULTS, Victims
 from tests.chaos.load import Load, register
@@ -42,11 +43,15 @@ class Plan:
     agents: int = 40
     nodes: int = 60
     without_sync: bool = False
+    encrypted: bool = False
 
 
 async def run(plan: Plan, directory: Path, report: Report, say: Callable[[str], None]) -> None:
     """Play it; `report` grows, so that what broke off says how far it came. Raises what keeps it from a verdict."""
-    group = LocalCluster.create(directory, cluster_id="chaos", any_ports=True)
+    settings = {"encryption": {"key_file": "keys"}} if plan.encrypted else {}
+    group = LocalCluster.create(directory, cluster_id="chaos", any_ports=True, settings=settings)
+    if plan.encrypted:
+        create_key_file(directory / "keys")
     disks = faults.power_disks(group) if "power" in plan.faults else {}
     try:
         with _environment(without_sync=plan.without_sync):

@@ -55,8 +55,11 @@ def test_three_rounds_of_the_command_lose_nothing_and_say_so(tmp_path):
 
 
 @marked
-def test_a_power_cut_of_the_whole_group_takes_nothing_that_was_acknowledged(tmp_path, run):
-    report = run(power_cut(tmp_path, rounds=2), timeout=200)
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_a_power_cut_of_the_whole_group_takes_nothing_that_was_acknowledged(
+    tmp_path, run, encrypted
+):
+    report = run(power_cut(tmp_path, rounds=2, encrypted=encrypted), timeout=200)
     assert report.violations == []
     assert report.checks["grants"] > 0
     assert len(report.failovers_ms) == 2

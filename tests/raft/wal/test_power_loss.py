@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import subprocess
 import sys
@@ -13,13 +12,12 @@ import pytest
 
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
-from tests.chaos.power import NoPowerDisk, PowerDisk, run, why_not
+from tests.chaos.power import PowerDisk, run
 from tests.keys import with_and_without_encryption
 from tests.raft.support.logs import OURS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
+    pass
 
 WRITER = """
 import asyncio, os, sys, time
@@ -45,19 +43,6 @@ async def main():
 
 asyncio.run(main())
 """
-
-
-@pytest.fixture
-def power_disk(tmp_path: Path) -> Iterator[PowerDisk]:
-    if why_not():
-        pytest.skip(why_not())
-    try:
-        disk = PowerDisk(tmp_path / "image", tmp_path / "mount")
-    except NoPowerDisk as error:
-        pytest.skip(str(error))
-    yield disk
-    with contextlib.suppress(subprocess.CalledProcessError):  # the test may have left it unmounted
-        disk.unmount()
 
 
 @pytest.mark.slow
