@@ -209,6 +209,11 @@ def test_a_bad_variable_is_named(tmp_path: Path):
     assert problem.endswith("unknown variable; did you mean RAFTALLOC_LIMITS_WATCHERS?")
 
 
+def test_a_variable_cannot_turn_off_tls_beyond_loopback(tmp_path: Path):
+    exposed = ONE.replace("127.0.0.1:1001", "10.0.0.1:1001")
+    assert "TLS is off" in refusal(tmp_path, exposed, {"RAFTALLOC_TLS_MODE": "off"})
+
+
 def test_a_variable_that_does_not_go_with_the_rest_is_named(tmp_path: Path):
     problem = refusal(tmp_path, ONE, {"RAFTALLOC_RAFT_ELECTION_MAX_MS": "200"})
     assert problem.startswith("environment: RAFTALLOC_RAFT_ELECTION_MAX_MS: 200 must be greater")

@@ -112,6 +112,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         tls=running.credentials,
         cluster_id=config.cluster_id,
         connections_max=connections_max,
+        calls_max=config.limits.concurrent_calls,
         on_handshake=running.metrics.record_handshake,
     )
     http_server = HttpServer(

@@ -192,6 +192,21 @@ def test_who_is_not_let_in_hears_why(
     run(story())
 
 
+def test_a_client_without_a_certificate_is_refused(group: LocalCluster, run: Run):
+    async def story() -> None:
+        assert group.tls is not None
+        leader = await group.wait_leader()
+        before = await group.status(leader)
+        credentials = grpc.ssl_channel_credentials(group.tls.read().ca)
+        async with grpc.aio.secure_channel(group.endpoint(leader), credentials) as channel:
+            send: Any = channel.unary_unary(ALLOCATE)
+            call = send(asking().SerializeToString(), timeout=PATIENCE_S)
+            assert await call.code() is grpc.StatusCode.UNAVAILABLE
+        assert (await group.status(leader)).grants_total == before.grants_total
+
+    run(story())
+
+
 def test_a_client_with_another_ca_does_not_trust_the_replica(
     group: LocalCluster, tmp_path: Path, run: Run
 ):

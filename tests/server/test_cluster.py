@@ -31,7 +31,7 @@ from raftalloc.api.v1 import (
 from raftalloc.client.batching.columns import decode_allocations
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import GrpcTransport
-from raftalloc.config import load_config
+from raftalloc.config import Address, load_config
 from raftalloc.errors import InvalidRequest, NoLeader, OutcomeUnknown, Rejected, Unavailable
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.rpc import SERVICES
@@ -39,6 +39,7 @@ from raftalloc.server.transport.grpc_server import GrpcServer
 from raftalloc.server.wiring.components import system_ports
 from raftalloc.server.wiring.replica import RunningReplica, open_replica
 from raftalloc.system import SystemClock
+from tests.server.support import http2
 from tests.server.support.calls import allocate_request, ask, ask_all, register
 from tests.waiting import until
 
@@ -457,3 +458,42 @@ async def described(channel: grpc.aio.Channel, symbol: str) -> str:
         data = answer.file_descriptor_response.file_descriptor_proto[0]
         return descriptor_pb2.FileDescriptorProto.FromString(data).service[0].name
     raise AssertionError("reflection says nothing")
+
+
+def test_a_follower_sends_a_watch_from_far_ahead_to_the_leader(
+    tmp_path: Path, run: Run, free_ports: Callable[[int], list[int]]
+):
+    async def scene() -> None:
+        async with group(tmp_path, free_ports) as all_three:
+            follower = (await all_three.followers())[0]
+            request = events_pb2.WatchRequest(from_index=1 << 40)
+            method = "/raftalloc.api.v1.Events/Watch"
+            with pytest.raises(Unavailable, match="not the leader"):
+                await anext(follower.transport.stream(method, request, events_pb2.WatchResponse))
+            async with Client([follower.address]) as client:
+                with pytest.raises(InvalidRequest, match="far beyond"):
+                    await anext(client.events.watch(request))
+
+    run(scene())
+
+
+def test_an_idle_client_may_send_keepalive_pings(
+    tmp_path: Path,
+    run: Run,
+    free_ports: Callable[[int], list[int]],
+    monkeypatch: pytest.MonkeyPatch,
+):
+    monkeypatch.setattr("raftalloc.server.transport.grpc_server.PING_INTERVAL_MS_MIN", 10)
+
+    async def scene() -> None:
+        async with (
+            group(tmp_path, free_ports) as all_three,
+            http2.connect(Address.parse(all_three.members[0].address)) as idle,
+        ):
+            for sent in range(1, 9):
+                await idle.send(http2.frame(http2.PING, bytes(8)))
+                await until(lambda sent=sent: idle.pings_acknowledged == sent or idle.is_closed)
+                await asyncio.sleep(0.03)
+            assert (idle.goaway, idle.is_closed) == (b"", False)
+
+    run(scene())

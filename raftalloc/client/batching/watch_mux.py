@@ -43,6 +43,8 @@ IDLE_TIMEOUT_S: Final = 15.0
 
 UNREAD_EVENTS_MAX: Final = 4_096
 """Unread events at which a watcher is evicted from the shared stream."""
+AHEAD_ENTRIES_MAX: Final = 10_000
+"""A start index further ahead of the shared stream is sent to the server, which may reject it."""
 
 _log = logging.getLogger(__name__)
 
@@ -72,7 +74,7 @@ class WatchMultiplexer:
                 start_index = await watcher.wait_registered()
                 rejections += start_index is None
                 should_rejoin = rejections == 1 and not stream.is_unsupported
-                if start_index is None or 0 < resume_request.from_index <= start_index:
+                if start_index is None or not _can_share(resume_request.from_index, start_index):
                     # Use the same replica: another may lag and stay silent until the next event.
                     dedicated = watch(
                         self._caller,
@@ -111,6 +113,11 @@ class WatchMultiplexer:
             self._streams.append(stream)
         stream.join(watcher)
         return stream
+
+
+def _can_share(from_index: int, start_index: int) -> bool:
+    """Return whether a shared stream that is past `start_index` can serve a watch by itself."""
+    return from_index == 0 or start_index < from_index <= start_index + AHEAD_ENTRIES_MAX
 
 
 class _SharedStream:

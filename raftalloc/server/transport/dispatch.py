@@ -219,6 +219,8 @@ class Dispatcher:
                 # Keepalives continue after a replica leaves the cluster, so check each message.
                 self._check_serving(rpc)
                 yield response
+        except NotLeader as error:
+            raise NotLeader(self._leadership.member_address(error.leader)) from error
         except ReplicaFailed as error:
             if not self._closing and not self._closed_reason():
                 raise

@@ -34,8 +34,11 @@ if TYPE_CHECKING:
 RESERVED_DESCRIPTORS: Final = 512
 """Descriptors reserved for the Raft log, the store process, and Raft and HTTP connections."""
 CONNECTIONS_MAX: Final = 16_384
+STREAMS_MAX: Final = 8_192
+"""Open calls per connection. It also bounds calls that never send a request, which are not shed."""
 RESPONSE_BYTES_MAX: Final = 64 << 20
 HANDSHAKE_MS: Final = 3_000
+PING_INTERVAL_MS_MIN: Final = 5_000
 METADATA_BYTES_MAX: Final = 16 << 10
 _PEER_URI_KEY: Final = "peer_uri"
 """The auth context key for a certificate's URIs. `peer_spiffe_id` is unset if there are several."""
@@ -65,6 +68,7 @@ class GrpcServer:
         tls: PemReloader | None = None,
         cluster_id: str = "",
         connections_max: int = CONNECTIONS_MAX,
+        calls_max: int = 0,
         on_handshake: Callable[[], None] = lambda: None,
     ) -> None:
         """Configure the server.
@@ -76,6 +80,8 @@ class GrpcServer:
                 every caller is the principal `local`.
             cluster_id: The cluster that client certificates must belong to.
             connections_max: Further connections are closed before the handshake.
+            calls_max: The limit on concurrent calls. One connection can carry twice as many, so
+                that calls are shed by priority instead of waiting in order at the client.
             on_handshake: Called on a gRPC thread when a TLS handshake starts.
         """
         self._dispatcher = dispatcher
@@ -89,10 +95,13 @@ class GrpcServer:
                 # By default, gRPC keeps silent unauthenticated peers for two minutes.
                 ("grpc.server_handshake_timeout_ms", HANDSHAKE_MS),
                 ("grpc.max_allowed_incoming_connections", connections_max),
+                ("grpc.max_concurrent_streams", max(STREAMS_MAX, 2 * calls_max)),
                 ("grpc.max_receive_message_length", message_bytes),
                 ("grpc.max_send_message_length", RESPONSE_BYTES_MAX),
                 ("grpc.max_metadata_size", METADATA_BYTES_MAX),
-                ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
+                ("grpc.http2.min_ping_interval_without_data_ms", PING_INTERVAL_MS_MIN),
+                # Otherwise a client without an open call may ping only every two hours.
+                ("grpc.keepalive_permit_without_calls", 1),
             )
         )
         for name in SERVICES:

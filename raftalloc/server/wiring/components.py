@@ -381,6 +381,7 @@ class ComponentBuilder:
             buffer_entries=self.config.limits.watch_buffer_entries,
             # The dispatcher ends a removed replica's streams, with a more specific error.
             leaderless_seconds=lambda: 0 if consensus.is_removed else consensus.leaderless_seconds,
+            redirect=lambda: None if consensus.is_leader else consensus.not_leader_error(),
         )
         self.exit_stack.callback(watches.close)
         return watches

@@ -12,7 +12,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.codec import entries
-from raftalloc.errors import Compacted, NoLeader, Overloaded, ReplicaFailed, Unavailable
+from raftalloc.errors import (
+    Compacted,
+    InvalidRequest,
+    NoLeader,
+    Overloaded,
+    ReplicaFailed,
+    Unavailable,
+)
 from raftalloc.service.watch.subscriptions import (
     BufferedMatches,
     FilterChange,
@@ -32,6 +39,8 @@ if TYPE_CHECKING:
 PAGE_ENTRIES: Final = 64
 SUBSCRIBE_LAG_MAX: Final = 256
 """A stream subscribes to live events once it is within this many indices of the head."""
+AHEAD_ENTRIES_MAX: Final = 100_000
+"""How far past the head a stream may start. A client may know entries that this replica lacks."""
 UNTHROTTLED_WATCHERS: Final = 64
 MESSAGES_PER_SECOND_MAX: Final = 250
 THROTTLE_SECONDS_MAX: Final = 1.0
@@ -109,8 +118,12 @@ class WatchHub:
         buffer_entries: int = 4096,
         keepalive_seconds: float = 5.0,
         leaderless_seconds: Callable[[], float] = lambda: 0.0,
+        redirect: Callable[[], Unavailable | None] = lambda: None,
     ) -> None:
-        """Subscribe to the engine. A watcher may fall up to `buffer_entries` entries behind."""
+        """Subscribe to the engine. A watcher may fall up to `buffer_entries` entries behind.
+
+        On a follower, `redirect` returns the error that sends a client to the leader.
+        """
         self._engine = engine
         self._store = store
         self._clock = clock
@@ -118,6 +131,7 @@ class WatchHub:
         self._buffer_entries = buffer_entries
         self._keepalive_seconds = keepalive_seconds
         self._leaderless_seconds = leaderless_seconds
+        self._redirect = redirect
         self._leader_check: Timer | None = None
         self._streams: set[StreamBuffer] = set()
         self._subscriptions = SubscriptionIndex()
@@ -138,6 +152,7 @@ class WatchHub:
 
         Raises:
             Compacted: The next index to deliver has been pruned, at the start or during catch-up.
+            InvalidRequest: `from_index` is far beyond the end of the leader's log.
             NoLeader: The replica has no leader, so it may be missing events.
             Overloaded: There are too many watchers, or this one reads too slowly.
             ReplicaFailed: The replica is stopping.
@@ -155,6 +170,7 @@ class WatchHub:
         installs = self._snapshot_installs
         if error := self._no_leader_error():
             raise error
+        self._check_not_far_ahead(from_index)
         if len(self._streams) >= self._watchers_max:
             raise Overloaded(
                 f"the limit of {len(self._streams)} watchers has been reached; close one and try again"
@@ -303,6 +319,18 @@ class WatchHub:
     def _check_open(self) -> None:
         if self._closed:
             raise ReplicaFailed(STOPPING)
+
+    def _check_not_far_ahead(self, from_index: int) -> None:
+        """Reject an index from another cluster, whose stream would silently skip every event."""
+        head = self._engine.index
+        if from_index <= head + AHEAD_ENTRIES_MAX:
+            return
+        # A follower cannot tell, because it may itself be far behind.
+        raise self._redirect() or InvalidRequest(
+            "from_index",
+            f"{from_index} is far beyond the last log index, {head}",
+            "use an index of this cluster, or 0 for new events",
+        )
 
     def _check_no_install(self, installs: int) -> None:
         """Fail if a snapshot was installed during the read, which may then span a gap."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import pickle
 import socket
 import time
 from typing import TYPE_CHECKING
@@ -12,6 +13,7 @@ import pytest
 
 from raftalloc.raft.transport import connection
 from raftalloc.security.certificates import create_ca
+from raftalloc.security.contexts import TlsContexts
 from raftalloc.security.names import CLIENT, REPLICA, Identity
 from tests.certificates import now_s
 from tests.raft.support.replicas import CLOCK, Group
@@ -70,6 +72,10 @@ def files_of(group: Group, who: str) -> TlsFiles | None:
             was = now_s() - 10 * 86_400
             who_it_was = Identity("tests", REPLICA, "c")
             return authority.files(who_it_was, "expired", made_s=was, days=2)
+        case "not yet valid":
+            return authority.files(
+                Identity("tests", REPLICA, "c"), "early", made_s=now_s() + 86_400
+            )
         case "other group":
             return authority.files(Identity("others", REPLICA, "c"), "other-group")
         case "client c":
@@ -84,6 +90,7 @@ def files_of(group: Group, who: str) -> TlsFiles | None:
         ("nobody", hello(), "no_certificate"),
         ("other CA", hello(), "other_ca"),
         ("expired", hello(), "expired"),
+        ("not yet valid", hello(), "expired"),
         ("client c", hello(), "not_a_replica"),
         ("other group", hello(), "other_cluster"),
         ("b", hello(), "other_name"),
@@ -98,6 +105,7 @@ def files_of(group: Group, who: str) -> TlsFiles | None:
          "no_hello"),
         ("c", frame(b"\x91" * 1_000), "malformed"),
         ("c", frame(b"\xff" * 40), "malformed"),
+        ("c", frame(pickle.dumps(print)), "malformed"),
     ],
 )  # fmt: skip
 def test_who_is_no_member_hears_nothing_and_is_counted(
@@ -142,6 +150,30 @@ def test_a_replica_that_is_no_member_deposes_no_leader_and_hears_nothing_of_the_
                 await stranger.leave()
             assert (leader.is_leader, leader.term) == (True, term)
             assert {replica.term for replica in group.replicas.values()} == {term}
+
+    run(story())
+
+
+def test_a_recorded_connection_cannot_be_replayed(tmp_path: Path, run: Run, free_ports: Ports):
+    async def record(group: Group) -> bytes:
+        """Connect as replica d until the hellos are exchanged, and return the bytes sent."""
+        assert group.authority is not None
+        channel = TlsContexts(group.authority.replica("d")).new_channel(server=False)
+        peer = await Stranger.at(group, "a", None)
+        await peer.say(first := channel.start_handshake())
+        while not channel.is_open:
+            channel.receive(memoryview(await peer.reader.read(1 << 16)))
+        second = channel.take_outgoing() + channel.encrypt(hello(**{"from": "d"}))
+        await peer.say(second)
+        assert b"hello" in b"".join(channel.receive(memoryview(await peer.reader.read(1 << 16))))
+        await peer.leave()
+        return first + second
+
+    async def story() -> None:
+        group = Group(tmp_path, 3, free_ports(3))
+        async with busy(group):
+            await answer_to(group, "a", None, await record(group))
+            assert group.counted["a", "refused", "tls"] == 1, group.counted
 
     run(story())
 

@@ -1,0 +1,15 @@
+"""The table of guards names only tests that exist."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+TESTS = Path(__file__).resolve().parent
+
+
+def test_every_listed_test_exists():
+    page = (TESTS.parent / "docs/internals/guards.md").read_text(encoding="utf-8")
+    listed = re.findall(r"`([\w/]+\.py)::(\w+)`", page)
+    assert listed
+    assert [name for file, name in listed if f"def {name}(" not in (TESTS / file).read_text()] == []
