@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 
 from raftalloc.cli.local_cluster import free_ports
+from raftalloc.security.key_files import create_key_file
 from tests.compat.test_surface import differences
 from tests.compat.write_fixtures import Deployment
+from tests.keys import file_contents
 
 pytestmark = pytest.mark.cluster
 
@@ -44,6 +46,18 @@ def test_released_data_directory_opens(tmp_path, capfd):
     # Recovery falls back to the event log if it cannot read a snapshot, which would hide a format change.
     (snapshot,) = FIXTURES.glob("data/n1/events/snapshots/snap-*")
     assert f"snapshot_index={int(snapshot.name.removeprefix('snap-'))}" in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_released_data_directory_can_be_encrypted(tmp_path, monkeypatch):
+    shutil.copytree(FIXTURES / "data", tmp_path / "data")
+    monkeypatch.setenv("RAFTALLOC_ENCRYPTION_KEY_FILE", str(tmp_path / "keys"))
+    create_key_file(tmp_path / "keys")
+    deployment = Deployment(tmp_path, free_ports(3))
+    with deployment.running():
+        results = {query: deployment.online(query) for query in EXPECTED["queries"]}
+    assert list(differences(EXPECTED["queries"], results)) == []
+    assert not any(b"auditor" in content for content in file_contents(tmp_path / "data").values())
 
 
 @pytest.mark.slow

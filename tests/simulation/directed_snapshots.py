@@ -16,6 +16,7 @@ from raftalloc.raft.protocol.replication import BATCH_BYTES, WINDOW_BYTES
 from raftalloc.raft.protocol.snapshot_send import EncodedSnapshot, SnapshotTransfer
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
+from raftalloc.security.keyring import NO_ENCRYPTION
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.peers.divergence import SnapshotVerifier
 from raftalloc.system import SystemClock
@@ -48,6 +49,7 @@ class SnapshotBench(InterimLeaderMixin, _Base):
             timing=Timing(tail_entries=0),
             log_disk=SimulatedDisk(Dice(0, "aside")),
             directory="/raft",
+            keyring=NO_ENCRYPTION,
             driver=SimpleNamespace(schedule_tick=lambda: None),
             spawn=self._spawn,
         )
