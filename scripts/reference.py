@@ -22,7 +22,9 @@ from raftalloc.core.scheduler.pool_sizes import PoolSize
 from raftalloc.raft import membership
 from raftalloc.server import status
 from raftalloc.server.rpc import SERVICES
+from raftalloc.telemetry.gauge_tables import TRUNCATED, TRUNCATED_HELP
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
+from raftalloc.telemetry.state_gauges import TABLES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -262,7 +264,12 @@ def metrics_page() -> Iterator[str]:
     )
     metrics = Metrics(replica_id="", cluster_id="", version="")
     metrics.register_gauges(lambda: sample)
-    rows = []
+    rows = [
+        (f"`{name}`", "gauge", code_list(group.labels), help_text)
+        for group in TABLES
+        for name, help_text in group.gauges.items()
+    ]
+    rows.append((f"`{TRUNCATED}`", "gauge", code_list(["group"]), TRUNCATED_HELP))
     # prometheus_client has no public way to read the labels of a metric without samples.
     for collector in metrics._registry._collector_to_names:
         for family in collector.collect():

@@ -20,12 +20,13 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from raftalloc.core.encoding.results import Outcomes, count_by, count_types, filter_by_type
-from raftalloc.core.model import events
+from raftalloc.core.model import events, rejections, throttle
 from raftalloc.core.model.adjustments import QuotaAdjusted
 from raftalloc.core.model.events import BudgetReached
 from raftalloc.core.model.pools import PoolNodeChanged
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
 from raftalloc.core.model.throttle_events import BreakerChanged, HoldExpired, RateAdapted, RateDrawn
+from raftalloc.telemetry.gauge_tables import LabelLimit
 from raftalloc.telemetry.observers import ObserverGuard, reraise
 
 if TYPE_CHECKING:
@@ -45,6 +46,13 @@ _LATENCY_SECONDS: Final = (
 )  # fmt: skip
 # Exported as 0 from the start, so that increase() detects the first error.
 _OBSERVERS: Final = ("metrics", "watch", "estimates", "analytics", "gc", "tracing")
+_INITIAL_LABELS: Final = {
+    events.Refused: rejections.CODES,
+    events.Ended: events.END_REASONS,
+    events.Withdrawn: (events.CANCELLED, events.DEADLINE),
+    BreakerChanged: (throttle.OPEN, throttle.HALF_OPEN, throttle.CLOSED),
+}
+_SHED_PRIORITIES: Final = ("low", "medium", "high", "critical", "essential")
 _ESTIMATE_SECONDS: Final = (1, 10, 60, 300, 900, 3_600, 14_400, 43_200, 86_400, 604_800)
 _BATCH_COMMANDS: Final = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
 
@@ -184,6 +192,11 @@ _POOL_KIND_GAUGES: Final = (
         "capacity",
     ),
     ("raftalloc_pool_used_units", "Capacity of a defined pool that allocations use.", "used"),
+    (
+        "raftalloc_pool_available_units",
+        "Free capacity on the ready nodes and providers of a defined pool.",
+        "available",
+    ),
 )
 _POOL_SIZE_GAUGES: Final = (
     ("raftalloc_pool_nodes_desired", "Desired size of an elastic pool.", "desired"),
@@ -433,6 +446,12 @@ class Metrics:
             (self._counter(name, help_text, label), event, label)
             for name, help_text, event, label in _EVENT_COUNTERS
         ]
+        for counter, event, _ in self._event_counters:
+            for value in _INITIAL_LABELS.get(event, ()):
+                counter.labels(value)
+        for priority in _SHED_PRIORITIES:
+            self._shed.labels(priority)
+        self._quota_labels, self._provider_labels = LabelLimit(), LabelLimit()
         self._bursts = self._counter(
             "raftalloc_quota_bursts",
             "Quota bursts that started (BEGUN) or expired with usage still above a limit (SPENT).",
@@ -471,6 +490,10 @@ class Metrics:
     def register_gauges(self, sample: Callable[[], GaugeSample]) -> None:
         """Register the state gauges, which call `sample` on each scrape."""
         self._registry.register(_Gauges(sample, self.guard))
+
+    def register(self, collector: Collector) -> None:
+        """Add a collector, which is called on each scrape."""
+        self._registry.register(collector)
 
     def render(self) -> bytes:
         """Return all metrics in the Prometheus text format (`CONTENT_TYPE`)."""
@@ -559,7 +582,8 @@ class Metrics:
         for counter, event, name in self._event_counters:
             if event in counts:
                 for label, count in count_by(records, event, name).items():
-                    counter.labels(label).inc(count)
+                    value = self._quota_labels.admit(str(label)) if name == "quota" else label
+                    counter.labels(value).inc(count)
         for burst in filter_by_type(records, QuotaBurst) if QuotaBurst in counts else ():
             if isinstance(burst, QuotaBurst) and (burst.until_ms or burst.spent):
                 self._bursts.labels("SPENT" if burst.spent else "BEGUN").inc()
@@ -569,10 +593,11 @@ class Metrics:
 
     def _record_draw(self, event: events.Event) -> None:
         assert isinstance(event, RateDrawn | HoldExpired), "expected a change to a hold"
+        provider = self._provider_labels.admit(event.name)
         for dimension, amount in event.charged:
-            self._rate_charged.labels(event.name, dimension).inc(amount)
+            self._rate_charged.labels(provider, dimension).inc(amount)
         if isinstance(event, RateDrawn) and event.reason:
-            self._rate_throttled.labels(event.name, event.reason).inc()
+            self._rate_throttled.labels(provider, event.reason).inc()
 
     def _estimate_histogram(self, direction: str) -> Histogram:
         side = {"early": "before", "late": "after"}[direction]

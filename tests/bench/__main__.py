@@ -40,6 +40,7 @@ from tests.bench import (
     stalls,
     steady,
     stream,
+    telemetry,
     throttle,
     unary,
     watch,
@@ -81,6 +82,7 @@ BENCHES: Final[dict[str, Bench]] = {
         reservations,
         throttle,
         stalls,
+        telemetry,
         guard,
     )
 }

@@ -3,13 +3,14 @@ from __future__ import annotations
 import re
 import subprocess
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
 from raftalloc.core.encoding.blocks import MixedRecords
 from raftalloc.core.encoding.results import EVENTS, EventColumns
-from raftalloc.core.model import events
+from raftalloc.core.model import events, rejections
 from raftalloc.core.model.adjustments import QuotaAdjusted
 from raftalloc.core.model.events import BudgetReached
 from raftalloc.core.model.pools import PoolNodeChanged, PoolSet
@@ -18,7 +19,10 @@ from raftalloc.core.model.records import KindUse
 from raftalloc.core.query.pools import PoolView
 from raftalloc.core.query.throttle import ProviderSample
 from raftalloc.core.scheduler.pool_sizes import PoolSize
+from raftalloc.service.leader.backlog import RANK_NAMES
+from raftalloc.telemetry.gauge_tables import ROWS_MAX, TableCollector
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
+from raftalloc.telemetry.state_gauges import TABLES
 from tests.core.throttle.harness import Cluster, Holder, cost, rate
 
 DOCS = Path(__file__).resolve().parents[2] / "docs" / "reference" / "metrics.md"
@@ -75,6 +79,12 @@ def everything() -> Metrics:
     """Every metric with a value, so that every one is rendered."""
     metrics = Metrics(replica_id="n1", cluster_id="c", version="1")
     metrics.register_gauges(lambda: SAMPLE)
+    # A value for every gauge. test_state_gauges.py checks the real rows.
+    tables = [
+        replace(each, rows=lambda _, t=each: [(("x",) * len(t.labels), (1,) * len(t.gauges))])
+        for each in TABLES
+    ]
+    metrics.register(TableCollector(tables, lambda: None, metrics.guard))
     metrics.rpc_started()
     metrics.rpc_done("Allocator/Allocate", "OK", 0.003)
     metrics.rpc_forwarded("Allocator/Allocate")
@@ -144,6 +154,25 @@ def test_what_happened_is_counted():
     assert found["raftalloc_rpcs_open"] == 0
     assert found['raftalloc_rpcs_total{code="OK",method="Allocator/Allocate"}'] == 1
     assert found["raftalloc_commit_seconds_count"] == 1
+
+
+def test_counters_that_alerts_watch_start_at_zero():
+    found = values(Metrics(replica_id="n1", cluster_id="c", version="1").render().decode())
+    for code in rejections.CODES:
+        assert found[f'raftalloc_rejections_total{{code="{code}"}}'] == 0
+    for priority in RANK_NAMES.values():
+        assert found[f'raftalloc_calls_shed_total{{priority="{priority.lower()}"}}'] == 0
+
+
+def test_short_lived_quotas_do_not_grow_a_counter_without_bound():
+    metrics = Metrics(replica_id="n1", cluster_id="c", version="1")
+    names = [f"team{number}" for number in range(ROWS_MAX + 5)] + ["team0"]
+    adjusted = [QuotaAdjusted(name, "busy", 1, 9, 4, (), ()) for name in names]
+    metrics.record_entry(1, [events.EventRecord(event, 0) for event in adjusted])
+    found = values(metrics.render().decode())
+    assert sum("quota_adjustments" in series for series in found) == ROWS_MAX + 1
+    assert found['raftalloc_quota_adjustments_total{quota="(other)"}'] == 5
+    assert found['raftalloc_quota_adjustments_total{quota="team0"}'] == 2
 
 
 def test_budget_threshold_in_a_batch_is_counted():

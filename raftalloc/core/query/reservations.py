@@ -86,12 +86,17 @@ def templates(state: State, *, workflow_id: str = "") -> list[TemplateView]:
 
 
 def count_at_risk(state: State) -> int:
-    """Count the reservations at risk, except upcoming ones that an elastic pool will serve."""
+    return len(ids_at_risk(state))
+
+
+def ids_at_risk(state: State) -> list[int]:
+    """Return the reservations at risk, except upcoming ones that an elastic pool will serve."""
     by_id = state.reservations.by_id
-    return sum(
-        risk.reason != AWAITING_NODE or by_id[reservation_id].open
+    return [
+        reservation_id
         for reservation_id, risk in state.reservations.at_risk.items()
-    )
+        if risk.reason != AWAITING_NODE or by_id[reservation_id].open
+    ]
 
 
 def count_unbooked(state: State) -> int:

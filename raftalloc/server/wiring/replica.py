@@ -41,6 +41,7 @@ from raftalloc.server.transport.forward import Forwarder
 from raftalloc.server.transport.interceptors import CallInterceptor
 from raftalloc.server.wiring.components import ComponentBuilder
 from raftalloc.server.wiring.credentials import load_credentials
+from raftalloc.server.wiring.gauges import register_state_gauges
 from raftalloc.server.wiring.settings import quota_defaults
 from raftalloc.server.wiring.traced import TracedForwarder, TracedInterceptor
 from raftalloc.telemetry.logs import get_logger
@@ -268,6 +269,7 @@ async def open_replica(
         replica = RunningReplica(replica_id, components, dispatcher, metrics, ports.clock)
         replica.failure = failures[0] if failures else None
         metrics.register_gauges(replica.sample)
+        register_state_gauges(metrics, components, directory)
         replica.adopt_resources(exit_stack.pop_all())
     return replica
 

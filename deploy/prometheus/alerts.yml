@@ -1,0 +1,340 @@
+# Alerts for raftalloc. Each has an entry in docs/guides/runbook.md and a test in alerts_test.yml.
+#
+# A cluster is one scrape job whose name starts with "raftalloc". Every replica reports the same
+# replicated state, so those rules take the maximum over the ready replicas.
+groups:
+  - name: raftalloc-cluster
+    rules:
+      - alert: RaftallocNoLeader
+        expr: |
+          count by (job) (up{job=~"raftalloc.*"})
+          unless on (job) raftalloc_raft_is_leader == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has no leader and cannot allocate."
+          runbook: docs/guides/runbook.md#raftallocnoleader
+
+      - alert: RaftallocRedundancyLost
+        expr: |
+          max by (job) (
+            raftalloc_raft_voters_active < raftalloc_raft_voters
+            <= floor(raftalloc_raft_voters / 2) + 1
+          )
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has {{ $value }} active voters and will stop if one more fails."
+          runbook: docs/guides/runbook.md#raftallocredundancylost
+
+      - alert: RaftallocReplicaDown
+        expr: up{job=~"raftalloc.*"} == 0 or raftalloc_ready == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} is unreachable or not ready.
+          runbook: docs/guides/runbook.md#raftallocreplicadown
+
+      - alert: RaftallocReplicaDiverged
+        expr: max by (job) (raftalloc_divergence_index + raftalloc_divergence_replicas) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A replica of {{ $labels.job }} has diverged from the others.
+          runbook: docs/guides/runbook.md#raftallocreplicadiverged
+
+      - alert: RaftallocFrequentElections
+        expr: max by (job) (changes(raftalloc_raft_term[15m])) > 4
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} held at least {{ $value }} elections in 15 minutes."
+          runbook: docs/guides/runbook.md#raftallocfrequentelections
+
+      - alert: RaftallocLoadShedding
+        expr: sum by (job, priority) (rate(raftalloc_calls_shed_total[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} is overloaded and sheds {{ $labels.priority }} calls."
+          runbook: docs/guides/runbook.md#raftallocloadshedding
+
+      - alert: RaftallocSizeLimitReached
+        expr: |
+          max by (job, code) (
+            increase(raftalloc_rejections_total{code=~"LIMIT_REACHED|KEYS_EXHAUSTED|THROTTLE_FULL"}[10m])
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} rejected a request with {{ $labels.code }}."
+          runbook: docs/guides/runbook.md#raftallocsizelimitreached
+
+  - name: raftalloc-replicas
+    rules:
+      - alert: RaftallocDiskAlmostFull
+        expr: raftalloc_disk_available_bytes / raftalloc_disk_size_bytes < 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of replica {{ $labels.instance }} has {{ $value | humanizePercentage }} free.
+          runbook: docs/guides/runbook.md#raftallocdiskalmostfull
+
+      - alert: RaftallocDiskFillingUp
+        expr: |
+          raftalloc_disk_available_bytes / raftalloc_disk_size_bytes < 0.4
+          and predict_linear(raftalloc_disk_available_bytes[6h], 24 * 3600) < 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of replica {{ $labels.instance }} will be full within a day at this rate.
+          runbook: docs/guides/runbook.md#raftallocdiskfillingup
+
+      - alert: RaftallocDiskSlow
+        expr: |
+          histogram_quantile(0.99, rate(raftalloc_journal_sync_seconds_bucket[5m])) > 0.2
+          or raftalloc_store_backlog_blocks > 2000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of replica {{ $labels.instance }} is too slow for its writes.
+          runbook: docs/guides/runbook.md#raftallocdiskslow
+
+      - alert: RaftallocCertificateExpiresSoon
+        expr: raftalloc_certificate_expiry_timestamp_seconds - time() < 30 * 86400 >= 7 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          runbook: docs/guides/runbook.md#raftalloccertificateexpiressoon
+
+      - alert: RaftallocCertificateExpiryImminent
+        expr: raftalloc_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        labels: {severity: critical}
+        annotations:
+          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} has less than a week left.
+          runbook: docs/guides/runbook.md#raftalloccertificateexpiryimminent
+
+      - alert: RaftallocFileDescriptorsLow
+        expr: |
+          process_open_fds / process_max_fds > 0.8
+          and on (job, instance) raftalloc_replica_info
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors.
+          runbook: docs/guides/runbook.md#raftallocfiledescriptorslow
+
+      - alert: RaftallocObserverErrors
+        expr: increase(raftalloc_observer_errors_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.observer }} observer of replica {{ $labels.instance }} failed.
+          runbook: docs/guides/runbook.md#raftallocobservererrors
+
+      - alert: RaftallocMetricsTruncated
+        expr: max by (job, group) (raftalloc_metrics_truncated) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} omits some {{ $labels.group }} metrics, so alerts do not cover them."
+          runbook: docs/guides/runbook.md#raftallocmetricstruncated
+
+  - name: raftalloc-capacity
+    rules:
+      - alert: RaftallocCapacityExhausted
+        expr: |
+          max by (job, kind) (
+            raftalloc_kind_available_units / raftalloc_kind_capacity_units < 0.05
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Only {{ $value | humanizePercentage }} of {{ $labels.kind }} is available.
+          runbook: docs/guides/runbook.md#raftalloccapacityexhausted
+
+      - alert: RaftallocCapacityExhaustionPredicted
+        expr: |
+          max by (job, kind) (
+            predict_linear(raftalloc_kind_available_units[2h], 4 * 3600) < 0
+            and raftalloc_kind_available_units / raftalloc_kind_capacity_units >= 0.05 < 0.3
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.kind }} will run out within 4 hours at this rate."
+          runbook: docs/guides/runbook.md#raftalloccapacityexhaustionpredicted
+
+      # An elastic pool is full by design.
+      - alert: RaftallocPoolExhausted
+        expr: |
+          max by (job, pool, kind) (
+            raftalloc_pool_available_units / raftalloc_pool_capacity_units < 0.05
+            and on (job, instance) raftalloc_ready == 1
+          )
+          unless on (job, pool) raftalloc_pool_nodes_desired
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Only {{ $value | humanizePercentage }} of {{ $labels.kind }} is available in pool {{ $labels.pool }}.
+          runbook: docs/guides/runbook.md#raftallocpoolexhausted
+
+      - alert: RaftallocPoolNotScaling
+        expr: |
+          max by (job, pool) (
+            raftalloc_pool_nodes_desired - raftalloc_pool_nodes_ready > 0
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: Pool {{ $labels.pool }} is {{ $value }} nodes short of its desired size.
+          runbook: docs/guides/runbook.md#raftallocpoolnotscaling
+
+      - alert: RaftallocNodesLost
+        expr: |
+          max by (job) (
+            raftalloc_nodes{state="LOST"} > 0
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has lost contact with {{ $value }} nodes."
+          runbook: docs/guides/runbook.md#raftallocnodeslost
+
+      - alert: RaftallocRequestsStarving
+        expr: |
+          max by (job, priority) (
+            (
+              raftalloc_queue_oldest_wait_seconds{priority="critical"} > 300
+              or raftalloc_queue_oldest_wait_seconds{priority="high"} > 3600
+              or raftalloc_queue_oldest_wait_seconds > 4 * 3600
+            )
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A {{ $labels.priority }} request has been waiting for {{ $value | humanizeDuration }}.
+          runbook: docs/guides/runbook.md#raftallocrequestsstarving
+
+      - alert: RaftallocReservationAtRisk
+        expr: |
+          max by (job) (
+            raftalloc_reservations_at_risk > 0
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} reservations lack a node or provider."
+          runbook: docs/guides/runbook.md#raftallocreservationatrisk
+
+      - alert: RaftallocReservationFailing
+        expr: |
+          max by (job) (
+            raftalloc_reservation_at_risk_start_seconds < 900
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A reservation that lacks a node or provider is open or starts within 15 minutes.
+          runbook: docs/guides/runbook.md#raftallocreservationfailing
+
+      - alert: RaftallocReservationUnbooked
+        expr: |
+          max by (job) (
+            raftalloc_reservations_unbooked > 0
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} recurring or triggered reservations could not be booked."
+          runbook: docs/guides/runbook.md#raftallocreservationunbooked
+
+  - name: raftalloc-tenants
+    rules:
+      - alert: RaftallocQuotaExhausted
+        expr: |
+          max by (job, quota, kind) (
+            raftalloc_quota_used_units / (raftalloc_quota_limit_units > 0) >= 0.95
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Quota {{ $labels.quota }} uses {{ $value | humanizePercentage }} of its {{ $labels.kind }} limit.
+          runbook: docs/guides/runbook.md#raftallocquotaexhausted
+
+      - alert: RaftallocQuotaOverrun
+        expr: |
+          max by (job) (
+            raftalloc_quotas_over_rules > 0
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} quotas exceed their rules and will lose allocations."
+          runbook: docs/guides/runbook.md#raftallocquotaoverrun
+
+      - alert: RaftallocBudgetExhausted
+        expr: |
+          max by (job, quota, kind, period) (
+            raftalloc_budget_spent_ratio >= 1
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Quota {{ $labels.quota }} has spent its {{ $labels.kind }} budget ({{ $labels.period }}).
+          runbook: docs/guides/runbook.md#raftallocbudgetexhausted
+
+      - alert: RaftallocBudgetExhaustionPredicted
+        expr: |
+          max by (job, quota, kind, period) (
+            raftalloc_budget_exhaustion_seconds > 0 < 86400
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Quota {{ $labels.quota }} will spend its {{ $labels.kind }} budget in {{ $value | humanizeDuration }}.
+          runbook: docs/guides/runbook.md#raftallocbudgetexhaustionpredicted
+
+      - alert: RaftallocRateLimitSaturated
+        expr: |
+          max by (job, provider) (
+            raftalloc_rate_limit_waiters > 0
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Callers have been waiting for {{ $labels.provider }} for 15 minutes.
+          runbook: docs/guides/runbook.md#raftallocratelimitsaturated
+
+      - alert: RaftallocBreakerOpen
+        expr: |
+          max by (job, provider) (
+            raftalloc_rate_limit_breaker_open == 1
+            and on (job, instance) raftalloc_ready == 1
+          )
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The circuit breaker of {{ $labels.provider }} is open.
+          runbook: docs/guides/runbook.md#raftallocbreakeropen
+
+      - alert: RaftallocProviderBlocked
+        expr: |
+          max by (job, provider) (
+            raftalloc_rate_limit_blocked == 1
+            and on (job, instance) raftalloc_ready == 1
+          )
+        labels: {severity: critical}
+        annotations:
+          summary: A billing error blocks {{ $labels.provider }} until an operator resumes it.
+          runbook: docs/guides/runbook.md#raftallocproviderblocked

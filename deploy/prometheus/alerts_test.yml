@@ -1,0 +1,620 @@
+# promtool test rules alerts_test.yml
+#
+# Job raftalloc-a has the problem, and raftalloc-b stays just short of it. Instance n2 of raftalloc-b
+# is not ready, so its stale view of the state must be ignored.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: RaftallocNoLeader
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftalloc-a",instance="n1"}', values: 1+0x9}
+      - {series: 'up{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'up{job="raftalloc-down",instance="n1"}', values: 1 1 0+0x9}
+      - {series: 'up{job="other",instance="n1"}', values: 0+0x60}
+      - {series: 'raftalloc_raft_is_leader{job="raftalloc-a",instance="n1"}', values: 1 1 0+0x9}
+      - {series: 'raftalloc_raft_is_leader{job="raftalloc-b",instance="n1"}', values: 1 1 0 1+0x9}
+      - {series: 'raftalloc_raft_is_leader{job="raftalloc-down",instance="n1"}', values: 1 1 stale}
+    alert_rule_test:
+      - {alertname: RaftallocNoLeader, eval_time: 2m, exp_alerts: []}
+      - alertname: RaftallocNoLeader
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raftalloc-a}
+            exp_annotations:
+              summary: raftalloc-a has no leader and cannot allocate.
+              runbook: docs/guides/runbook.md#raftallocnoleader
+          - exp_labels: {severity: critical, job: raftalloc-down}
+            exp_annotations:
+              summary: raftalloc-down has no leader and cannot allocate.
+              runbook: docs/guides/runbook.md#raftallocnoleader
+
+  - name: RaftallocRedundancyLost
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_raft_voters{job="raftalloc-a",instance="n1"}', values: 3+0x60}
+      - {series: 'raftalloc_raft_voters{job="raftalloc-b",instance="n1"}', values: 5+0x60}
+      - {series: 'raftalloc_raft_voters_active{job="raftalloc-a",instance="n1"}', values: 2+0x60}
+      - {series: 'raftalloc_raft_voters_active{job="raftalloc-b",instance="n1"}', values: 4+0x60}
+      - {series: 'raftalloc_raft_voters{job="raftalloc-single",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_raft_voters_active{job="raftalloc-single",instance="n1"}', values: 1+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocRedundancyLost, eval_time: 1m, exp_alerts: []}
+      - alertname: RaftallocRedundancyLost
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raftalloc-a}
+            exp_annotations:
+              summary: raftalloc-a has 2 active voters and will stop if one more fails.
+              runbook: docs/guides/runbook.md#raftallocredundancylost
+
+  - name: RaftallocReplicaDown
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftalloc-a",instance="n1"}', values: 0+0x60}
+      - {series: 'up{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 0 0 0 1+0x9}
+      - {series: 'up{job="raftalloc-b",instance="n2"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocReplicaDown, eval_time: 4m, exp_alerts: []}
+      - alertname: RaftallocReplicaDown
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, instance: n1}
+            exp_annotations:
+              summary: Replica n1 is unreachable or not ready.
+              runbook: docs/guides/runbook.md#raftallocreplicadown
+          - exp_labels: {severity: warning, job: raftalloc-b, instance: n2}
+            exp_annotations:
+              summary: Replica n2 is unreachable or not ready.
+              runbook: docs/guides/runbook.md#raftallocreplicadown
+
+  - name: RaftallocReplicaDiverged
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_divergence_index{job="raftalloc-a",instance="n1"}', values: 0 812 812}
+      - {series: 'raftalloc_divergence_index{job="raftalloc-b",instance="n1"}', values: 0+0x60}
+      - {series: 'raftalloc_divergence_replicas{job="raftalloc-a",instance="n1"}', values: 0+0x60}
+      - {series: 'raftalloc_divergence_replicas{job="raftalloc-b",instance="n1"}', values: 0+0x60}
+      - {series: 'raftalloc_divergence_index{job="raftalloc-peer",instance="n1"}', values: 0+0x60}
+      - {series: 'raftalloc_divergence_replicas{job="raftalloc-peer",instance="n1"}', values: 0 1 1}
+    alert_rule_test:
+      - {alertname: RaftallocReplicaDiverged, eval_time: 0m, exp_alerts: []}
+      - alertname: RaftallocReplicaDiverged
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raftalloc-a}
+            exp_annotations:
+              summary: A replica of raftalloc-a has diverged from the others.
+              runbook: docs/guides/runbook.md#raftallocreplicadiverged
+          - exp_labels: {severity: critical, job: raftalloc-peer}
+            exp_annotations:
+              summary: A replica of raftalloc-peer has diverged from the others.
+              runbook: docs/guides/runbook.md#raftallocreplicadiverged
+
+  - name: RaftallocFrequentElections
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_raft_term{job="raftalloc-a",instance="n1"}', values: 1+1x9}
+      - {series: 'raftalloc_raft_term{job="raftalloc-b",instance="n1"}', values: 1 2 3 4 4 4 4}
+    alert_rule_test:
+      - {alertname: RaftallocFrequentElections, eval_time: 4m, exp_alerts: []}
+      - alertname: RaftallocFrequentElections
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a}
+            exp_annotations:
+              summary: raftalloc-a held at least 5 elections in 15 minutes.
+              runbook: docs/guides/runbook.md#raftallocfrequentelections
+
+  - name: RaftallocLoadShedding
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_calls_shed_total{job="raftalloc-a",instance="n1",priority="low"}', values: 0+9x20}
+      - {series: 'raftalloc_calls_shed_total{job="raftalloc-b",instance="n1",priority="low"}', values: 0 9+0x20}
+    alert_rule_test:
+      - {alertname: RaftallocLoadShedding, eval_time: 5m, exp_alerts: []}
+      - alertname: RaftallocLoadShedding
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, priority: low}
+            exp_annotations:
+              summary: raftalloc-a is overloaded and sheds low calls.
+              runbook: docs/guides/runbook.md#raftallocloadshedding
+
+  - name: RaftallocSizeLimitReached
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_rejections_total{job="raftalloc-a",instance="n1",code="LIMIT_REACHED"}', values: 0 0 1 1}
+      - {series: 'raftalloc_rejections_total{job="raftalloc-b",instance="n1",code="NO_CAPACITY"}', values: 0+5x9}
+    alert_rule_test:
+      - {alertname: RaftallocSizeLimitReached, eval_time: 1m, exp_alerts: []}
+      - alertname: RaftallocSizeLimitReached
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, code: LIMIT_REACHED}
+            exp_annotations:
+              summary: raftalloc-a rejected a request with LIMIT_REACHED.
+              runbook: docs/guides/runbook.md#raftallocsizelimitreached
+
+  - name: RaftallocDiskAlmostFull
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_disk_size_bytes{job="raftalloc-a",instance="n1"}', values: 1000+0x60}
+      - {series: 'raftalloc_disk_size_bytes{job="raftalloc-b",instance="n1"}', values: 1000+0x60}
+      - {series: 'raftalloc_disk_available_bytes{job="raftalloc-a",instance="n1"}', values: 40+0x60}
+      - {series: 'raftalloc_disk_available_bytes{job="raftalloc-b",instance="n1"}', values: 60+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocDiskAlmostFull, eval_time: 4m, exp_alerts: []}
+      - alertname: RaftallocDiskAlmostFull
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raftalloc-a, instance: n1}
+            exp_annotations:
+              summary: The disk of replica n1 has 4% free.
+              runbook: docs/guides/runbook.md#raftallocdiskalmostfull
+
+  - name: RaftallocDiskFillingUp
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_disk_size_bytes{job="raftalloc-a",instance="n1"}', values: 10000+0x90}
+      - {series: 'raftalloc_disk_size_bytes{job="raftalloc-b",instance="n1"}', values: 10000+0x90}
+      - {series: 'raftalloc_disk_available_bytes{job="raftalloc-a",instance="n1"}', values: 3000-3x90}
+      - {series: 'raftalloc_disk_available_bytes{job="raftalloc-b",instance="n1"}', values: 3000-1x90}
+    alert_rule_test:
+      - {alertname: RaftallocDiskFillingUp, eval_time: 59m, exp_alerts: []}
+      - alertname: RaftallocDiskFillingUp
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, instance: n1}
+            exp_annotations:
+              summary: The disk of replica n1 will be full within a day at this rate.
+              runbook: docs/guides/runbook.md#raftallocdiskfillingup
+
+  - name: RaftallocDiskSlow
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_journal_sync_seconds_bucket{job="raftalloc-a",instance="n1",le="0.2"}', values: 0+90x20}
+      - {series: 'raftalloc_journal_sync_seconds_bucket{job="raftalloc-b",instance="n1",le="0.2"}', values: 0+100x20}
+      - {series: 'raftalloc_journal_sync_seconds_bucket{job="raftalloc-a",instance="n1",le="0.5"}', values: 0+100x20}
+      - {series: 'raftalloc_journal_sync_seconds_bucket{job="raftalloc-b",instance="n1",le="0.5"}', values: 0+100x20}
+      - {series: 'raftalloc_journal_sync_seconds_bucket{job="raftalloc-a",instance="n1",le="+Inf"}', values: 0+100x20}
+      - {series: 'raftalloc_journal_sync_seconds_bucket{job="raftalloc-b",instance="n1",le="+Inf"}', values: 0+100x20}
+      - {series: 'raftalloc_store_backlog_blocks{job="raftalloc-b",instance="n1"}', values: 10+0x60}
+      - {series: 'raftalloc_store_backlog_blocks{job="raftalloc-b",instance="n2"}', values: 3000+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocDiskSlow, eval_time: 9m, exp_alerts: []}
+      - alertname: RaftallocDiskSlow
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, instance: n1}
+            exp_annotations:
+              summary: The disk of replica n1 is too slow for its writes.
+              runbook: docs/guides/runbook.md#raftallocdiskslow
+          - exp_labels: {severity: warning, job: raftalloc-b, instance: n2}
+            exp_annotations:
+              summary: The disk of replica n2 is too slow for its writes.
+              runbook: docs/guides/runbook.md#raftallocdiskslow
+
+  - name: RaftallocCertificateExpiresSoon
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_certificate_expiry_timestamp_seconds{job="raftalloc-a",instance="n1",certificate="ca"}', values: 1728600+0x60}
+      - {series: 'raftalloc_certificate_expiry_timestamp_seconds{job="raftalloc-b",instance="n1",certificate="ca"}', values: 2678400+0x60}
+      - {series: 'raftalloc_certificate_expiry_timestamp_seconds{job="raftalloc-b",instance="n1",certificate="replica"}', values: 86400+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocCertificateExpiresSoon, eval_time: 9m, exp_alerts: []}
+      - alertname: RaftallocCertificateExpiresSoon
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, instance: n1, certificate: ca}
+            exp_annotations:
+              summary: The ca certificate of n1 expires in 20d 0h 0m 0s.
+              runbook: docs/guides/runbook.md#raftalloccertificateexpiressoon
+
+  - name: RaftallocCertificateExpiryImminent
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_certificate_expiry_timestamp_seconds{job="raftalloc-a",instance="n1",certificate="replica"}', values: 604890+0x60}
+      - {series: 'raftalloc_certificate_expiry_timestamp_seconds{job="raftalloc-b",instance="n1",certificate="replica"}', values: 691200+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocCertificateExpiryImminent, eval_time: 1m, exp_alerts: []}
+      - alertname: RaftallocCertificateExpiryImminent
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raftalloc-a, instance: n1, certificate: replica}
+            exp_annotations:
+              summary: The replica certificate of n1 has less than a week left.
+              runbook: docs/guides/runbook.md#raftalloccertificateexpiryimminent
+
+  - name: RaftallocFileDescriptorsLow
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_replica_info{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_replica_info{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'process_max_fds{job="raftalloc-a",instance="n1"}', values: 1000+0x60}
+      - {series: 'process_max_fds{job="raftalloc-b",instance="n1"}', values: 1000+0x60}
+      - {series: 'process_open_fds{job="raftalloc-a",instance="n1"}', values: 900+0x60}
+      - {series: 'process_open_fds{job="raftalloc-b",instance="n1"}', values: 700+0x60}
+      - {series: 'process_max_fds{job="other",instance="n1"}', values: 10+0x60}
+      - {series: 'process_open_fds{job="other",instance="n1"}', values: 10+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocFileDescriptorsLow, eval_time: 4m, exp_alerts: []}
+      - alertname: RaftallocFileDescriptorsLow
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, instance: n1}
+            exp_annotations:
+              summary: Replica n1 uses 90% of its file descriptors.
+              runbook: docs/guides/runbook.md#raftallocfiledescriptorslow
+
+  - name: RaftallocObserverErrors
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_observer_errors_total{job="raftalloc-a",instance="n1",observer="watch"}', values: 0 0 1 1}
+      - {series: 'raftalloc_observer_errors_total{job="raftalloc-b",instance="n1",observer="watch"}', values: 3+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocObserverErrors, eval_time: 1m, exp_alerts: []}
+      - alertname: RaftallocObserverErrors
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, instance: n1, observer: watch}
+            exp_annotations:
+              summary: The watch observer of replica n1 failed.
+              runbook: docs/guides/runbook.md#raftallocobservererrors
+
+  - name: RaftallocMetricsTruncated
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_metrics_truncated{job="raftalloc-a",instance="n1",group="quotas"}', values: 1+0x60}
+      - {series: 'raftalloc_metrics_truncated{job="raftalloc-b",instance="n1",group="quotas"}', values: 0+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocMetricsTruncated, eval_time: 14m, exp_alerts: []}
+      - alertname: RaftallocMetricsTruncated
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, group: quotas}
+            exp_annotations:
+              summary: raftalloc-a omits some quotas metrics, so alerts do not cover them.
+              runbook: docs/guides/runbook.md#raftallocmetricstruncated
+
+  - name: RaftallocCapacityExhausted
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_kind_capacity_units{job="raftalloc-a",instance="n1",kind="gpu"}', values: 1000+0x60}
+      - {series: 'raftalloc_kind_capacity_units{job="raftalloc-b",instance="n1",kind="gpu"}', values: 1000+0x60}
+      - {series: 'raftalloc_kind_capacity_units{job="raftalloc-b",instance="n2",kind="gpu"}', values: 1000+0x60}
+      - {series: 'raftalloc_kind_available_units{job="raftalloc-a",instance="n1",kind="gpu"}', values: 20+0x60}
+      - {series: 'raftalloc_kind_available_units{job="raftalloc-b",instance="n1",kind="gpu"}', values: 60+0x60}
+      - {series: 'raftalloc_kind_available_units{job="raftalloc-b",instance="n2",kind="gpu"}', values: 20+0x60}
+      - {series: 'raftalloc_kind_capacity_units{job="raftalloc-b",instance="n1",kind="cpu"}', values: 0+0x60}
+      - {series: 'raftalloc_kind_available_units{job="raftalloc-b",instance="n1",kind="cpu"}', values: 0+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocCapacityExhausted, eval_time: 9m, exp_alerts: []}
+      - alertname: RaftallocCapacityExhausted
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, kind: gpu}
+            exp_annotations:
+              summary: Only 2% of gpu is available.
+              runbook: docs/guides/runbook.md#raftalloccapacityexhausted
+
+  - name: RaftallocCapacityExhaustionPredicted
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_kind_capacity_units{job="raftalloc-a",instance="n1",kind="gpu"}', values: 10000+0x60}
+      - {series: 'raftalloc_kind_capacity_units{job="raftalloc-b",instance="n1",kind="gpu"}', values: 10000+0x60}
+      - {series: 'raftalloc_kind_available_units{job="raftalloc-a",instance="n1",kind="gpu"}', values: 2900-20x60}
+      - {series: 'raftalloc_kind_available_units{job="raftalloc-b",instance="n1",kind="gpu"}', values: 2900-5x60}
+      - {series: 'raftalloc_kind_capacity_units{job="raftalloc-b",instance="n1",kind="cpu"}', values: 10000+0x60}
+      - {series: 'raftalloc_kind_available_units{job="raftalloc-b",instance="n1",kind="cpu"}', values: 9000-50x60}
+    alert_rule_test:
+      - {alertname: RaftallocCapacityExhaustionPredicted, eval_time: 15m, exp_alerts: []}
+      - alertname: RaftallocCapacityExhaustionPredicted
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, kind: gpu}
+            exp_annotations:
+              summary: gpu will run out within 4 hours at this rate.
+              runbook: docs/guides/runbook.md#raftalloccapacityexhaustionpredicted
+
+  - name: RaftallocPoolExhausted
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_pool_capacity_units{job="raftalloc-a",instance="n1",kind="gpu",pool="web"}', values: 1000+0x60}
+      - {series: 'raftalloc_pool_capacity_units{job="raftalloc-b",instance="n1",kind="gpu",pool="web"}', values: 1000+0x60}
+      - {series: 'raftalloc_pool_capacity_units{job="raftalloc-b",instance="n2",kind="gpu",pool="web"}', values: 1000+0x60}
+      - {series: 'raftalloc_pool_available_units{job="raftalloc-a",instance="n1",kind="gpu",pool="web"}', values: 0+0x60}
+      - {series: 'raftalloc_pool_available_units{job="raftalloc-b",instance="n1",kind="gpu",pool="web"}', values: 60+0x60}
+      - {series: 'raftalloc_pool_available_units{job="raftalloc-b",instance="n2",kind="gpu",pool="web"}', values: 0+0x60}
+      - {series: 'raftalloc_pool_capacity_units{job="raftalloc-b",instance="n1",kind="gpu",pool="burst"}', values: 1000+0x60}
+      - {series: 'raftalloc_pool_available_units{job="raftalloc-b",instance="n1",kind="gpu",pool="burst"}', values: 0+0x60}
+      - {series: 'raftalloc_pool_nodes_desired{job="raftalloc-b",instance="n1",pool="burst"}', values: 2+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocPoolExhausted, eval_time: 9m, exp_alerts: []}
+      - alertname: RaftallocPoolExhausted
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, kind: gpu, pool: web}
+            exp_annotations:
+              summary: Only 0% of gpu is available in pool web.
+              runbook: docs/guides/runbook.md#raftallocpoolexhausted
+
+  - name: RaftallocPoolNotScaling
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_pool_nodes_desired{job="raftalloc-a",instance="n1",pool="burst"}', values: 3+0x60}
+      - {series: 'raftalloc_pool_nodes_desired{job="raftalloc-b",instance="n1",pool="burst"}', values: 3+0x60}
+      - {series: 'raftalloc_pool_nodes_desired{job="raftalloc-b",instance="n2",pool="burst"}', values: 3+0x60}
+      - {series: 'raftalloc_pool_nodes_ready{job="raftalloc-a",instance="n1",pool="burst"}', values: 1+0x60}
+      - {series: 'raftalloc_pool_nodes_ready{job="raftalloc-b",instance="n1",pool="burst"}', values: 3+0x60}
+      - {series: 'raftalloc_pool_nodes_ready{job="raftalloc-b",instance="n2",pool="burst"}', values: 1+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocPoolNotScaling, eval_time: 19m, exp_alerts: []}
+      - alertname: RaftallocPoolNotScaling
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, pool: burst}
+            exp_annotations:
+              summary: Pool burst is 2 nodes short of its desired size.
+              runbook: docs/guides/runbook.md#raftallocpoolnotscaling
+
+  - name: RaftallocNodesLost
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_nodes{job="raftalloc-a",instance="n1",state="LOST"}', values: 2+0x60}
+      - {series: 'raftalloc_nodes{job="raftalloc-b",instance="n1",state="LOST"}', values: 0+0x60}
+      - {series: 'raftalloc_nodes{job="raftalloc-b",instance="n2",state="LOST"}', values: 2+0x60}
+      - {series: 'raftalloc_nodes{job="raftalloc-b",instance="n1",state="CORDONED"}', values: 4+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocNodesLost, eval_time: 9m, exp_alerts: []}
+      - alertname: RaftallocNodesLost
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a}
+            exp_annotations:
+              summary: raftalloc-a has lost contact with 2 nodes.
+              runbook: docs/guides/runbook.md#raftallocnodeslost
+
+  - name: RaftallocRequestsStarving
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_queue_oldest_wait_seconds{job="raftalloc-a",instance="n1",priority="critical"}', values: 600+0x60}
+      - {series: 'raftalloc_queue_oldest_wait_seconds{job="raftalloc-b",instance="n1",priority="critical"}', values: 240+0x60}
+      - {series: 'raftalloc_queue_oldest_wait_seconds{job="raftalloc-b",instance="n2",priority="critical"}', values: 600+0x60}
+      - {series: 'raftalloc_queue_oldest_wait_seconds{job="raftalloc-a",instance="n1",priority="high"}', values: 7200+0x60}
+      - {series: 'raftalloc_queue_oldest_wait_seconds{job="raftalloc-b",instance="n1",priority="high"}', values: 600+0x60}
+      - {series: 'raftalloc_queue_oldest_wait_seconds{job="raftalloc-b",instance="n2",priority="high"}', values: 7200+0x60}
+      - {series: 'raftalloc_queue_oldest_wait_seconds{job="raftalloc-a",instance="n1",priority="low"}', values: 18000+0x60}
+      - {series: 'raftalloc_queue_oldest_wait_seconds{job="raftalloc-b",instance="n1",priority="low"}', values: 7200+0x60}
+      - {series: 'raftalloc_queue_oldest_wait_seconds{job="raftalloc-b",instance="n2",priority="low"}', values: 18000+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocRequestsStarving, eval_time: 1m, exp_alerts: []}
+      - alertname: RaftallocRequestsStarving
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, priority: critical}
+            exp_annotations:
+              summary: A critical request has been waiting for 10m 0s.
+              runbook: docs/guides/runbook.md#raftallocrequestsstarving
+          - exp_labels: {severity: warning, job: raftalloc-a, priority: high}
+            exp_annotations:
+              summary: A high request has been waiting for 2h 0m 0s.
+              runbook: docs/guides/runbook.md#raftallocrequestsstarving
+          - exp_labels: {severity: warning, job: raftalloc-a, priority: low}
+            exp_annotations:
+              summary: A low request has been waiting for 5h 0m 0s.
+              runbook: docs/guides/runbook.md#raftallocrequestsstarving
+
+  - name: RaftallocReservationAtRisk
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_reservations_at_risk{job="raftalloc-a",instance="n1"}', values: 2+0x60}
+      - {series: 'raftalloc_reservations_at_risk{job="raftalloc-b",instance="n1"}', values: 0+0x60}
+      - {series: 'raftalloc_reservations_at_risk{job="raftalloc-b",instance="n2"}', values: 2+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocReservationAtRisk, eval_time: 4m, exp_alerts: []}
+      - alertname: RaftallocReservationAtRisk
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a}
+            exp_annotations:
+              summary: 2 reservations lack a node or provider.
+              runbook: docs/guides/runbook.md#raftallocreservationatrisk
+
+  - name: RaftallocReservationFailing
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_reservation_at_risk_start_seconds{job="raftalloc-a",instance="n1"}', values: 0+0x60}
+      - {series: 'raftalloc_reservation_at_risk_start_seconds{job="raftalloc-b",instance="n1"}', values: 3600+0x60}
+      - {series: 'raftalloc_reservation_at_risk_start_seconds{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocReservationFailing, eval_time: 0m, exp_alerts: []}
+      - alertname: RaftallocReservationFailing
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raftalloc-a}
+            exp_annotations:
+              summary: A reservation that lacks a node or provider is open or starts within 15 minutes.
+              runbook: docs/guides/runbook.md#raftallocreservationfailing
+
+  - name: RaftallocReservationUnbooked
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_reservations_unbooked{job="raftalloc-a",instance="n1"}', values: 3+0x60}
+      - {series: 'raftalloc_reservations_unbooked{job="raftalloc-b",instance="n1"}', values: 0+0x60}
+      - {series: 'raftalloc_reservations_unbooked{job="raftalloc-b",instance="n2"}', values: 3+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocReservationUnbooked, eval_time: 4m, exp_alerts: []}
+      - alertname: RaftallocReservationUnbooked
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a}
+            exp_annotations:
+              summary: 3 recurring or triggered reservations could not be booked.
+              runbook: docs/guides/runbook.md#raftallocreservationunbooked
+
+  - name: RaftallocQuotaExhausted
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_quota_limit_units{job="raftalloc-a",instance="n1",kind="gpu",quota="risk"}', values: 1000+0x60}
+      - {series: 'raftalloc_quota_limit_units{job="raftalloc-b",instance="n1",kind="gpu",quota="risk"}', values: 1000+0x60}
+      - {series: 'raftalloc_quota_limit_units{job="raftalloc-b",instance="n2",kind="gpu",quota="risk"}', values: 1000+0x60}
+      - {series: 'raftalloc_quota_used_units{job="raftalloc-a",instance="n1",kind="gpu",quota="risk"}', values: 1000+0x60}
+      - {series: 'raftalloc_quota_used_units{job="raftalloc-b",instance="n1",kind="gpu",quota="risk"}', values: 900+0x60}
+      - {series: 'raftalloc_quota_used_units{job="raftalloc-b",instance="n2",kind="gpu",quota="risk"}', values: 1000+0x60}
+      - {series: 'raftalloc_quota_limit_units{job="raftalloc-b",instance="n1",kind="gpu",quota="barred"}', values: 0+0x60}
+      - {series: 'raftalloc_quota_used_units{job="raftalloc-b",instance="n1",kind="gpu",quota="barred"}', values: 0+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocQuotaExhausted, eval_time: 14m, exp_alerts: []}
+      - alertname: RaftallocQuotaExhausted
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, kind: gpu, quota: risk}
+            exp_annotations:
+              summary: Quota risk uses 100% of its gpu limit.
+              runbook: docs/guides/runbook.md#raftallocquotaexhausted
+
+  - name: RaftallocQuotaOverrun
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_quotas_over_rules{job="raftalloc-a",instance="n1"}', values: 2+0x60}
+      - {series: 'raftalloc_quotas_over_rules{job="raftalloc-b",instance="n1"}', values: 0+0x60}
+      - {series: 'raftalloc_quotas_over_rules{job="raftalloc-b",instance="n2"}', values: 2+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocQuotaOverrun, eval_time: 0m, exp_alerts: []}
+      - alertname: RaftallocQuotaOverrun
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a}
+            exp_annotations:
+              summary: 2 quotas exceed their rules and will lose allocations.
+              runbook: docs/guides/runbook.md#raftallocquotaoverrun
+
+  - name: RaftallocBudgetExhausted
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_budget_spent_ratio{job="raftalloc-a",instance="n1",kind="gpu",quota="risk",period="month"}', values: 1+0x60}
+      - {series: 'raftalloc_budget_spent_ratio{job="raftalloc-b",instance="n1",kind="gpu",quota="risk",period="month"}', values: 0.99+0x60}
+      - {series: 'raftalloc_budget_spent_ratio{job="raftalloc-b",instance="n2",kind="gpu",quota="risk",period="month"}', values: 1+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocBudgetExhausted, eval_time: 0m, exp_alerts: []}
+      - alertname: RaftallocBudgetExhausted
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, kind: gpu, quota: risk, period: month}
+            exp_annotations:
+              summary: Quota risk has spent its gpu budget (month).
+              runbook: docs/guides/runbook.md#raftallocbudgetexhausted
+
+  - name: RaftallocBudgetExhaustionPredicted
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_budget_exhaustion_seconds{job="raftalloc-a",instance="n1",kind="gpu",quota="risk",period="month"}', values: 7200+0x60}
+      - {series: 'raftalloc_budget_exhaustion_seconds{job="raftalloc-b",instance="n1",kind="gpu",quota="risk",period="month"}', values: 172800+0x60}
+      - {series: 'raftalloc_budget_exhaustion_seconds{job="raftalloc-b",instance="n2",kind="gpu",quota="risk",period="month"}', values: 7200+0x60}
+      - {series: 'raftalloc_budget_exhaustion_seconds{job="raftalloc-b",instance="n1",kind="gpu",quota="spent",period="month"}', values: 0+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocBudgetExhaustionPredicted, eval_time: 14m, exp_alerts: []}
+      - alertname: RaftallocBudgetExhaustionPredicted
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, kind: gpu, quota: risk, period: month}
+            exp_annotations:
+              summary: Quota risk will spend its gpu budget in 2h 0m 0s.
+              runbook: docs/guides/runbook.md#raftallocbudgetexhaustionpredicted
+
+  - name: RaftallocRateLimitSaturated
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_rate_limit_waiters{job="raftalloc-a",instance="n1",provider="openai"}', values: 4+0x60}
+      - {series: 'raftalloc_rate_limit_waiters{job="raftalloc-b",instance="n1",provider="openai"}', values: 4+0x8 0 4+0x20}
+    alert_rule_test:
+      - {alertname: RaftallocRateLimitSaturated, eval_time: 14m, exp_alerts: []}
+      - alertname: RaftallocRateLimitSaturated
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, provider: openai}
+            exp_annotations:
+              summary: Callers have been waiting for openai for 15 minutes.
+              runbook: docs/guides/runbook.md#raftallocratelimitsaturated
+
+  - name: RaftallocBreakerOpen
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_rate_limit_breaker_open{job="raftalloc-a",instance="n1",provider="openai"}', values: 1+0x60}
+      - {series: 'raftalloc_rate_limit_breaker_open{job="raftalloc-b",instance="n1",provider="openai"}', values: 0+0x60}
+      - {series: 'raftalloc_rate_limit_breaker_open{job="raftalloc-b",instance="n2",provider="openai"}', values: 1+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocBreakerOpen, eval_time: 1m, exp_alerts: []}
+      - alertname: RaftallocBreakerOpen
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, provider: openai}
+            exp_annotations:
+              summary: The circuit breaker of openai is open.
+              runbook: docs/guides/runbook.md#raftallocbreakeropen
+
+  - name: RaftallocProviderBlocked
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_ready{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_ready{job="raftalloc-b",instance="n2"}', values: 0+0x60}
+      - {series: 'raftalloc_rate_limit_blocked{job="raftalloc-a",instance="n1",provider="openai"}', values: 0 1 1}
+      - {series: 'raftalloc_rate_limit_blocked{job="raftalloc-b",instance="n1",provider="openai"}', values: 0+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocProviderBlocked, eval_time: 0m, exp_alerts: []}
+      - alertname: RaftallocProviderBlocked
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raftalloc-a, provider: openai}
+            exp_annotations:
+              summary: A billing error blocks openai until an operator resumes it.
+              runbook: docs/guides/runbook.md#raftallocproviderblocked

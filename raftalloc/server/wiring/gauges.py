@@ -1,0 +1,38 @@
+"""Connect the gauges of `telemetry.state_gauges` to a replica's components."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.raft.membership import voter_ids
+from raftalloc.telemetry.gauge_tables import TableCollector
+from raftalloc.telemetry.state_gauges import TABLES, Scrape
+
+if TYPE_CHECKING:
+    from raftalloc.server.wiring.components import Components
+    from raftalloc.telemetry.metrics import Metrics
+
+VOTER_SILENCE_SECONDS_MAX: Final = 5.0
+
+
+def register_state_gauges(metrics: Metrics, components: Components, directory: str) -> None:
+    """Export the gauges of a replica whose data is in `directory`."""
+    consensus = components.consensus
+
+    def sample() -> Scrape:
+        state, voters = components.engine.state, voter_ids(consensus.members)
+        # A replica that lost its data still answers, but can no longer vote.
+        inactive = consensus.mismatched_members | {
+            peer
+            for peer, (_, silent_seconds) in consensus.progress().items()
+            if silent_seconds > VOTER_SILENCE_SECONDS_MAX
+        }
+        return Scrape(
+            state,
+            now_ms=max(components.clock.now_ms(), state.now_ms),
+            directory=directory,
+            voters=len(voters),
+            voters_active=len(voters - inactive) if consensus.is_leader else None,
+        )
+
+    metrics.register(TableCollector(TABLES, sample, metrics.guard))

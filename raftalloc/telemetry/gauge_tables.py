@@ -1,0 +1,90 @@
+"""Gauges that are declared as tables, and limits on the number of their series.
+
+A table has one row per object, such as a quota and kind, and one gauge per column. Users name these
+objects, so a table is cut off at `ROWS_MAX`: a scrape delays other calls, and every series costs
+memory in Prometheus.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from raftalloc.core import work
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from raftalloc.telemetry.observers import ObserverGuard
+
+Source = TypeVar("Source")
+Row = tuple[tuple[str, ...], tuple[float | None, ...]]
+"""Label values, and a value for each gauge of the table. None omits a series."""
+
+ROWS_MAX: Final = 1_000
+OTHER: Final = "(other)"
+TRUNCATED: Final = "raftalloc_metrics_truncated"
+TRUNCATED_HELP: Final = (
+    f"1 if a group of gauges has more than {ROWS_MAX:,} label combinations and omits the rest."
+)
+_SAMPLE_COST: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class GaugeTable(Generic[Source]):
+    """Gauges with the same labels. `gauges` maps metric names to help strings."""
+
+    name: str
+    labels: tuple[str, ...]
+    gauges: Mapping[str, str]
+    rows: Callable[[Source], Iterable[Row]]
+
+
+class TableCollector(Collector, Generic[Source]):
+    """Exports tables from a fresh `sample` on each scrape. A failing table hides no other."""
+
+    def __init__(
+        self,
+        tables: Sequence[GaugeTable[Source]],
+        sample: Callable[[], Source],
+        guard: ObserverGuard,
+    ) -> None:
+        self._tables = tables
+        self._sample = sample
+        self._guard = guard
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        source = self._sample()
+        truncated = GaugeMetricFamily(TRUNCATED, TRUNCATED_HELP, labels=["group"])
+        for table in self._tables:
+            try:
+                rows = list(islice(table.rows(source), ROWS_MAX + 1))
+            except Exception as error:  # noqa: BLE001 - an observer must not stop the replica
+                self._guard.report("metrics", error)
+                continue
+            if table.labels:
+                truncated.add_metric([table.name], len(rows) > ROWS_MAX)
+            for column, (name, help_text) in enumerate(table.gauges.items()):
+                family = GaugeMetricFamily(name, help_text, labels=table.labels)
+                for labels, values in work.counted(rows[:ROWS_MAX], _SAMPLE_COST):
+                    if (value := values[column]) is not None:
+                        family.add_metric(labels, value)
+                yield family
+        yield truncated
+
+
+class LabelLimit:
+    """Bounds a counter's label values. A counter keeps its series after the object is deleted."""
+
+    def __init__(self) -> None:
+        self._seen: set[str] = set()
+
+    def admit(self, value: str) -> str:
+        """Return `value` if it is among the first `ROWS_MAX` distinct ones, otherwise `OTHER`."""
+        if len(self._seen) < ROWS_MAX:
+            self._seen.add(value)
+        return value if value in self._seen else OTHER

@@ -1,0 +1,309 @@
+"""Gauges for quotas, budgets, the queue, rate limits, reservations and a replica's health.
+
+The rows are read directly from the state's arrays, because the views of the API cost about ten times
+as much. The metric reference is generated from the help strings.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter, deque
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import CRITICAL, PRIORITY_NAMES
+from raftalloc.core.model.periods import ROLLING, format_period
+from raftalloc.core.model.quantities import unit_scale
+from raftalloc.core.query.reservations import ids_at_risk
+from raftalloc.core.state.quotas import NO_LIMIT, ROOT
+from raftalloc.core.throttle.buckets import current_limit
+from raftalloc.telemetry.gauge_tables import GaugeTable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftalloc.core.state.root import State
+    from raftalloc.telemetry.gauge_tables import Row
+
+
+@dataclass(frozen=True, slots=True)
+class _Waiting:
+    """The pending requests of one quota and priority."""
+
+    quota_row: int
+    priority: int
+    count: int
+    oldest_seconds: float
+
+
+@dataclass(frozen=True)
+class Scrape:
+    """The inputs of one scrape. `now_ms` is cluster time, which runs on between log entries."""
+
+    state: State
+    now_ms: int
+    directory: str
+    voters: int
+    voters_active: int | None
+
+    @cached_property
+    def waiting(self) -> list[_Waiting]:
+        """Group the pending requests, without a Python loop over them."""
+        queue = self.state.queue
+        fields = queue.columns.fields()
+        work.spend(len(fields.slot) // 50)
+        buckets = queue.buckets
+        groups = buckets.agent_type[fields.slot] * (CRITICAL + 1) + buckets.priority[fields.slot]
+        counts = np.bincount(groups)
+        oldest_ms, example = np.full(len(counts), self.now_ms), np.zeros(len(counts), np.int64)
+        np.minimum.at(oldest_ms, groups, fields.queued_ms)
+        example[groups] = fields.request_id
+        found = []
+        for group in work.counted(np.flatnonzero(counts).tolist(), 3):
+            queued = queue.requests[example.item(group)].queued
+            row = self.state.quotas.charged_row(queued.agent_type)
+            seconds = (self.now_ms - oldest_ms.item(group)) / 1000
+            found.append(_Waiting(row, queued.priority, counts.item(group), seconds))
+        return found
+
+
+def _configured_quotas(state: State) -> Iterator[int]:
+    """Yield rows breadth first, so that truncation drops the deepest quotas.
+
+    Implicit quotas are left out, because any caller can create them. They count towards `default`.
+    """
+    tree = state.quotas
+    rows = deque([tree.row(ROOT)])
+    while rows:
+        row = rows.popleft()
+        children = tree.child_rows.get(row, {})
+        work.spend(10 + len(children) // 10)
+        rows.extend(child for child in children if not tree.implicit[child])
+        yield row
+
+
+def _quota_rows(scrape: Scrape) -> Iterator[Row]:
+    tree = scrape.state.quotas
+    counts = Counter[int]()
+    oldest: dict[int, float] = {}
+    for group in work.counted(scrape.waiting, 3):
+        for row in tree.chain(group.quota_row):
+            counts[row] += group.count
+            oldest[row] = max(oldest.get(row, 0), group.oldest_seconds)
+    for row in _configured_quotas(scrape.state):
+        yield (tree.names[row],), (tree.allocations[row], counts[row], oldest.get(row, 0))
+
+
+def _quota_kind_rows(scrape: Scrape) -> Iterator[Row]:
+    tree, kinds = scrape.state.quotas, scrape.state.kinds.names
+    lending = tree.lending
+    for row in _configured_quotas(scrape.state):
+        for column, kind in work.counted(enumerate(kinds), 2):
+            used, limit = tree.charged(row, column), tree.limit.item(row, column)
+            nominal = lending.quota.item(row, column)
+            limit = min(limit, nominal + lending.borrowing.item(row, column))
+            if used or nominal or limit < NO_LIMIT:
+                values = (
+                    used,
+                    limit if limit < NO_LIMIT else None,
+                    nominal or None,
+                    lending.borrowed(row, column) if nominal else None,
+                )
+                yield (tree.names[row], kind), values
+
+
+def _budget_rows(scrape: Scrape) -> Iterator[Row]:
+    state = scrape.state
+    for row in _configured_quotas(state) if state.budgets.by_row else ():
+        for account in state.budgets.by_row.get(row, ()):
+            budget = account.budget
+            # The entry that starts the next period may not have been applied yet.
+            at_ms = max(min(scrape.now_ms, account.ends_ms), account.as_of_ms)
+            spent = account.spent_at(at_ms) / budget.total_unit_ms if budget.amount else 1
+            exhaustion_ms = account.exhaustion_ms(at_ms)
+            labels = (
+                state.quotas.names[row],
+                budget.kind,
+                format_period(budget.period, budget.length_ms),
+            )
+            yield labels, (spent, (exhaustion_ms - at_ms) / 1000 if exhaustion_ms else None)
+
+
+def _queue_rows(scrape: Scrape) -> Iterator[Row]:
+    for priority, name in PRIORITY_NAMES.items():
+        groups = [group for group in scrape.waiting if group.priority == priority]
+        oldest = max((group.oldest_seconds for group in groups), default=0)
+        yield (name.lower(),), (sum(group.count for group in groups), oldest)
+
+
+def _rate_limit_rows(scrape: Scrape) -> Iterator[Row]:
+    for name, provider in scrape.state.throttle.providers.items():
+        for scope, limit in work.counted(provider.limits.items(), 1):
+            if not limit.spec.rates:
+                continue
+            work.spend()
+            current = current_limit(scrape.state, provider, scope, scrape.now_ms)
+            for rate, bucket in zip(limit.spec.rates, current.buckets, strict=True):
+                period = format_period(ROLLING, rate.period_ms)
+                available = max(bucket.tokens - current.held_in(bucket), 0) / max(bucket.burst, 1)
+                labels = (name, scope or "provider", rate.dimension, period)
+                yield labels, (rate.amount * 1000 / rate.period_ms, available)
+
+
+def _reservation_rows(scrape: Scrape) -> Iterator[Row]:
+    reservations = scrape.state.reservations.by_id.values()
+    is_open = {each.group_id: each.open for each in work.counted(reservations, 1)}
+    counts = Counter(is_open.values())
+    yield ("open",), (counts[True],)
+    yield ("upcoming",), (counts[False],)
+
+
+def _reservation_kind_rows(scrape: Scrape) -> Iterator[Row]:
+    booked = Counter[tuple[str, str]]()
+    for reservation in work.counted(scrape.state.reservations.by_id.values(), 2):
+        for kind, amount in reservation.event.demand:
+            booked["open" if reservation.open else "upcoming", kind] += amount
+    return ((labels, (amount,)) for labels, amount in booked.items())
+
+
+def _risk_rows(scrape: Scrape) -> Iterator[Row]:
+    by_id = scrape.state.reservations.by_id
+    if starts := [by_id[each].event.start_ms for each in ids_at_risk(scrape.state)]:
+        yield (), (max(min(starts) - scrape.now_ms, 0) / 1000,)
+
+
+def _disk_rows(scrape: Scrape) -> Iterator[Row]:
+    usage = shutil.disk_usage(scrape.directory)
+    yield (), (usage.total, usage.free)
+
+
+TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
+    GaugeTable(
+        "quotas",
+        ("quota",),
+        {
+            "raftalloc_quota_allocations": "Live allocations of a quota and its descendants.",
+            "raftalloc_quota_waiting_requests": "Pending requests of a quota and its descendants.",
+            "raftalloc_quota_oldest_wait_seconds": (
+                "Age of the oldest pending request of a quota and its descendants, or 0."
+            ),
+        },
+        _quota_rows,
+    ),
+    GaugeTable(
+        "quota_kinds",
+        ("quota", "kind"),
+        {
+            "raftalloc_quota_used_units": (
+                "Usage and open reservations of a quota and its descendants, in canonical units."
+            ),
+            "raftalloc_quota_limit_units": (
+                "The lower of a quota's limit and its nominal quota plus borrowing limit, "
+                "after adjustments. Absent if neither is set."
+            ),
+            "raftalloc_quota_nominal_units": (
+                "Nominal quota, including the amounts that children lend. Absent if 0."
+            ),
+            "raftalloc_quota_borrowed_units": "Usage above the nominal quota, if there is one.",
+        },
+        _quota_kind_rows,
+    ),
+    GaugeTable(
+        "budgets",
+        ("quota", "kind", "period"),
+        {
+            "raftalloc_budget_spent_ratio": (
+                "Fraction of a budget spent in its current period. Above 1 if it is overspent."
+            ),
+            "raftalloc_budget_exhaustion_seconds": (
+                "Time until a budget runs out at the current usage. "
+                "Absent if it lasts until the end of its period."
+            ),
+        },
+        _budget_rows,
+    ),
+    GaugeTable(
+        "queue",
+        ("priority",),
+        {
+            "raftalloc_queue_waiting_requests": "Pending requests, by requested priority.",
+            "raftalloc_queue_oldest_wait_seconds": (
+                "Age of the oldest pending request of a priority, or 0."
+            ),
+        },
+        _queue_rows,
+    ),
+    GaugeTable(
+        "rate_limits",
+        ("provider", "scope", "dimension", "period"),
+        {
+            "raftalloc_rate_limit_per_second": (
+                "A configured rate. The scope is `provider`, `quota:NAME` or `agent:ID`."
+            ),
+            "raftalloc_rate_limit_available_ratio": (
+                "Fraction of a rate limit's burst that is neither charged nor held, from 0 to 1."
+            ),
+        },
+        _rate_limit_rows,
+    ),
+    GaugeTable(
+        "reservations",
+        ("state",),
+        {"raftalloc_reservations": "Booked reservations, by state: open or upcoming."},
+        _reservation_rows,
+    ),
+    GaugeTable(
+        "reservation_kinds",
+        ("state", "kind"),
+        {"raftalloc_reservation_booked_units": "Amounts booked, in canonical units."},
+        _reservation_kind_rows,
+    ),
+    GaugeTable(
+        "reservation_risk",
+        (),
+        {
+            "raftalloc_reservation_at_risk_start_seconds": (
+                "Time until the first reservation at risk starts, or 0 if it has. "
+                "Absent if none is at risk."
+            )
+        },
+        _risk_rows,
+    ),
+    GaugeTable(
+        "kinds",
+        ("kind",),
+        {
+            "raftalloc_kind_unit_scale": (
+                "Canonical units per core, GB or other display unit. Divide amounts by it."
+            )
+        },
+        lambda scrape: (((kind,), (unit_scale(kind),)) for kind in scrape.state.kinds.names),
+    ),
+    GaugeTable(
+        "members",
+        (),
+        {
+            "raftalloc_raft_voters": "Voting members of the cluster.",
+            "raftalloc_raft_voters_active": (
+                "Voters that answered the leader within 5 seconds, including the leader. "
+                "Only the leader reports it."
+            ),
+        },
+        lambda scrape: [((), (scrape.voters, scrape.voters_active))],
+    ),
+    GaugeTable(
+        "disk",
+        (),
+        {
+            "raftalloc_disk_size_bytes": "Size of the file system that holds the data directory.",
+            "raftalloc_disk_available_bytes": (
+                "Free space on the file system that holds the data directory."
+            ),
+        },
+        _disk_rows,
+    ),
+)

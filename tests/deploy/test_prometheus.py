@@ -1,0 +1,196 @@
+"""A real Prometheus scrapes three replicas, answers every dashboard query and raises alerts."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import re
+import subprocess
+from contextlib import asynccontextmanager, contextmanager, suppress
+from datetime import UTC, datetime
+
+import httpx2
+import pytest
+import yaml
+
+from raftalloc import ResourceManager, ResourceRequest
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.errors import RaftallocError
+from raftalloc.system import SystemClock
+from scripts import dashboards
+from tests.deploy.test_files import ALERTS, PROMETHEUS
+from tests.waiting import STALLED_S
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+VARIABLES = {"$job": "raftalloc", "$__rate_interval": "1m"}
+
+
+class Prometheus:
+    def __init__(self, client: httpx2.AsyncClient) -> None:
+        self._client = client
+
+    async def get(self, path, **parameters):
+        response = await self._client.get(f"/api/v1/{path}", params=parameters)
+        assert response.is_success, (parameters, response.text)
+        return response.json()["data"]
+
+    async def query(self, expression):
+        """Return the labels of each series that has a finite value."""
+        result = (await self.get("query", query=expression))["result"]
+        return [each["metric"] for each in result if math.isfinite(float(each["value"][1]))]
+
+    async def wait_for_data(self, expressions, between=lambda: asyncio.sleep(0)):
+        deadline = asyncio.get_running_loop().time() + STALLED_S
+        while expressions := [each for each in expressions if not await self.query(each)]:
+            assert asyncio.get_running_loop().time() < deadline, "\n".join(expressions)
+            await between()
+            await asyncio.sleep(0.5)
+
+
+@contextmanager
+def process(command, log):
+    with log.open("w") as output, subprocess.Popen(command, stderr=output) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
+
+
+@asynccontextmanager
+async def start_prometheus(executable, directory, port, targets):
+    """Run the shipped configuration, with this cluster's addresses and shorter intervals."""
+    config = yaml.safe_load((PROMETHEUS / "prometheus.yml").read_text())
+    config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
+    config["rule_files"] = [str(PROMETHEUS / name) for name in config["rule_files"]]
+    config["scrape_configs"][0]["static_configs"] = [{"targets": targets}]
+    (directory / "prometheus.yml").write_text(yaml.safe_dump(config))
+    command = [
+        executable,
+        f"--config.file={directory / 'prometheus.yml'}",
+        f"--storage.tsdb.path={directory / 'tsdb'}",
+        f"--web.listen-address=127.0.0.1:{port}",
+    ]
+    log = directory / "prometheus.log"
+    with process(command, log) as child:
+        async with httpx2.AsyncClient(
+            base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=STALLED_S
+        ) as client:
+            while "Server is ready" not in log.read_text():
+                assert child.poll() is None, log.read_text()
+                await asyncio.sleep(0.1)
+            yield Prometheus(client)
+
+
+async def populate(manager):
+    """Use every feature that has a panel or an alert."""
+    await manager.create_pool("web")
+    await manager.create_pool("burst", {"cpu": 1}, min_nodes=1, max_nodes=2)
+    await manager.register_node("m1", {"cpu": 16, "memory": 64}, attributes={"pool": "web"})
+    await manager.register_node("m2", {"disk": 100})
+    use = fleet_pb2.NodeUse(node_id="m1", shares={"cpu": 300})
+    await manager.client.fleet.heartbeat(
+        fleet_pb2.HeartbeatRequest(node_ids=["m1"], measured=[use])
+    )
+    await manager.set_quota('risk "eu"', {"cpu": 4}, nominal={"cpu": 2}, budgets={"cpu": "1h/5h"})
+    request = allocator_pb2.AllocateRequest(
+        agent_id="a", agent_type='risk "eu"', resources={"cpu": 4000}, wait_ms=600_000
+    )
+    for _ in range(2):
+        await manager.client.allocator.allocate(request)
+    start = datetime.fromtimestamp(SystemClock().wall_ms() / 1000 + 3600, UTC)
+    await manager.reserve_resources("audit", start, "1h", {"disk": 8})
+    await manager.client.fleet.drain(fleet_pb2.DrainRequest(node_id="m2"))
+    await manager.set_rate_limit("llm", requests="60/min", burst={"requests": 1})
+
+
+async def send_traffic(manager):
+    for cpu in (1, 1000):
+        request = ResourceRequest(agent_id="b", resources={"cpu": cpu})
+        if allocation := await manager.allocate_resources(request):
+            await allocation.release()
+    limiter = manager.rate_limiter("llm", agent_id="b")
+    for _ in range(2):
+        with suppress(RaftallocError):
+            async with limiter.acquire(timeout=0.2):
+                pass
+
+
+def interpolate(query):
+    """Substitute variables as Grafana does when every filter is set to All."""
+    return re.sub(r"\$\w+", lambda match: VARIABLES.get(match[0], ".*"), query)
+
+
+async def check_dashboards(prometheus, manager):
+    documents = [json.loads(path.read_text()) for path in dashboards.DIRECTORY.iterdir()]
+    targets = [
+        (interpolate(target["expr"]), target["legendFormat"])
+        for document in documents
+        for panel in document["panels"]
+        for target in panel.get("targets", ())
+    ]
+    await prometheus.wait_for_data([query for query, _ in targets], lambda: send_traffic(manager))
+    for query, legend in targets:
+        series = await prometheus.query(query)
+        names = {
+            tuple(each[label] for label in re.findall(r"{{(\w+)}}", legend)) for each in series
+        }
+        assert len(names) == len(series), f"{legend} does not tell the series of {query} apart"
+    for document in documents:
+        for variable in document["templating"]["list"][1:]:
+            selector, label = re.fullmatch(
+                r"label_values\((.+), (\w+)\)", variable["query"]
+            ).groups()
+            assert await prometheus.get(
+                f"label/{label}/values", **{"match[]": interpolate(selector)}
+            )
+
+
+async def check_alerts(prometheus, cluster):
+    def active(name):
+        return f'ALERTS{{alertname="Raftalloc{name}"}}'
+
+    selectors = {
+        selector
+        for rule in ALERTS.values()
+        for selector in re.findall(r"(?:raftalloc_|process_)\w+(?:{.*?})?", rule["expr"])
+    }
+    await prometheus.wait_for_data(selectors)
+    expected = (
+        "QuotaExhausted",
+        "BudgetExhaustionPredicted",
+        "PoolNotScaling",
+        "ReservationAtRisk",
+    )
+    await prometheus.wait_for_data(map(active, expected))
+    assert not await prometheus.query(active("RedundancyLost"))
+    leader = await cluster.wait_leader()
+    await cluster.kill(leader)
+    await prometheus.wait_for_data(map(active, ("RedundancyLost", "ReplicaDown")))
+    await cluster.kill(await cluster.wait_leader(other_than=leader))
+    await prometheus.wait_for_data([active("NoLeader")])
+    groups = (await prometheus.get("rules"))["groups"]
+    assert {rule["health"] for group in groups for rule in group["rules"]} == {"ok"}
+
+
+def test_dashboards_and_alerts_work_on_a_real_cluster(tmp_path, program, free_ports, run):
+    executable = program("prometheus")
+
+    async def story():
+        async with LocalCluster.create(tmp_path / "cluster", any_ports=True) as cluster:
+            cluster.start()
+            targets = [str(replica.http) for replica in cluster.config.replicas]
+            async with start_prometheus(
+                executable, tmp_path, *free_ports(1), targets
+            ) as prometheus:
+                await cluster.wait_leader(seconds=STALLED_S)
+                async with ResourceManager(
+                    endpoints=cluster.endpoints, tls=cluster.tls, timeout=STALLED_S
+                ) as manager:
+                    await populate(manager)
+                    await check_dashboards(prometheus, manager)
+                await check_alerts(prometheus, cluster)
+
+    run(story(), timeout=170)
