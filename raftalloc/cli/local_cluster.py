@@ -234,7 +234,9 @@ class LocalCluster:
     def transport(self, replica_id: str) -> GrpcTransport:
         """Return a direct connection to the replica, with no leader routing."""
         if replica_id not in self._transports:
-            self._transports[replica_id] = GrpcTransport(self.endpoint(replica_id), self.tls)
+            self._transports[replica_id] = GrpcTransport(
+                self.endpoint(replica_id), self.tls, token=""
+            )
         return self._transports[replica_id]
 
     async def status(

@@ -128,6 +128,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "replica": CommandSpec("replica", "app", "List, add, remove and replace replicas."),
         "log": CommandSpec("log", "app", "Inspect or repair the Raft log of a stopped replica."),
         "keys": CommandSpec("keys", "app", "Manage the keys for encryption at rest."),
+        "auth": CommandSpec("auth.main", "app", "Manage roles, bindings, tokens and revocation."),
         "certs": CommandSpec("certs", "app", "Manage the cluster's CA and TLS certificates."),
     },
 }

@@ -14,8 +14,10 @@ from raftalloc.client.batching.writes import WriteBatcher
 from raftalloc.client.rpc.liveness import LivenessProbe
 from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router, check_endpoint
+from raftalloc.client.rpc.tokens import resolve_token
 from raftalloc.client.rpc.traced import traced
 from raftalloc.client.rpc.transport import GrpcTransport, Transport
+from raftalloc.client.stubs.access import AccessService
 from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.client.stubs.analytics import AnalyticsService
 from raftalloc.client.stubs.audit import AuditService
@@ -73,6 +75,7 @@ class Client:
         queue: Pending requests and scheduling settings.
         events: The event log and watches.
         audit: The audit trail.
+        access: Roles, bindings and credentials.
         admin: Replica status and cluster membership.
         simulation: What-if evaluation.
     """
@@ -86,6 +89,7 @@ class Client:
         timeout: float = TIMEOUT_S,
         attempt_timeout: float = ATTEMPT_TIMEOUT_S,
         stale: bool = False,
+        token: str | None = None,
     ) -> None:
         """Create a client. Connections are opened on first use.
 
@@ -97,6 +101,9 @@ class Client:
             timeout: Default seconds per call, including retries.
             attempt_timeout: Seconds to wait for one replica before trying the next.
             stale: Make every read a stale read.
+            token: A bearer token, whose principal replaces that of the certificate. Defaults to
+                `RAFTALLOC_TOKEN`. Without a certificate, pass `tls=TlsFiles(ca)` and the replicas'
+                `token_grpc` addresses.
 
         Raises:
             InvalidRequest: An address or timeout is invalid, or both or neither of `endpoints` and
@@ -116,11 +123,7 @@ class Client:
         else:
             addresses = [check_endpoint(endpoint) for endpoint in endpoints]
             files = TlsFiles.of_client(tls) if isinstance(tls, str) else tls
-            probe = LivenessProbe(
-                lambda address: traced(GrpcTransport(address, files), address), loop_time
-            )
-            router = Router(addresses, probe.connect, loop_time)
-            probe.attach(router)
+            router = _build_router(addresses, files, resolve_token(token))
         caller = Caller(router, timeout=timeout, attempt_timeout=attempt_timeout, stale=stale)
         self._router = router
         self._caller = caller
@@ -137,6 +140,7 @@ class Client:
         self.queue = QueueService(caller)
         self.events = EventsService(caller, shares=transport is None)
         self.audit = AuditService(caller)
+        self.access = AccessService(caller)
         self.admin = AdminService(caller)
         self.simulation = SimulationService(caller)
 
@@ -171,3 +175,16 @@ class Client:
         traceback: TracebackType | None,
     ) -> None:
         await self.close()
+
+
+def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) -> Router:
+    def connect(address: str) -> Transport:
+        return traced(GrpcTransport(address, tls, token), address)
+
+    if tls is not None and not tls.certificate:
+        # Leader hints name the ports that need a certificate, so rely on forwarding instead.
+        return Router(addresses, connect, loop_time, follows_hints=False)
+    probe = LivenessProbe(connect, loop_time)
+    router = Router(addresses, probe.connect, loop_time)
+    probe.attach(router)
+    return router

@@ -3,7 +3,8 @@
 In order of precedence:
 
 1. `RAFTALLOC_TLS_MODE=off` disables TLS.
-2. `RAFTALLOC_TLS_CA`, `RAFTALLOC_TLS_CERTIFICATE` and `RAFTALLOC_TLS_KEY` name single files.
+2. `RAFTALLOC_TLS_CA`, `RAFTALLOC_TLS_CERTIFICATE` and `RAFTALLOC_TLS_KEY` name single files. With
+   `RAFTALLOC_TOKEN`, the CA alone is enough.
 3. `RAFTALLOC_TLS_DIRECTORY` contains ca.pem, client.pem and client-key.pem.
 4. If the endpoints belong to the cluster that `find_local_directory` finds, its client files are used.
 """
@@ -46,6 +47,9 @@ def find_client_tls(
         return None
     directory = variables.get(env_var_name("tls", "directory"), "")
     overrides = {name: variables.get(env_var_name("tls", name), "") for name in _FILES}
+    is_ca_only = overrides["ca"] and not (directory or overrides["certificate"] or overrides["key"])
+    if is_ca_only and variables.get("RAFTALLOC_TOKEN"):
+        return TlsFiles(overrides["ca"])
     if directory or any(overrides.values()):
         return _from_environment(directory, overrides)
     files = _from_local_cluster(endpoints)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 REPLICA_COUNTS: Final = range(1, 8)
 _EMBEDDED_ID: Final = "embedded"
-_ADDRESSES: Final = ("grpc", "raft", "http")
+_ADDRESSES: Final = ("grpc", "raft", "http", "token_grpc")
 
 
 def load_config(
@@ -81,7 +81,9 @@ def _build_config(source: Source, values: Mapping[str, Any]) -> Config:
     config = Config(
         cluster_id=values.get("cluster", {}).get("id", _EMBEDDED_ID),
         replicas=tuple(
-            Replica(name, *(Address.parse(table[key]) for key in _ADDRESSES))
+            Replica(
+                name, **{key: Address.parse(table[key]) for key in _ADDRESSES if table.get(key)}
+            )
             for name, table in values.get("replicas", {}).items()
         ),
         path=source.document.file,
@@ -140,6 +142,8 @@ def _check_replicas(source: Source, config: Config) -> None:
             raise source.error(("replicas", name), problem, 'use another name, such as "n1"')
         for key in _ADDRESSES:
             path, address = ("replicas", name, key), getattr(replica, key)
+            if address is None:
+                continue
             if fault := _check_exposure(config, key, address):
                 raise source.error(path, *fault)
             if address in used:
@@ -150,6 +154,11 @@ def _check_replicas(source: Source, config: Config) -> None:
 
 def _check_exposure(config: Config, key: str, address: Address) -> tuple[str, str] | None:
     """Return (problem, remedy) if a replica must not listen on this address."""
+    if key == "token_grpc" and config.tls.mode == "off":
+        return (
+            "needs TLS",
+            'remove it, since the grpc port accepts tokens, or set [tls] mode = "mutual"',
+        )
     host = ipaddress.ip_address(address.host)
     if host.is_loopback:
         return None

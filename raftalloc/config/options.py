@@ -103,8 +103,10 @@ class Queue:
 
 @dataclass(frozen=True, slots=True)
 class Roles:
-    """The principals that hold each role, separated by commas. `*` matches all."""
+    """Rights that apply in addition to the replicated bindings. Lists are separated by commas."""
 
+    default: str = option("legacy", choices=("legacy", "none", "viewer", "agent"))
+    admin: str = option("")
     non_preemptible: str = option("local")
     operator: str = option("local")
 
@@ -241,6 +243,7 @@ class Replica:
     grpc: Address
     raft: Address
     http: Address
+    token_grpc: Address | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -186,6 +186,7 @@ class Replica(Table):
     grpc: HostPort
     raft: HostPort
     http: HostPort
+    token_grpc: HostPort | None = None
 
 
 class Provider(Table):

@@ -24,6 +24,7 @@ from typing import TypeVar, assert_never
 
 from raftalloc.core import work
 from raftalloc.core.decide import admin, allocations, costs, pools, reservation_templates, scaling
+from raftalloc.core.decide.access import change_access
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.idempotency import build_answered_event, lookup_outcome
 from raftalloc.core.decide.migration import migrate
@@ -39,6 +40,7 @@ from raftalloc.core.evolve.dispatch import begin_entry, evolve
 from raftalloc.core.fastpath import expiry, runner
 from raftalloc.core.fastpath.eligibility import Batch
 from raftalloc.core.model import throttle
+from raftalloc.core.model.access import AccessCommand
 from raftalloc.core.model.commands import (
     Allocate,
     ApplyQuotas,
@@ -167,7 +169,7 @@ def _apply_command(
         _emit(state, event, row, log)
         result = Outcome(REJECTED, rejection=result)
     result = result.with_index(state.index)
-    outcome_event = build_answered_event(envelope, result)
+    outcome_event = build_answered_event(state, envelope, result)
     if outcome_event is not None:
         _emit(state, outcome_event, row, log)
     return result
@@ -322,6 +324,8 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return costs.set_prices(command)
         case ReportUse():
             return costs.report_use(state, command, origin)
+        case _ if isinstance(command, AccessCommand):
+            return change_access(state, command)
         case TakeLead():
             return _take_lead(command)
         case Tick():

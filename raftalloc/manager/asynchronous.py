@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import InvalidRequest
+from raftalloc.manager.access import AccessMixin
 from raftalloc.manager.allocations import AllocationMixin
 from raftalloc.manager.diagnostics import DiagnosticsMixin
 from raftalloc.manager.fleet import FleetMixin
@@ -34,6 +35,7 @@ class ResourceManager(
     RateLimitMixin,
     UsageMixin,
     DiagnosticsMixin,
+    AccessMixin,
 ):
     """Allocate resources and manage nodes, pools, quotas, rate limits and reservations.
 

@@ -10,7 +10,7 @@ import json
 import logging
 import os
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final
 
@@ -42,6 +42,7 @@ class Target:
     endpoints: Sequence[str] | None
     data_dir: str | None
     tls: TlsFiles | str | None
+    token: str | None = field(default=None, repr=False)
 
 
 def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
@@ -50,36 +51,48 @@ def open_backend(target: Target) -> ClusterBackend | EmbeddedBackend:
         config = load_config(target.config_path, embedded=True)
         if not config.replicas:
             directory = target.data_dir or config.data_directory(EMBEDDED_REPLICA)
-            return EmbeddedBackend.share(directory, config)
+            return _open_embedded(target, directory, config)
         if target.data_dir is not None:
             problem = f"is for an embedded replica, but {config.path} lists replicas"
             raise InvalidRequest("data_dir", problem, "pass only one of config_path and data_dir")
-        return ClusterBackend(config.endpoints(), target.tls or config.tls_files("client"))
+        return ClusterBackend(
+            config.endpoints(), target.tls or config.tls_files("client"), target.token
+        )
     if target.data_dir is not None:
-        return EmbeddedBackend.share(target.data_dir)
+        return _open_embedded(target, target.data_dir)
     endpoints = target.endpoints
     if endpoints is None:
         endpoints = os.environ.get(ENDPOINTS_VARIABLE, "").replace(",", " ").split() or None
     if endpoints is not None:
-        return ClusterBackend(endpoints, target.tls or find_client_tls(endpoints))
+        return ClusterBackend(endpoints, target.tls or find_client_tls(endpoints), target.token)
     # Import lazily, so that remote clients do not load Raft and RocksDB.
     from raftalloc.server.embedded import default_data_directory
 
     _warn_about_local_cluster()
-    return EmbeddedBackend.share(default_data_directory())
+    return _open_embedded(target, default_data_directory())
+
+
+def _open_embedded(
+    target: Target, directory: str | Path, config: Config | None = None
+) -> EmbeddedBackend:
+    if target.token:
+        raise InvalidRequest("token", "is for a cluster", "pass endpoints as well, or omit it")
+    return EmbeddedBackend.share(directory, config)
 
 
 class ClusterBackend:
     """Replicas that are reached over gRPC."""
 
-    def __init__(self, endpoints: Sequence[str], tls: TlsFiles | str | None) -> None:
+    def __init__(
+        self, endpoints: Sequence[str], tls: TlsFiles | str | None, token: str | None
+    ) -> None:
         FORK_GUARD.check()
         self._endpoints = endpoints
-        self._tls = tls
+        self._tls, self._token = tls, token
         self.thread = LoopThread()
 
     def create_client(self, timeout: float) -> Client:
-        return Client(self._endpoints, tls=self._tls, timeout=timeout)
+        return Client(self._endpoints, tls=self._tls, timeout=timeout, token=self._token)
 
     def close(self) -> None:
         self.thread.stop()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import atexit
 import threading
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftalloc.client.client import TIMEOUT_S, Client
 from raftalloc.client.handles.session import Session
 from raftalloc.client.rpc.fork import forked_error
 from raftalloc.client.rpc.loop_thread import closed_error
-from raftalloc.errors import InvalidRequest
+from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.manager.backend import Target
 from raftalloc.manager.connection import Connection
 from raftalloc.values.times import (
@@ -38,6 +39,7 @@ class ManagerBase:
         data_dir: str | None = None,
         tls: TlsFiles | str | None = None,
         timeout: Duration = TIMEOUT_S,
+        token: str | None = None,
     ) -> None:
         """Configure the manager. Nothing is opened until its first use.
 
@@ -52,6 +54,7 @@ class ManagerBase:
             tls: Client certificate files, or the directory containing them. Defaults to those of
                 the configuration file, the `RAFTALLOC_TLS_*` variables or the cluster in ./local.
             timeout: Deadline for each RPC in seconds, including retries.
+            token: A bearer token for a cluster. Defaults to `RAFTALLOC_TOKEN`.
 
         Raises:
             InvalidRequest: `endpoints` is combined with `config_path` or `data_dir`.
@@ -62,7 +65,7 @@ class ManagerBase:
                 "conflicting connection options",
                 "pass only one of config_path, endpoints and data_dir",
             )
-        self._target = Target(config_path, endpoints, data_dir, tls)
+        self._target = Target(config_path, endpoints, data_dir, tls, token)
         self._timeout = to_seconds(timeout, field="timeout")
         self._connection: Connection | None = None
         self._lock = threading.Lock()
@@ -84,7 +87,8 @@ class ManagerBase:
             return
         try:
             await asyncio.to_thread(self._connect)
-            await self.client.usage.utilization()
+            with suppress(Forbidden):  # The cluster has answered; a node may not read.
+                await self.client.usage.utilization()
         except BaseException:
             await self.close()
             self._is_closed = False

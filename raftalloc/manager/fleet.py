@@ -119,14 +119,14 @@ class FleetMixin(ManagerBase):
         return await self.client.allocator.migrate(request)
 
     async def terminate(self, allocation_id: int, *, reason: str) -> None:
-        """End an allocation immediately, regardless of owner.
+        """End an allocation, pending request or reservation immediately, regardless of owner.
 
         Args:
-            allocation_id: The allocation to end.
+            allocation_id: The ID to end.
             reason: One line of up to 256 characters, recorded with the caller's principal.
 
         Raises:
-            Forbidden: The caller is not listed in `roles.operator`.
+            Forbidden: The caller lacks the permission `terminate`.
             Rejected: The allocation is unknown or has ended.
         """
         request = allocator_pb2.TerminateRequest(allocation_id=allocation_id, reason=reason)

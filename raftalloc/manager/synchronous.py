@@ -85,6 +85,7 @@ class SyncResourceManager:
         data_dir: str | None = None,
         tls: TlsFiles | str | None = None,
         timeout: Duration = TIMEOUT_S,
+        token: str | None = None,
     ) -> None:
         """Wrap an existing manager, or create one from the `ResourceManager` arguments.
 
@@ -96,6 +97,7 @@ class SyncResourceManager:
             data_dir: Data directory of the embedded replica.
             tls: Client certificate files, or the directory containing them.
             timeout: Deadline for each RPC in seconds, including retries.
+            token: A bearer token for a cluster. Defaults to `RAFTALLOC_TOKEN`.
 
         Raises:
             InvalidRequest: `endpoints` is combined with `config_path` or `data_dir`.
@@ -105,7 +107,12 @@ class SyncResourceManager:
                 "manager", "is not a ResourceManager", "pass a path as config_path="
             )
         self.asynchronous = manager or ResourceManager(
-            config_path, endpoints=endpoints, data_dir=data_dir, tls=tls, timeout=timeout
+            config_path,
+            endpoints=endpoints,
+            data_dir=data_dir,
+            tls=tls,
+            timeout=timeout,
+            token=token,
         )
         self.asynchronous._is_blocking = True
 
@@ -124,6 +131,13 @@ class SyncResourceManager:
     list_rate_limits = _blocking(ResourceManager.list_rate_limits)
     delete_rate_limit = _blocking(ResourceManager.delete_rate_limit)
     resume_provider = _blocking(ResourceManager.resume_provider)
+    bind_role = _blocking(ResourceManager.bind_role)
+    unbind_role = _blocking(ResourceManager.unbind_role)
+    issue_token = _blocking(ResourceManager.issue_token)
+    revoke_token = _blocking(ResourceManager.revoke_token)
+    revoke_certificate = _blocking(ResourceManager.revoke_certificate)
+    who_am_i = _blocking(ResourceManager.who_am_i)
+    can_i = _blocking(ResourceManager.can_i)
     raise_rules = _blocking(ResourceManager.raise_rules)
     set_queue = _blocking(ResourceManager.set_queue)
     get_queue = _blocking(ResourceManager.get_queue)

@@ -73,7 +73,8 @@ class PemReloader:
 
     def _adopt(self, pem: Pem) -> None:
         """Validate new contents and derive any state from them. Raises `ConfigError`."""
-        ContextPair(self.files, pem)
+        if pem.certificate:
+            ContextPair(self.files, pem)
 
 
 class TlsContexts(PemReloader):

@@ -29,13 +29,13 @@ class TlsFiles:
 
     Attributes:
         ca: Trusted CA certificates. The file can hold several, as during a CA rotation.
-        certificate: The certificate to present to peers.
+        certificate: The certificate to present to peers. A client with a bearer token needs none.
         key: The certificate's unencrypted private key.
     """
 
     ca: str
-    certificate: str
-    key: str
+    certificate: str = ""
+    key: str = ""
 
     @classmethod
     def of_client(cls, directory: str | Path, name: str = "client") -> TlsFiles:
@@ -57,7 +57,7 @@ class TlsFiles:
         Raises:
             ConfigError: A file is missing or inaccessible.
         """
-        return tuple(_stat(path) for path in (self.ca, self.certificate, self.key))
+        return tuple(_stat(path) for path in (self.ca, self.certificate, self.key) if path)
 
     def read(self) -> Pem:
         """Return the contents of all three files.
@@ -65,6 +65,8 @@ class TlsFiles:
         Raises:
             ConfigError: A file is unreadable, larger than 1 MiB or not in PEM format.
         """
+        if not (self.certificate or self.key):
+            return Pem(_read(self.ca), b"", b"")
         return Pem(_read(self.ca), _read(self.certificate), _read(self.key))
 
 

@@ -151,7 +151,7 @@ async def _listen(
     """Bind the HTTP and gRPC ports, which may have been taken since `check_ports`."""
     try:
         await http_server.start(replica.http.host, replica.http.port)
-        await grpc_server.start(replica.grpc)
+        await grpc_server.start(replica.grpc, replica.token_grpc)
     except (OSError, RuntimeError) as error:
         raise ConfigError(
             f"{config.path}: cannot listen on {replica.grpc} or {replica.http}: {error}"

@@ -15,6 +15,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import (
+    access_pb2,
     admin_pb2,
     allocator_pb2,
     analytics_pb2,
@@ -29,7 +30,9 @@ from raftalloc.api.v1 import (
     throttle_pb2,
     usage_pb2,
 )
+from raftalloc.core.access.authority import UNRESTRICTED, Authority
 from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
+from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -37,6 +40,8 @@ if TYPE_CHECKING:
 
     from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
     from google.protobuf.message import Message
+
+    from raftalloc.core.state.root import State
 
 HOP: Final = "raftalloc-hop"
 """Request metadata: marks a forwarded call, which must not be forwarded again."""
@@ -51,6 +56,12 @@ DEFAULT_PRINCIPAL: Final = "local"
 """The principal of callers without TLS."""
 PRINCIPAL_KEY: Final = "raftalloc-principal"
 """Request metadata: the original caller of a forwarded call. Trusted only from a replica."""
+CERTIFICATE_KEY: Final = "raftalloc-certificate"
+"""Request metadata: the serial number of that caller's certificate."""
+AUTHORIZATION: Final = "authorization"
+"""Request metadata: `Bearer <token>`. The token's principal replaces that of the connection."""
+ANONYMOUS: Final = "(anonymous)"
+"""The principal of a caller without a certificate, until its token has been checked."""
 
 _FILES: Final = (
     allocator_pb2,
@@ -65,6 +76,7 @@ _FILES: Final = (
     simulation_pb2,
     throttle_pb2,
     pools_pb2,
+    access_pb2,
 )
 SERVICES: Final[Mapping[str, ServiceDescriptor]] = {
     service.full_name: service
@@ -90,14 +102,32 @@ Parsed = TypeVar("Parsed", bound="Message")
 
 @dataclass(slots=True)
 class Call:
-    """Per-call context: the caller, the time left and the trailing metadata to return."""
+    """Per-call context: the caller, the time left and the trailing metadata to return.
+
+    Attributes:
+        certificates: The serial numbers of the connection's certificate and, if the call was
+            forwarded, of the original caller's.
+        expires_ms: Expiry of the connection's certificate, or 0.
+        authority: Checks the caller's commands. Like `scope`, it is set by the `Authorizer`.
+        scope: The part of the cluster that the response may reveal.
+    """
 
     principal: str = DEFAULT_PRINCIPAL
     request_id: str = ""
-    metadata: Mapping[str, str | bytes] = field(default_factory=dict)
+    metadata: Mapping[str, str | bytes] = field(default_factory=dict, repr=False)
     timeout_seconds: float | None = None
     trailing: dict[str, str | bytes] = field(default_factory=dict)
+    certificates: tuple[str, ...] = ()
+    expires_ms: int = 0
+    is_token: bool = False
+    authority: Authority = UNRESTRICTED
     scope: Scope = CLUSTER_WIDE
+
+    def view(self, state: State) -> TenantView | None:
+        """Return the caller's view of a state, or None if it may see everything."""
+        if self.scope.is_cluster_wide:
+            return None
+        return TenantView(state, self.scope, self.principal)
 
 
 @dataclass(frozen=True, slots=True)

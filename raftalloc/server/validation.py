@@ -43,7 +43,7 @@ _KIND_LENGTH_MAX: Final = 128
 
 TOKEN_MIN: Final = 32
 TOKEN_MAX: Final = 256
-"""Length bounds of a budget delegation token, in characters."""
+"""Length bounds of a bearer or budget token, in characters."""
 
 
 def quote(value: str) -> str:
@@ -202,4 +202,8 @@ def hash_token(field: str, token: str) -> str:
     if token and not TOKEN_MIN <= len(token) <= TOKEN_MAX:
         problem = f"has {len(token)} characters"
         raise InvalidRequest(field, problem, f"use {TOKEN_MIN} to {TOKEN_MAX} random characters")
-    return blake2b(token.encode(), digest_size=16).hexdigest() if token else ""
+    return token_digest(token) if token else ""
+
+
+def token_digest(token: str) -> str:
+    return blake2b(token.encode(), digest_size=16).hexdigest()

@@ -15,7 +15,6 @@ from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import BEST_FIT, CommandEnvelope, Entry, OpenSession, Origin
 from raftalloc.core.query.allocation_columns import Grants
-from raftalloc.server.auth import Roles
 from raftalloc.server.convert import batch_request
 from raftalloc.server.convert.batch_response import build_response
 from raftalloc.server.convert.request_cache import RequestCache
@@ -85,7 +84,7 @@ class _Group:
 
     def __init__(self) -> None:
         self._state, _ = made(_NODES)
-        self._forms, self._roles = RequestCache(BEST_FIT), Roles()
+        self._forms = RequestCache(BEST_FIT)
 
     async def unary(
         self, _method: str, message: Any, _answer: type[Any], **_options: Any
@@ -95,7 +94,7 @@ class _Group:
             _, applied = self._applied([CommandEnvelope(OpenSession(), Origin(_PRINCIPAL))])
             session = applied.outcomes[0].subject
             return allocator_pb2.OpenSessionResponse(session=session), {}
-        rows = batch_request.parse(message, _PRINCIPAL, self._forms, self._roles)
+        rows = batch_request.parse(message, _PRINCIPAL, self._forms, lambda _: None)
         entry, applied = self._applied(rows.envelopes)
         index, state = self._state.index, self._state
         granted = Grants.capture(state, affected_ids_by_outcome(entry.envelopes, applied.outcomes))

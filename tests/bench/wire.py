@@ -15,7 +15,6 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import BEST_FIT, CommandEnvelope, Entry, RegisterNode
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.state.root import State
-from raftalloc.server.auth import Roles
 from raftalloc.server.convert import batch_request
 from raftalloc.server.convert.batch_response import build_response
 from raftalloc.server.convert.request_cache import RequestCache
@@ -59,9 +58,9 @@ def _measure(figures: Figures, size: int) -> None:
         request(row % AGENTS, CPU[row % len(CPU)], MEMORY[row // len(CPU) % len(MEMORY)])
         for row in range(size)
     ]
-    forms, roles = RequestCache(BEST_FIT), Roles()
+    forms = RequestCache(BEST_FIT)
     message = timed("pack", lambda: pack(asking))
-    rows = timed("read", lambda: batch_request.parse(message, "bench", forms, roles))
+    rows = timed("read", lambda: batch_request.parse(message, "bench", forms, lambda _: None))
     data = timed("encode", lambda: encode_entry(Entry(2, "bench", rows.envelopes)))
     state, entry = _fleet(), decode_entry(data)
     outcomes = apply(state, entry, 2).outcomes

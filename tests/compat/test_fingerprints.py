@@ -24,7 +24,16 @@ PINNED = {
     "AbandonOrder": "22b5b48d226a20f6",
     "ConfirmRemoval": "06ed55671601a3ae",
     "ExtendSeries": "dd4320568679ab43",
-    "FireTrigger": "4e9d8ea88400e6fc",
+    "FireTrigger": "8a722657cede4e89",
+    "Bind": "be08c0922241981d",
+    "Unbind": "7547bda52083700e",
+    "SetRole": "c9908c8625840690",
+    "DeleteRole": "f6900b2a4ecf1c21",
+    "SetDefaultRole": "104a59c7aef53ef8",
+    "IssueToken": "d589d4fcbc50449e",
+    "RevokeToken": "38034cf0c7a69d6e",
+    "RevokeCertificate": "200ea0b7fef49ef8",
+    "SetPrincipalLimits": "2165a314d171f62a",
 }
 
 

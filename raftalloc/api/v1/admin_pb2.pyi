@@ -83,6 +83,7 @@ class StatusResponse(_message.Message):
     WITHOUT_SEAT_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     DIFFERING_FIELD_NUMBER: _builtins.int
+    DEFAULT_ROLE_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CA_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_PROBLEM_FIELD_NUMBER: _builtins.int
@@ -144,6 +145,8 @@ class StatusResponse(_message.Message):
     """Whether this replica has been removed from the cluster. If so, it no longer serves clients and
     should be stopped.
     """
+    default_role: _builtins.str
+    """The role of certificate principals that have never had a binding, or `none`. Empty without TLS."""
     certificate_expires_ms: _builtins.int
     """The expiry time of the replica's certificate in use. Zero if TLS is off."""
     ca_expires_ms: _builtins.int
@@ -193,6 +196,7 @@ class StatusResponse(_message.Message):
         without_seat: _builtins.bool = ...,
         removed: _builtins.bool = ...,
         differing: _abc.Iterable[_builtins.str] | None = ...,
+        default_role: _builtins.str = ...,
         certificate_expires_ms: _builtins.int = ...,
         ca_expires_ms: _builtins.int = ...,
         certificate_problem: _builtins.str = ...,
@@ -200,7 +204,7 @@ class StatusResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "ca_expires_ms", b"ca_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "content_digest", b"content_digest", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "grants_total", b"grants_total", "http_address", b"http_address", "invariants", b"invariants", "leader_address", b"leader_address", "leader_id", b"leader_id", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "stored_index", b"stored_index", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "without_seat", b"without_seat"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "ca_expires_ms", b"ca_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "grants_total", b"grants_total", "http_address", b"http_address", "invariants", b"invariants", "leader_address", b"leader_address", "leader_id", b"leader_id", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "stored_index", b"stored_index", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "without_seat", b"without_seat"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -163,7 +163,7 @@ class AllocateRequest(_message.Message):
     """The reservation to draw from while its window is open, or 0 for none."""
     non_preemptible: _builtins.bool
     """Whether the allocation is exempt from preemption. Fails with PERMISSION_DENIED unless the
-    principal is listed in the `[roles] non_preemptible` setting.
+    principal has the permission `non-preemptible`.
     """
     on_preempt: Global___AllocateRequest.OnPreempt.ValueType
     @_builtins.property

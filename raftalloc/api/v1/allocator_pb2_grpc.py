@@ -193,8 +193,8 @@ class AllocatorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Terminate(self, request, context):
-        """Ends any principal's allocation and records the reason. The caller must be listed in
-        `roles.operator`. Requires rules version 2.
+        """Ends any principal's allocation, pending request or reservation, and records the reason.
+        Requires rules version 2.
 
         Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
         """

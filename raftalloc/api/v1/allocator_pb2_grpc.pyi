@@ -83,8 +83,8 @@ class AllocatorStub:
     RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
     """
     Terminate: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.TerminateRequest, _allocator_pb2.TerminateResponse]
-    """Ends any principal's allocation and records the reason. The caller must be listed in
-    `roles.operator`. Requires rules version 2.
+    """Ends any principal's allocation, pending request or reservation, and records the reason.
+    Requires rules version 2.
 
     Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
     """
@@ -167,8 +167,8 @@ class AllocatorAsyncStub(AllocatorStub):
     RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
     """
     Terminate: _aio.UnaryUnaryMultiCallable[_allocator_pb2.TerminateRequest, _allocator_pb2.TerminateResponse]  # type: ignore[assignment]
-    """Ends any principal's allocation and records the reason. The caller must be listed in
-    `roles.operator`. Requires rules version 2.
+    """Ends any principal's allocation, pending request or reservation, and records the reason.
+    Requires rules version 2.
 
     Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
     """
@@ -302,8 +302,8 @@ class AllocatorServicer(metaclass=_abc_1.ABCMeta):
         request: _allocator_pb2.TerminateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_allocator_pb2.TerminateResponse, _abc.Awaitable[_allocator_pb2.TerminateResponse]]:
-        """Ends any principal's allocation and records the reason. The caller must be listed in
-        `roles.operator`. Requires rules version 2.
+        """Ends any principal's allocation, pending request or reservation, and records the reason.
+        Requires rules version 2.
 
         Errors: PERMISSION_DENIED, NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED).
         """

@@ -379,7 +379,7 @@ def terminate(
     allocation_id: AllocationId,
     reason: Annotated[str, typer.Option(help="Explanation to record in the event log.")],
 ) -> None:
-    """End any owner's allocation at once. Requires the operator role."""
+    """End any owner's allocation, request or reservation at once. Requires the operator role."""
     request = allocator_pb2.TerminateRequest(allocation_id=allocation_id, reason=reason)
     response = connection.call(lambda client: client.allocator.terminate(request))
     note = f"index {response.index}"

@@ -304,6 +304,16 @@ def _print_rules_notice(current: int, responses: Sequence[admin_pb2.StatusRespon
     )
 
 
+def _print_default_role_warning(responses: Sequence[admin_pb2.StatusResponse]) -> None:
+    for role in sorted({each.default_role for each in responses} - {"", "none"}):
+        rights = ", which can change nodes, quotas and replicas" if role == "legacy" else ""
+        output.print_line(
+            f"warning: every certificate without a binding has the role {role}{rights}",
+            note="give out roles with `raftalloc auth bind`, then run `raftalloc auth default-role none`",
+            error=True,
+        )
+
+
 def certificate_warnings(responses: Sequence[admin_pb2.StatusResponse], now_s: int) -> list[str]:
     """Describe certificates that expire soon and rejected TLS files, once for all replicas."""
     replicas: dict[str, list[str]] = {}
@@ -338,6 +348,7 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
             note=f"clock {output.format_time(latest.clock_ms)}",
         )
         _print_rules_notice(latest.rules_version, responses)
+        _print_default_role_warning(responses)
     refusing = [
         each for each in statuses.values() if isinstance(each, RaftallocError) and _is_up(each)
     ]

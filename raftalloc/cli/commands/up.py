@@ -213,7 +213,7 @@ async def _wait_ready(cluster: LocalCluster, *, register: bool) -> str:
     if register:
         request = build_registration(discover(), node_id="", attributes={}, capacity={})
         request.static = True
-        async with Client(cluster.endpoints, tls=cluster.tls) as client:
+        async with Client(cluster.endpoints, tls=cluster.tls, token="") as client:
             await merge_and_register(client, request, explicit_fields=("devices",))
         output.print_line("", note=f"registered this machine as node {request.node_id}", error=True)
     return leader

@@ -30,6 +30,8 @@ class Router:
         endpoints: Sequence[str],
         connect: Callable[[str], Transport],
         now: Callable[[], float],
+        *,
+        follows_hints: bool = True,
     ) -> None:
         """Take addresses in preference order, a transport factory and a monotonic clock."""
         if not endpoints:
@@ -39,6 +41,7 @@ class Router:
         self._endpoints = list(dict.fromkeys(endpoints))
         self._connect = connect
         self._now = now
+        self._follows_hints = follows_hints
         self._transports: dict[str, Transport] = {}
         self._avoid_until: dict[str, float] = {}
         self._next = 0
@@ -94,7 +97,7 @@ class Router:
 
     def set_leader(self, leader: str) -> None:
         """Accept a leader hint, unless it is malformed or would exceed `ADDRESSES_MAX`."""
-        if leader == self.leader:
+        if leader == self.leader or not self._follows_hints:
             return
         known = leader in self._transports or leader in self._endpoints
         if known or (len(self._transports) < ADDRESSES_MAX and is_endpoint(leader)):

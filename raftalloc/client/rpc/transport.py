@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from raftalloc.client.rpc.fork import FORK_GUARD
 from raftalloc.client.rpc.status import from_rpc_error, parse_trailers
+from raftalloc.client.rpc.tokens import check_plaintext_allowed, resolve_token
 from raftalloc.errors import ConfigError, Unavailable
 from raftalloc.security.contexts import PemReloader
 from raftalloc.security.expiry import system_time_s
@@ -141,8 +142,15 @@ class Transport(Protocol):
 class GrpcTransport:
     """A gRPC `Transport` that connects lazily, in the event loop of its first call."""
 
-    def __init__(self, address: str, tls: TlsFiles | None = None) -> None:
-        """Target `address` (host:port). Without `tls`, it must be a plaintext loopback replica."""
+    def __init__(self, address: str, tls: TlsFiles | None = None, token: str | None = None) -> None:
+        """Target `address` (host:port). Without `tls`, it must be a plaintext loopback replica.
+
+        `token` defaults to `RAFTALLOC_TOKEN`. Pass "" to send none.
+        """
+        token = resolve_token(token)
+        if token and tls is None:
+            check_plaintext_allowed(address)
+        self._credentials = (("authorization", f"Bearer {token}"),) if token else ()
         self.address = address
         self._channels = SecureChannels(address, tls, _OPTIONS)
         self._unary: dict[str, Callable[..., grpc.aio.UnaryUnaryCall[Any, Any]]] = {}
@@ -166,7 +174,9 @@ class GrpcTransport:
                 response_deserializer=response_type.FromString,
             )
         try:
-            call = self._unary[method](request, timeout=timeout, metadata=tuple(metadata))
+            call = self._unary[method](
+                request, timeout=timeout, metadata=(*self._credentials, *metadata)
+            )
             response: Response = await call
             trailing = parse_trailers(await call.trailing_metadata())
         except grpc.aio.AioRpcError as error:
@@ -188,7 +198,7 @@ class GrpcTransport:
             request_serializer=type(request).SerializeToString,
             response_deserializer=response_type.FromString,
         )
-        call = send(request, timeout=timeout, metadata=tuple(metadata))
+        call = send(request, timeout=timeout, metadata=(*self._credentials, *metadata))
         try:
             async for response in call:
                 yield response
@@ -212,7 +222,7 @@ class GrpcTransport:
             request_serializer=_serialize,
             response_deserializer=response_type.FromString,
         )
-        call = send(requests, timeout=timeout, metadata=tuple(metadata))
+        call = send(requests, timeout=timeout, metadata=(*self._credentials, *metadata))
         try:
             async for response in call:
                 yield response
@@ -350,6 +360,10 @@ class SecureChannels:
         ):
             return f"the client certificate {self._tls.certificate} {problem}; reissue it"
         if "failed to connect" in lowered and "socket closed" in lowered:
+            if not self._tls.certificate:
+                return (
+                    "the server wants a certificate; with only a token, use its token_grpc address"
+                )
             return (
                 f"the server closed the connection and probably rejected {self._tls.certificate} "
                 "(signed by another CA, or without its intermediates); run: raftalloc certs show"
@@ -369,7 +383,9 @@ class SecureChannels:
             self._files = ClientCredentials(self._tls)
         pem = self._pem = self._files.pem
         try:
-            credentials = grpc.ssl_channel_credentials(pem.ca, pem.key, pem.certificate)
+            credentials = grpc.ssl_channel_credentials(
+                pem.ca, pem.key or None, pem.certificate or None
+            )
         except ValueError as error:
             raise ConfigError(
                 f"{self._tls.certificate}: invalid TLS credentials: {error}"

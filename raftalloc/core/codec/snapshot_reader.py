@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.codec.access import decode_access
 from raftalloc.core.codec.snapshot_writer import GAP_BYTES, LAYOUTS
 from raftalloc.core.codec.throttle import decode_throttle
 from raftalloc.core.columnar.columns import Column
@@ -103,6 +104,8 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
     if "pools" in body:
         _unpack_pools(state, body["pools"], strings)
     _unpack_sessions(state, body["sessions"], strings)
+    if "access" in body:
+        state.access = decode_access(body["access"])
     if "workload" in body:
         for event in _unpack_records(WorkloadSet, body["workload"], strings):
             state.demand_mix.set(event)
@@ -327,6 +330,8 @@ def _unpack_sessions(state: State, packed: Sequence[Any], strings: Sequence[str]
         state.sessions.keys[answered.key] = (answered, index, at_ms)
     for key, at_ms in tombstones:
         state.sessions.tombstones[key] = at_ms
+    for key in work.counted((*state.sessions.keys, *state.sessions.tombstones), 1):
+        state.sessions.count_key(key, +1)
 
 
 # Derived state

@@ -19,6 +19,7 @@ import msgpack
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.codec.access import encode_access
 from raftalloc.core.codec.throttle import encode_throttle
 from raftalloc.core.columnar.columns import (
     FULL_WIDTH,
@@ -202,6 +203,8 @@ def _capture_sections(
         sections["prices"] = _encode_records(PricesSet, [state.prices], strings)
     if state.throttle.providers:
         sections["rate_limits"] = encode_throttle(state.throttle, strings)
+    if state.access.version:
+        sections["access"] = encode_access(state.access)
     return sections | _capture_outages(state, strings) | _capture_pools(state, strings)
 
 

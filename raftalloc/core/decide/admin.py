@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 from dataclasses import fields, replace
 
+from raftalloc.core import work
 from raftalloc.core.decide.allocations import Decision, build_ended_event
 from raftalloc.core.decide.guarantees import check_supplier, serve_awaiting
 from raftalloc.core.decide.migration import start_drain
@@ -338,6 +339,11 @@ def open_session(state: State, origin: Origin) -> Decision:
     if len(state.sessions.sessions) >= SESSIONS_MAX:
         limit = (("limit", SESSIONS_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "session", "sessions", limit)
+    if own_limit := state.access.principal_limits(origin.principal).sessions:
+        sessions = work.counted(state.sessions.sessions.values(), 1)
+        if sum(each.principal == origin.principal for each in sessions) >= own_limit:
+            limit = (("limit", own_limit),)
+            return Rejection(rejections.PRINCIPAL_LIMIT, "session", "sessions", limit)
     session = state.next_id
     yield SessionOpened(session, origin.principal)
     return Outcome(DONE, session)

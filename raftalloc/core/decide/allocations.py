@@ -144,17 +144,28 @@ def _enqueue(
     state: State, queued: Queued, started: int, rejection: Rejection, *, may_wait: bool
 ) -> Decision:
     """Queue the unstarted members. An array that cannot wait keeps its partial grant."""
-    full = state.pending_count() >= queue.PENDING_MAX
+    full = check_queue_limits(state, queued.principal)
     if started and (full or not may_wait):
         return _granted_outcome(state, queued.request_id, started)
     if full:
-        limit = (("limit", queue.PENDING_MAX),)
-        return Rejection(rejections.LIMIT_REACHED, "wait_ms", "waiting requests", limit)
+        return full
     yield from ensure_quota(state, queued.agent_type)
     yield replace(queued, started=started)
     if started:
         return _granted_outcome(state, queued.request_id, started)
     return Outcome(QUEUED, queued.request_id, rejection=rejection)
+
+
+def check_queue_limits(state: State, principal: str) -> Rejection | None:
+    """Reject another pending request if the queue or the principal's share of it is full."""
+    if state.pending_count() >= queue.PENDING_MAX:
+        limit = (("limit", queue.PENDING_MAX),)
+        return Rejection(rejections.LIMIT_REACHED, "wait_ms", "waiting requests", limit)
+    own_limit = state.access.principal_limits(principal).pending
+    if 0 < own_limit <= state.queue.principal_counts[principal]:
+        limit = (("limit", own_limit),)
+        return Rejection(rejections.PRINCIPAL_LIMIT, "wait_ms", "pending requests", limit)
+    return None
 
 
 def _granted_outcome(state: State, request_id: int, count: int) -> Outcome:

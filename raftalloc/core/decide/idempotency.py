@@ -8,10 +8,11 @@ from hashlib import blake2b
 from raftalloc.core.encoding.blocks import COMMANDS
 from raftalloc.core.encoding.fingerprints import fingerprint
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import CommandEnvelope
+from raftalloc.core.model.commands import CommandEnvelope, Origin
 from raftalloc.core.model.events import Answered
 from raftalloc.core.model.records import REJECTED, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.quota.agent_types import other_matches
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import KEYS_MAX
@@ -39,16 +40,27 @@ def lookup_outcome(state: State, envelope: CommandEnvelope) -> Outcome | None:
 
 
 def _lookup_by_key(state: State, envelope: CommandEnvelope) -> Outcome | None:
-    key = envelope.origin.key
-    stored = state.sessions.keys.get(key)
-    if stored is not None:
-        return _replay(state, envelope, stored[0], stored[1])
-    if key in state.sessions.tombstones:
-        return _rejected_outcome(state, rejections.KEY_EXPIRED, "idempotency.key")
-    if state.sessions.keys_count() >= KEYS_MAX:
+    origin, sessions = envelope.origin, state.sessions
+    for key in (_stored_key(state, origin), origin.key):  # The first attempt may predate rules 2.
+        stored = sessions.keys.get(key)
+        if stored is not None:
+            return _replay(state, envelope, stored[0], stored[1])
+        if key in sessions.tombstones:
+            return _rejected_outcome(state, rejections.KEY_EXPIRED, "idempotency.key")
+    if sessions.keys_count() >= KEYS_MAX:
         limit = (("limit", KEYS_MAX),)
         return _rejected_outcome(state, rejections.KEYS_EXHAUSTED, "idempotency.key", limit)
+    own_limit = state.access.principal_limits(origin.principal).keys
+    if 0 < own_limit <= sessions.key_counts[origin.principal]:
+        limit = (("limit", own_limit),)
+        rejection = Rejection(rejections.PRINCIPAL_LIMIT, "idempotency.key", "keys", limit)
+        return Outcome(REJECTED, rejection=rejection, index=state.index)
     return None
+
+
+def _stored_key(state: State, origin: Origin) -> str:
+    is_private = origin.key and state.rules_version >= RULES_2
+    return f"{origin.principal}/{origin.key}" if is_private else origin.key
 
 
 def _replay(state: State, envelope: CommandEnvelope, answered: Answered, index: int) -> Outcome:
@@ -87,7 +99,9 @@ def _rejected_outcome(
     return Outcome(REJECTED, rejection=rejection, index=state.index)
 
 
-def build_answered_event(envelope: CommandEnvelope, outcome: Outcome) -> Answered | None:
+def build_answered_event(
+    state: State, envelope: CommandEnvelope, outcome: Outcome
+) -> Answered | None:
     """Build the event that stores an outcome, or return None without a key or session."""
     origin = envelope.origin
     if not origin.key and not origin.session:
@@ -96,7 +110,7 @@ def build_answered_event(envelope: CommandEnvelope, outcome: Outcome) -> Answere
     return Answered(
         session=0 if origin.key else origin.session,
         sequence=0 if origin.key else origin.sequence,
-        key=origin.key,
+        key=_stored_key(state, origin),
         digest=command_digest(envelope),
         status=outcome.status,
         subject=outcome.subject,

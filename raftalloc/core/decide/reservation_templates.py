@@ -7,6 +7,7 @@ from dataclasses import fields
 from typing import Any, Final
 
 from raftalloc.core import work
+from raftalloc.core.access.scope import Scope
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.guarantees import retry_delay_ms
 from raftalloc.core.decide.reservations import book, build_planner
@@ -92,6 +93,7 @@ def fire_trigger(state: State, command: FireTrigger, origin: Origin) -> Decision
         for template in work.counted(state.templates.by_id.values(), 1)
         if (template.event.trigger, template.event.trigger_on) == (command.name, ON_NAME)
         and not template.is_triggered
+        and (not command.quotas or Scope(command.quotas).covers(state, template.event.agent_type))
     ]
     if not waiting:
         return Rejection(rejections.UNKNOWN_TRIGGER, "name", command.name)

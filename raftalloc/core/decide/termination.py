@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftalloc.core.decide.allocations import Decision, build_ended_event, not_live_rejection
+from raftalloc.core.decide.allocations import (
+    Decision,
+    build_ended_event,
+    cancel,
+    not_live_rejection,
+)
 from raftalloc.core.decide.migration import undo_migration
-from raftalloc.core.model.commands import Origin, Terminate
+from raftalloc.core.decide.reservations import cancel_reservation
+from raftalloc.core.model.commands import Cancel, CancelReservation, Origin, Terminate
 from raftalloc.core.model.events import (
     MIGRATED,
     NODE_LOST,
@@ -19,11 +25,14 @@ from raftalloc.core.state.root import State
 
 
 def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
-    """End an allocation, and its replacement if it is migrating. The server checks the role."""
+    """End an allocation, and its replacement if it is migrating. The server checks the role.
+
+    The ID of a pending request or a reservation cancels it as its owner could.
+    """
     allocations = state.allocations
     row = allocations.row(command.allocation_id)
     if row < 0:
-        return not_live_rejection(state, command.allocation_id)
+        return (yield from _cancel_for_owner(state, command, origin))
     replacement = allocations.row(allocations.get(row, "replacement"))
     if replacement >= 0:
         yield from undo_migration(state, command.allocation_id, replacement)
@@ -38,6 +47,21 @@ def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
     )
     yield ended
     return Outcome(DONE, command.allocation_id, 1)
+
+
+def _cancel_for_owner(state: State, command: Terminate, origin: Origin) -> Decision:
+    subject_id = command.allocation_id
+    pending = state.queue.requests.get(subject_id)
+    event = pending.queued if pending else state.find_reservation(subject_id)
+    if event is None:
+        return not_live_rejection(state, subject_id)
+    yield Terminated(
+        subject_id, origin.principal, command.reason, event.agent_id, event.workflow_id, ""
+    )
+    owner = Origin(event.principal)
+    if pending:
+        return (yield from cancel(state, Cancel(subject_id, event.agent_id), owner))
+    return (yield from cancel_reservation(state, CancelReservation(subject_id), owner))
 
 
 def end_lost_allocations(state: State, node_id: str) -> Iterator[Event]:

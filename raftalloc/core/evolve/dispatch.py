@@ -12,6 +12,7 @@ from typing import assert_never
 from raftalloc.core import work
 from raftalloc.core.evolve import pools, quotas, reservations
 from raftalloc.core.evolve import reservation_templates as templates
+from raftalloc.core.evolve.access import apply_access_event
 from raftalloc.core.evolve.allocations import (
     apply_ended,
     apply_granted,
@@ -38,6 +39,7 @@ from raftalloc.core.evolve.quotas import (
     apply_quota_set,
 )
 from raftalloc.core.evolve.throttle import apply_throttle_event
+from raftalloc.core.model.access import AccessEvent
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.costs import PricesSet, UseReported
 from raftalloc.core.model.drains import DrainTried
@@ -184,6 +186,8 @@ def evolve(state: State, event: Event) -> None:
             apply_load_report(state, event)
         case DrainTried():
             _apply_drain_attempt(state, event)
+        case _ if isinstance(event, AccessEvent):
+            apply_access_event(state, event)
         case _ if isinstance(event, ThrottleEvent):
             apply_throttle_event(state, event)
         case _:

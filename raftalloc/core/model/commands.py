@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.model import costs, pools, reservation_templates, throttle
+from raftalloc.core.model import access, costs, pools, reservation_templates, throttle
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import QuotaNode
@@ -461,7 +461,7 @@ class ReturnBudget:
 
 @dataclass(frozen=True, slots=True)
 class Terminate:
-    """End an allocation regardless of its owner, and record the reason."""
+    """End an allocation, pending request or reservation regardless of its owner."""
 
     allocation_id: int
     reason: str
@@ -511,6 +511,15 @@ Command = (
     | reservation_templates.FireTrigger
     | costs.SetPrices
     | costs.ReportUse
+    | access.Bind
+    | access.Unbind
+    | access.SetRole
+    | access.DeleteRole
+    | access.SetDefaultRole
+    | access.IssueToken
+    | access.RevokeToken
+    | access.RevokeCertificate
+    | access.SetPrincipalLimits
 )
 
 

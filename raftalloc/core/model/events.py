@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.model import costs, pools, reservation_templates, throttle_events
+from raftalloc.core.model import access, costs, pools, reservation_templates, throttle_events
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.commands import (
     CONSERVATIVE,
@@ -766,7 +766,7 @@ class Answered:
     Attributes:
         session: Session ID, or 0.
         sequence: Sequence number within the session.
-        key: Hash of the idempotency key, or empty.
+        key: Hash of the idempotency key, or empty. From rules version 2, `principal/hash`.
         digest: Command fingerprint, which detects reuse of a key for a different command.
         status: Outcome: granted, queued, rejected or done.
         subject: ID that the command created or changed, or 0.
@@ -1147,6 +1147,15 @@ Event = (
     | throttle_events.CallThrottled
     | costs.PricesSet
     | costs.UseReported
+    | access.RoleBound
+    | access.RoleUnbound
+    | access.RoleDefined
+    | access.RoleDeleted
+    | access.DefaultRoleSet
+    | access.TokenIssued
+    | access.TokenRevoked
+    | access.CertificateRevoked
+    | access.PrincipalLimitsSet
 )
 
 

@@ -89,6 +89,12 @@ POOL_IN_USE: Final = "POOL_IN_USE"
 POOL_DEDICATED: Final = "POOL_DEDICATED"
 UNKNOWN_TRIGGER: Final = "UNKNOWN_TRIGGER"
 KIND_NOT_HELD: Final = "KIND_NOT_HELD"
+UNKNOWN_ROLE: Final = "UNKNOWN_ROLE"
+UNKNOWN_BINDING: Final = "UNKNOWN_BINDING"
+UNKNOWN_TOKEN: Final = "UNKNOWN_TOKEN"
+ROLE_IN_USE: Final = "ROLE_IN_USE"
+LAST_ADMIN: Final = "LAST_ADMIN"
+PRINCIPAL_LIMIT: Final = "PRINCIPAL_LIMIT"
 
 EARLIEST_START: Final = "earliest_start"
 """The number, added to replies and never stored, that gives a reservation's first possible start."""
@@ -628,7 +634,7 @@ SPECS: Final = (
         variants=(
             Variant(
                 "token",
-                "this budget token is already in use",
+                "this token is already in use",
                 "use a new token for each delegation",
             ),
         ),
@@ -879,6 +885,48 @@ SPECS: Final = (
         meaning="No conditional reservation is waiting for this trigger.",
         message="no reservation is waiting for trigger {subject}",
         remedy="check the name with `raftalloc reservation list`; a reservation fires only once",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_ROLE,
+        category="NOT_FOUND",
+        meaning="No role has this name.",
+        message="role {subject} not found",
+        remedy="check the name with `raftalloc auth role list`",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_BINDING,
+        category="NOT_FOUND",
+        meaning="The principal has no matching binding.",
+        message="principal {subject} has no such binding",
+        remedy="check its bindings with `raftalloc auth list`",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_TOKEN,
+        category="NOT_FOUND",
+        meaning="No bearer token has this ID.",
+        message="token {subject} not found",
+        remedy="check the ID with `raftalloc auth token list`",
+    ),
+    RejectionSpec(
+        code=ROLE_IN_USE,
+        category="FAILED_PRECONDITION",
+        meaning="The role is bound to a principal, or is the default role.",
+        message="role {subject} is still bound or is the default role",
+        remedy="remove its bindings, or choose another default role",
+    ),
+    RejectionSpec(
+        code=LAST_ADMIN,
+        category="FAILED_PRECONDITION",
+        meaning="The change would leave the cluster without an administrator.",
+        message="{subject} is the last administrator",
+        remedy="bind the role admin to another principal first",
+    ),
+    RejectionSpec(
+        code=PRINCIPAL_LIMIT,
+        category="RESOURCE_EXHAUSTED",
+        meaning="The caller has reached its own limit on sessions, keys or pending requests.",
+        message="this principal has reached its limit of {limit} {subject}",
+        remedy="wait for some to end, or raise the limit with `raftalloc auth limit`",
     ),
 )
 _BY_CODE: Final = {spec.code: spec for spec in SPECS}

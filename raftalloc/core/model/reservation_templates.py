@@ -36,9 +36,10 @@ class ExtendSeries:
 
 @dataclass(frozen=True, slots=True)
 class FireTrigger:
-    """Fire the conditional reservations that wait for a name."""
+    """Fire the conditional reservations that wait for a name, within `quotas` if it is set."""
 
     name: str
+    quotas: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -83,8 +83,7 @@ def _find_owner(state: State, object_type: str, object_id: int) -> str:
         pending = state.queue.requests.get(object_id)
         return pending.queued.principal if pending else ""
     if object_type == "reservation":
-        group = state.reservations.resolve(object_id)
-        found = state.templates.by_id.get(object_id) or next(iter(group), None)
-        return found.event.principal if found else ""
+        reservation = state.find_reservation(object_id)
+        return reservation.principal if reservation else ""
     delegation = state.delegations.by_id.get(object_id)
     return delegation.event.principal if delegation else ""

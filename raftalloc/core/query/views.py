@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 from typing import Final, TypedDict, Unpack
 
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import drf, hierarchy
 from raftalloc.core.model.periods import period_end_ms
@@ -74,6 +76,7 @@ def live_rows(
     request_id: int = 0,
     after: int = 0,
     limit: int = 100,
+    view: TenantView | None = None,
 ) -> Column:
     """Return the rows of allocations that match all filters, in ID order after `after`."""
     table, names = state.allocations.table, state.strings
@@ -92,6 +95,8 @@ def live_rows(
         )
     if request_id:
         mask &= columns["request_id"] == request_id
+    if view is not None:
+        mask &= view.allocation_mask(slice(table.high_water))
     rows = np.flatnonzero(mask)
     ids = columns["id"][rows]
     if len(ids) > limit:  # Sort about one page instead of every match.
@@ -163,6 +168,7 @@ def pending_requests(
     request_id: int = 0,
     after: int = 0,
     limit: int = 100,
+    view: TenantView | None = None,
 ) -> list[PendingRequestView]:
     """Return pending requests matching all filters, in ID order after `after`. O(n log n)."""
     filters = (
@@ -176,6 +182,7 @@ def pending_requests(
         for pending_id, pending in state.queue.requests.items()
         if pending_id > after
         and all(not value or getattr(pending.queued, name) == value for name, value in filters)
+        and (view is None or view.sees_request(pending.queued))
     ]
     return pending_by_ids(state, sorted(matching)[:limit])
 
@@ -193,12 +200,18 @@ def pending_by_ids(state: State, request_ids: Iterable[int]) -> list[PendingRequ
     return [_pending_record(requests[pending_id], positions[pending_id]) for pending_id in found]
 
 
-def queue(state: State, *, after: int = 0, limit: int = 100) -> list[QueueRow]:
+def queue(
+    state: State, *, after: int = 0, limit: int = 100, view: TenantView | None = None
+) -> list[QueueRow]:
     """Return a page of the queue in service order, after position `after`. O(n log n)."""
     sort_keys = ordering.sort_keys(state)
-    order = sorted(sort_keys, key=sort_keys.__getitem__)[after : after + limit]
+    order: Iterable[tuple[int, int]] = enumerate(
+        sorted(sort_keys, key=sort_keys.__getitem__)[after:], after + 1
+    )
+    if view is not None:
+        order = (each for each in work.counted(order, 3) if view.sees_id(each[1]))
     rows = []
-    for position, pending_id in enumerate(order, after + 1):
+    for position, pending_id in islice(order, limit):
         pending = state.queue.requests[pending_id]
         share = drf.display_share(state, pending.queued.agent_type)
         request = _pending_record(pending, position)
@@ -238,7 +251,12 @@ def is_provider(state: State, node_id: str) -> bool:
 
 
 def nodes(
-    state: State, *, after: str = "", limit: int = 100, providers_only: bool = False
+    state: State,
+    *,
+    after: str = "",
+    limit: int = 100,
+    providers_only: bool = False,
+    view: TenantView | None = None,
 ) -> list[Node]:
     """Return nodes and providers in registration order, after node `after` if it exists."""
     rows: Iterable[int] = state.fleet.rows_in_order()
@@ -248,6 +266,8 @@ def nodes(
         rows = [row for row in rows if state.fleet.serials[row] > serial]
     if providers_only:
         rows = [row for row in rows if not state.fleet.is_node[row]]
+    if view is not None:
+        rows = (row for row in work.counted(rows, 2) if view.sees_pool(state.fleet.pool(row)))
     return [_node_record(state, row) for row in list(rows)[:limit]]
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
@@ -74,6 +74,7 @@ class Queue:
 
     def __init__(self) -> None:
         self.requests: dict[int, PendingRequest] = {}
+        self.principal_counts: Counter[str] = Counter()  # Derived.
         self.buckets = QueueBuckets()
         self.columns = QueueColumns()
         # Derived: incremented by every change to the order, except for shares and settings.
@@ -94,6 +95,7 @@ class Queue:
         queued = pending.queued
         assert queued.request_id not in self.requests, "request is already queued"
         self.requests[queued.request_id] = pending
+        self.principal_counts[queued.principal] += 1
         bucket = self.buckets.add(queued, node_needs, provider_needs)
         pending.slot = bucket.slot
         self._index_order(pending)
@@ -110,6 +112,9 @@ class Queue:
         queued = self.requests[request_id].queued
         was_head = self.is_head(queued)
         del self.requests[request_id]
+        self.principal_counts[queued.principal] -= 1
+        if not self.principal_counts[queued.principal]:
+            del self.principal_counts[queued.principal]
         self.columns.remove(request_id)
         if self._by_type is not None:
             del self._by_type[queued.agent_type][request_id]
@@ -162,6 +167,7 @@ class Queue:
         """Regroup all requests in O(pending), optionally into separate buckets per agent."""
         pending, self.requests = list(self.requests.values()), {}
         self._by_type = None
+        self.principal_counts.clear()
         self.buckets = QueueBuckets()
         self.buckets.per_agent = per_agent
         self.buckets.ensure_kinds(kinds)

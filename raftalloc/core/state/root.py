@@ -23,9 +23,11 @@ from typing import Any
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.commands import NO_PREEMPTION
 from raftalloc.core.model.costs import NO_PRICES
+from raftalloc.core.model.events import ReservationDefined, ReservationMade
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.state import deadlines
+from raftalloc.core.state.access import Access
 from raftalloc.core.state.allocation_indexes import LabelIndex
 from raftalloc.core.state.allocations import AllocationTable, Part
 from raftalloc.core.state.bookings import Booking
@@ -116,6 +118,7 @@ class State:
         self.pools = Pools()
         self.prices = NO_PRICES
         self.sessions = Sessions()
+        self.access = Access()
         self.demand_mix = DemandMix()
         self.label_index = LabelIndex()
         self.deadlines = Deadlines(self.current_deadline, self.allocations.deadline_index)
@@ -155,6 +158,13 @@ class State:
         owner = event.reservation_id, event.priority, self.quotas.row(event.agent_type)
         start_ms = 0 if reservation.open else max(event.start_ms, 1)
         return [Booking(*owner, *part, start_ms, reservation.until_ms) for part in parts]
+
+    def find_reservation(self, subject_id: int) -> ReservationMade | ReservationDefined | None:
+        """Return the event that created a template or a reservation that has not ended."""
+        if template := self.templates.by_id.get(subject_id):
+            return template.event
+        group = self.reservations.find_group(subject_id)
+        return group.first.event if group else None
 
     def tenant_names(self, agent_type: str) -> list[str]:
         """Return an agent type, which may have no quota yet, and the quotas above it."""

@@ -5,14 +5,15 @@ A command identifies itself in one of two ways:
 - (session, sequence). Sessions are opened explicitly, so an unknown session has expired. Each keeps
   the outcomes of its highest `SEQUENCE_WINDOW` sequence numbers, whatever their arrival order.
 - An idempotency key, which the server hashes to 16 bytes. An expired key leaves a tombstone for
-  `TOMBSTONE_MS`.
+  `TOMBSTONE_MS`. From rules version 2, it is stored as `principal/hash`, so that each principal has
+  its own keys.
 
 In both cases, a retry whose outcome has expired gets `KEY_EXPIRED` rather than a second grant.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -199,6 +200,8 @@ class Sessions:
         self.sessions: OrderedDict[int, Session] = OrderedDict()
         self.keys: OrderedDict[str, tuple[Answered, int, int]] = OrderedDict()
         self.tombstones: OrderedDict[str, int] = OrderedDict()
+        self.key_counts: Counter[str] = Counter()
+        """Derived: keys and tombstones by principal."""
 
     def open(self, session: int, principal: str, now_ms: int) -> None:
         self.sessions[session] = Session(session, principal, now_ms)
@@ -207,11 +210,18 @@ class Sessions:
         """Store an outcome for retries."""
         if outcome.key:
             self.keys[outcome.key] = (outcome, index, now_ms)
+            self.count_key(outcome.key, +1)
         session = self.sessions.get(outcome.session)
         if session is None:
             return
         session.outcomes.add(outcome.sequence, (outcome, index))
         self._touch(session, now_ms)
+
+    def count_key(self, key: str, delta: int) -> None:
+        principal = key.rpartition("/")[0]
+        self.key_counts[principal] += delta
+        if not self.key_counts[principal]:
+            del self.key_counts[principal]
 
     def record_batch(self, batch: OutcomeBatch, now_ms: int) -> None:
         """Store a batch of one session's outcomes, with the same effect as `record` on each."""
@@ -245,6 +255,7 @@ class Sessions:
             if at_ms >= before_ms - TOMBSTONE_MS:
                 break
             del self.tombstones[key]
+            self.count_key(key, -1)
 
     def extend_retention(self, gap_ms: int, now_ms: int) -> None:
         """Extend retention by an outage in which clients could not retry. O(sessions + keys)."""

@@ -28,6 +28,7 @@ from raftalloc.client.batching import columns
 from raftalloc.core import work
 from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.columns import broadcast
+from raftalloc.errors import Forbidden
 from raftalloc.server.convert import batch_request
 from raftalloc.server.convert.request_cache import BATCH_MAX
 from raftalloc.server.convert.requests import reject_unknown_fields
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
 
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Allocate
-    from raftalloc.server.auth import Roles
+    from raftalloc.server.convert.batch_request import Check
     from raftalloc.server.convert.request_cache import RequestCache
 
 _VARINT: Final = rb"([\x80-\xff]{0,9}[\x00-\x7f])"
@@ -73,21 +74,26 @@ class ParsedRequests:
     form: Sequence[int]
 
 
-def parse(request: Message, principal: str, cache: RequestCache, roles: Roles) -> ParsedRequests:
+def parse(request: Message, principal: str, cache: RequestCache, check: Check) -> ParsedRequests:
     """Convert an AllocateBatchRequest or its `unparsed` variant.
 
     Raises InvalidRequest or Forbidden for the first invalid request.
     """
     reject_unknown_fields(request)
     columnar = _parse_columnar(
-        unparsed.as_type(unparsed.BatchRequest, request).requests, principal, cache
+        unparsed.as_type(unparsed.BatchRequest, request).requests, principal, cache, check
     )
     if columnar is not None:
         return columnar
     requests = parse_message(AllocateBatchRequest, request.SerializeToString()).requests
-    roles.check(requests, principal, batch=True)
     envelopes, row_numbers = cache.parse_batch(requests, principal), range(len(requests))
-    agent_types = [cast("Allocate", envelope.command).agent_type for envelope in envelopes]
+    commands = [cast("Allocate", envelope.command) for envelope in envelopes]
+    for row, command in enumerate(commands):
+        try:
+            check(command)
+        except Forbidden as error:
+            raise Forbidden(f"requests[{row}].{error}") from error
+    agent_types = [command.agent_type for command in commands]
     rows = batch_request.ParsedBatch(
         len(envelopes), principal, agent_types, envelopes, row_numbers, {}
     )
@@ -95,7 +101,7 @@ def parse(request: Message, principal: str, cache: RequestCache, roles: Roles) -
 
 
 def _parse_columnar(
-    requests: Sequence[bytes], principal: str, cache: RequestCache
+    requests: Sequence[bytes], principal: str, cache: RequestCache, check: Check
 ) -> ParsedRequests | None:
     """Parse the batch as columns, or return None if it needs row-by-row validation."""
     if not 0 < len(requests) <= BATCH_MAX:
@@ -110,7 +116,7 @@ def _parse_columnar(
         session=[b"".join(sessions)],
         sequence=[b"".join(sequences)],
     )
-    rows = batch_request.parse_columnar(columns, principal, cache)
+    rows = batch_request.parse_columnar(columns, principal, cache, check)
     return None if rows is None else ParsedRequests(rows, list(form_indexes), form)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import numpy as np
 from google.protobuf.message import DecodeError
@@ -35,12 +35,14 @@ from raftalloc.server.convert.request_cache import (
 from raftalloc.server.rpc import parse_message
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Command
-    from raftalloc.server.auth import Roles
     from raftalloc.server.convert.request_cache import RequestCache
+
+Check: TypeAlias = "Callable[[Allocate], None]"
+"""Raises Forbidden if the caller may not submit a request."""
 
 _ALLOCATE: Final = COMMANDS.type_ids[Allocate]
 _RELEASE: Final = COMMANDS.type_ids[Release]
@@ -77,16 +79,16 @@ class ParsedBatch:
     brief_renewals: bool = False
 
 
-def parse(request: Any, principal: str, cache: RequestCache, roles: Roles) -> ParsedBatch:
+def parse(request: Any, principal: str, cache: RequestCache, check: Check) -> ParsedBatch:
     """Convert an ApplyRequest or its `unparsed` variant.
 
     Raises InvalidRequest if the columns are inconsistent.
     """
     request = unparsed.as_type(unparsed.ApplyRequest, request)
-    rows = parse_columnar(request, principal, cache)
+    rows = parse_columnar(request, principal, cache, check)
     if rows is None:
         message = parse_message(allocator_pb2.ApplyRequest, request.SerializeToString())
-        rows = _parse_message(message, principal, cache, roles)
+        rows = _parse_message(message, principal, cache, check)
     rows.brief_renewals = request.brief_renewals
     return rows
 
@@ -111,7 +113,7 @@ def _is_canonical(request: Any) -> bool:
 
 
 def _parse_message(
-    request: allocator_pb2.ApplyRequest, principal: str, cache: RequestCache, roles: Roles
+    request: allocator_pb2.ApplyRequest, principal: str, cache: RequestCache, check: Check
 ) -> ParsedBatch:
     requests.reject_unknown_fields(request)
     form = request.form[:]
@@ -122,7 +124,7 @@ def _parse_message(
     validation.max_items("agents", request.agents, BATCH_MAX)
     columns = [_column(request, name, len(form)) for name in _COLUMNS]
     agents = list(request.agents)
-    templates = [_parse_form(each, principal, cache, roles) for each in request.forms]
+    templates = [_parse_form(each, cache, check) for each in request.forms]
     return _parse_rows(form, columns, agents, templates, principal)
 
 
@@ -161,7 +163,9 @@ def _parse_rows(
     return ParsedBatch(len(form), principal, agent_types, envelopes, row_numbers, failures)
 
 
-def parse_columnar(request: Any, principal: str, cache: RequestCache) -> ParsedBatch | None:
+def parse_columnar(
+    request: Any, principal: str, cache: RequestCache, check: Check
+) -> ParsedBatch | None:
     """Decode a batch into arrays, or return None if it needs row-by-row conversion."""
     work.spend(BATCH_COST)
     if not _is_canonical(request):
@@ -177,7 +181,9 @@ def parse_columnar(request: Any, principal: str, cache: RequestCache) -> ParsedB
             cache.parse_list(tuple(request.forms[:])),
             _decode_agents(tuple(request.agents[:])),
         )
-    except (ValueError, DecodeError, InvalidRequest):
+        for command in cached.distinct:
+            check(command)
+    except (ValueError, DecodeError, InvalidRequest, Forbidden):
         return None
     templates = cached.columns
     if not (
@@ -272,14 +278,14 @@ def _column(request: allocator_pb2.ApplyRequest, name: str, rows: int) -> Sequen
 
 
 def _parse_form(
-    request: allocator_pb2.AllocateRequest, principal: str, cache: RequestCache, roles: Roles
+    request: allocator_pb2.AllocateRequest, cache: RequestCache, check: Check
 ) -> Allocate | Exception:
     """Return the command, or the error to report for every row that uses this request."""
     try:
         reject_idempotency(request)
-        if request.non_preemptible:
-            roles.check((request,), principal)
-        return cache.parse_command(request)
+        command = cache.parse_command(request)
+        check(command)
+        return command
     except (InvalidRequest, Forbidden) as error:
         return error
 

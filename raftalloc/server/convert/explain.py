@@ -27,6 +27,7 @@ from raftalloc.server.convert import responses
 from raftalloc.service.reads import decisions
 
 if TYPE_CHECKING:
+    from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.core.model.commands import Allocate, Migrate
     from raftalloc.core.model.events import Queued
     from raftalloc.core.query.node_comparison import Candidate
@@ -96,12 +97,22 @@ def for_migration(
     )
 
 
-def explain_decision(state: State, block: bytes, sequence: int) -> bytes:
+def explain_decision(
+    state: State, block: bytes, sequence: int, view: TenantView | None = None
+) -> bytes:
     """Explain one event of a block and return the serialized ExplainResponse.
 
-    `state` is the state before the block, and is modified. Raises InvalidRequest.
+    `state` is the state before the block, and is modified. Raises InvalidRequest. If another tenant
+    preempted the caller's work, the response says only that.
     """
     record = decisions.explain_decision(state, decode_block(block), sequence)
+    if view is not None and not view.sees_request(record.request):
+        full = _decision_to_proto(record)
+        kept = ("event", "index", "at_ms", "subject", "node_id")
+        decision = allocator_pb2.Decision(**{name: getattr(full, name) for name in kept})
+        return allocator_pb2.ExplainResponse(
+            index=record.index, decision=decision
+        ).SerializeToString()
     response = build_response(record.explanation, record.blockers, record.index)
     response.decision.CopyFrom(_decision_to_proto(record))
     if state.pools.is_eviction(response.decision.preemptor_id):

@@ -38,10 +38,14 @@ LIST_BYTES_MAX: Final = 1 << 17
 
 @dataclass(frozen=True, slots=True)
 class CommandList:
-    """A list of Allocate commands in columnar form."""
+    """A list of Allocate commands in columnar form.
+
+    `distinct` has one command for each combination of the fields that access control checks.
+    """
 
     agent_types: Sequence[str]
     columns: RecordColumns
+    distinct: Sequence[commands.Allocate]
 
 
 class RequestCache:
@@ -74,7 +78,12 @@ class RequestCache:
             columns = records_to_columns(
                 COMMANDS.layouts[COMMANDS.type_ids[commands.Allocate]], converted
             )
-            cached = CommandList([command.agent_type for command in converted], columns)
+            distinct = {
+                (each.agent_type, each.terms.pool, each.priority, each.protected): each
+                for each in converted
+            }
+            agent_types = [command.agent_type for command in converted]
+            cached = CommandList(agent_types, columns, list(distinct.values()))
             if sum(map(len, key)) <= LIST_BYTES_MAX:
                 if len(self._lists) >= LISTS_MAX:
                     del self._lists[next(iter(self._lists))]

@@ -156,7 +156,6 @@ _CUSTOM_STEPS: Final[Mapping[str, Callable[[Any, State], commands.Command]]] = {
     "renew": lambda given, state: requests.parse_renew(_with_holder_defaults(given, state)),
     "resize": lambda given, state: requests.parse_resize(_with_holder_defaults(given, state)),
     "migrate": lambda given, _: requests.parse_migrate(given),
-    "terminate": lambda given, _: requests.parse_terminate(given),
     "release": lambda given, state: requests.parse_release(_with_holder_defaults(given, state)),
     "cancel": _cancel,
     "reserve": lambda given, _: parse_reserve(given),

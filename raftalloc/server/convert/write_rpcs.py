@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from google.protobuf.message import Message
 
 from raftalloc.api.v1 import (
+    access_pb2,
     allocator_pb2,
     analytics_pb2,
     fleet_pb2,
@@ -25,6 +26,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.query import views
 from raftalloc.server import validation
 from raftalloc.server.convert import (
+    access,
     costs,
     pools,
     quotas,
@@ -147,6 +149,7 @@ def _set_queue_response(
 # Not annotated, so that mypy checks each row's functions against its own request type.
 _ROWS: Final = (
     WriteRpc(allocator_pb2.ReleaseRequest, requests.parse_release, _release_response),
+    WriteRpc(allocator_pb2.TerminateRequest, requests.parse_terminate),
     WriteRpc(allocator_pb2.CancelRequest, requests.parse_cancel, _cancel_response),
     WriteRpc(reservations_pb2.CancelReservationRequest, reservations.parse_cancel),
     WriteRpc(
@@ -173,5 +176,18 @@ _ROWS: Final = (
     WriteRpc(throttle_pb2.SetLimitRequest, throttle_requests.parse_set_limit, set_limit_response),
     WriteRpc(throttle_pb2.DeleteLimitRequest, throttle_requests.parse_delete_limit),
     WriteRpc(throttle_pb2.ResumeProviderRequest, throttle_requests.parse_resume),
+    WriteRpc(access_pb2.BindRequest, access.parse_bind, access.change_response),
+    WriteRpc(access_pb2.UnbindRequest, access.parse_unbind, access.change_response),
+    WriteRpc(access_pb2.SetRoleRequest, access.parse_set_role, access.change_response),
+    WriteRpc(access_pb2.DeleteRoleRequest, access.parse_delete_role, access.change_response),
+    WriteRpc(
+        access_pb2.SetDefaultRoleRequest, access.parse_set_default_role, access.change_response
+    ),
+    WriteRpc(access_pb2.IssueTokenRequest, access.parse_issue_token, access.issue_token_response),
+    WriteRpc(access_pb2.RevokeTokenRequest, access.parse_revoke_token, access.change_response),
+    WriteRpc(
+        access_pb2.RevokeCertificateRequest, access.parse_revoke_certificate, access.change_response
+    ),
+    WriteRpc(access_pb2.SetPrincipalLimitsRequest, access.parse_set_limits, access.change_response),
 )
 WRITE_RPCS: Final[Mapping[type[Message], WriteRpc[Any]]] = {row.request_type: row for row in _ROWS}

@@ -12,6 +12,7 @@ from raftalloc.core.model.commands import SwitchRules
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import validation
+from raftalloc.server.auth.policy import AccessPolicy
 from raftalloc.server.convert import requests
 from raftalloc.server.servicers.members import ReplicasServicer
 from raftalloc.server.status import NO_OTHER_REPLICA
@@ -103,6 +104,7 @@ class AdminServicer(ReplicasServicer):
             without_seat=not consensus.is_member,
             removed=consensus.is_removed,
             encryption_key_id=self._key_id,
+            default_role=self._default_role(),
         )
         if (credentials := self._credentials) is not None:
             response.certificate_expires_ms = credentials.expiry_s["replica"] * 1000
@@ -203,6 +205,12 @@ class AdminServicer(ReplicasServicer):
         return admin_pb2.RaiseRulesResponse(
             rules_version=self._engine.state.rules_version, index=outcome.index
         )
+
+    def _default_role(self) -> str:
+        """Return the default role, or "" if there are no certificates that could get it."""
+        if self._config.tls_files(self._leadership.replica_id) is None:
+            return ""
+        return AccessPolicy(self._config.roles).default_role(self._engine.state.access)
 
     def _http_address(self) -> str:
         for replica in self._config.replicas:

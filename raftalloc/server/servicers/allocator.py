@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.core.access.owners import find_owner
+from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import CommandEnvelope, OpenSession
 from raftalloc.core.query import views
@@ -14,7 +17,8 @@ from raftalloc.core.query.allocation_columns import AllocationBatch
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import validation
-from raftalloc.server.auth import Roles
+from raftalloc.server.auth.redaction import redact
+from raftalloc.server.auth.simulation import check_simulated
 from raftalloc.server.convert import (
     allocate_batch,
     batch_request,
@@ -31,6 +35,7 @@ from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.status import INDEX, rejection_to_error
 from raftalloc.server.validation import PAGE_MAX
 from raftalloc.service.reads.estimates import get_estimate
+from raftalloc.service.reads.tenant_events import OwnerCache, TenantEvents
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -67,9 +72,9 @@ class AllocatorServicer:
         default_policy: DefaultPolicy,
         estimates: Estimator,
         historical: HistoricalReads | None = None,
-        roles: Roles | None = None,
+        owners: OwnerCache | None = None,
     ) -> None:
-        """Create the servicer. Explaining past decisions requires `historical`."""
+        """Create the servicer. Explaining past decisions requires `historical` and `owners`."""
         self._engine = engine
         self._writer = writer
         self._queries = queries
@@ -77,7 +82,7 @@ class AllocatorServicer:
         self._cache = RequestCache(default_policy)
         self._estimates = estimates
         self._historical = historical
-        self._roles = roles or Roles()
+        self._owners = owners
         writer.add_handlers(self, "Allocator")
 
     @property
@@ -99,7 +104,6 @@ class AllocatorServicer:
         self, request: allocator_pb2.AllocateRequest, call: Call
     ) -> allocator_pb2.AllocateResponse:
         """Grant, queue or reject one request."""
-        self._roles.check((request,), call.principal)
         envelope = self._request_cache.parse_envelope(request, call.principal)
         result = await self._writer.submit([envelope], call)
         return allocate_response(self._engine.state, envelope, result, 0)
@@ -109,19 +113,22 @@ class AllocatorServicer:
     ) -> object:
         """Submit many requests in one log entry. See `convert.allocate_batch`."""
         self._writer.shed_early(request)
-        requests = allocate_batch.parse(request, call.principal, self._request_cache, self._roles)
+        check = partial(call.authority.check, self._engine.state)
+        requests = allocate_batch.parse(request, call.principal, self._request_cache, check)
         rows = requests.rows
         if request.largest_first:
             rows = sort_largest_first(self._engine.state, rows)
         result = await self._writer.submit(rows.envelopes, call)
-        return allocate_batch.build_response(
-            requests, batch_response.build_response(self._engine.state, rows, result)
-        )
+        applied = batch_response.build_response(self._engine.state, rows, result)
+        if view := call.view(self._engine.state):  # The dispatcher sees only encoded rows.
+            redact(view, applied)
+        return allocate_batch.build_response(requests, applied)
 
     async def Apply(self, request: Message, call: Call) -> allocator_pb2.ApplyResponse:
         """Submit a columnar batch in one log entry. See `convert.batch_request`."""
         self._writer.shed_early(request)
-        rows = batch_request.parse(request, call.principal, self._request_cache, self._roles)
+        check = partial(call.authority.check, self._engine.state)
+        rows = batch_request.parse(request, call.principal, self._request_cache, check)
         result = await self._writer.submit(rows.envelopes, call) if rows.envelopes else None
         message = batch_response.build_response(self._engine.state, rows, result)
         for outcome, subject_id in batch_response.incomplete_renewals(message, rows):
@@ -166,14 +173,6 @@ class AllocatorServicer:
             index=outcome.index,
         )
 
-    async def Terminate(
-        self, request: allocator_pb2.TerminateRequest, call: Call
-    ) -> allocator_pb2.TerminateResponse:
-        self._roles.check_operator(call.principal)
-        command = requests.parse_terminate(request)
-        outcome = await self._writer.execute(command, request.idempotency, call)
-        return allocator_pb2.TerminateResponse(index=outcome.index)
-
     async def Get(self, request: allocator_pb2.GetRequest, call: Call) -> allocator_pb2.GetResponse:
         """Look up one id in any state, or many ids that are live or pending."""
         requests.reject_unknown_fields(request)
@@ -181,15 +180,16 @@ class AllocatorServicer:
         if request.ids:
             if request.id:
                 raise InvalidRequest("ids", "cannot be combined with id", "set only one of them")
-            return get_many(self._engine.state, request.ids)
+            return get_many(self._engine.state, request.ids, call.view(self._engine.state))
         subject_id = validation.required_id("id", request.id)
+        await self._check_visible("id", subject_id, call)
         return allocator_pb2.GetResponse(allocation=await self._lookup(subject_id))
 
     async def List(
         self, request: allocator_pb2.ListRequest, call: Call
     ) -> allocator_pb2.ListResponse:
         requests.reject_unknown_fields(request)
-        return list_page(self._engine.state, request)
+        return list_page(self._engine.state, request, call.view(self._engine.state))
 
     async def Explain(
         self, request: allocator_pb2.ExplainRequest, call: Call
@@ -206,17 +206,29 @@ class AllocatorServicer:
         if is_set[0]:
             command = requests.parse_allocate(request.request, self._default_policy)
             command = match_agent_type(self._engine.state, command, request.request.agent_type)
+            check_simulated(call, state, command)
             return explain.for_request(state, command, call.principal, index)
         if is_set[1]:
             subject_id = validation.optional_id("request_id", request.request_id)
-            explanation = explain.for_pending(state, subject_id, index)
+            await self._check_visible("request_id", subject_id, call)
+            explanation = explain.for_pending(self._engine.state, subject_id, self._engine.index)
             if explanation is None:
-                return await self._explain_decided_request(subject_id)
+                return await self._explain_decided_request(subject_id, call)
             explanation.estimate.CopyFrom(await self._estimate_start(subject_id))
             return explanation
         event_index = validation.optional_id("event_index", request.event_index)
         sequence = validation.int_in_range("event_sequence", request.event_sequence, 0, EVENTS_MAX)
-        return await self._explain_event(event_index, sequence)
+        return await self._explain_event(event_index, sequence, call)
+
+    async def _check_visible(self, field: str, subject_id: int, call: Call) -> None:
+        """Reject another tenant's ID exactly as if it were unknown."""
+        if call.scope.is_cluster_wide:
+            return
+        owner = find_owner(self._engine.state, subject_id)
+        if owner is None and self._owners is not None:
+            owner = await self._owners.find(subject_id)
+        if not TenantView(self._engine.state, call.scope, call.principal).sees_owner(owner):
+            raise rejection_to_error(await self._queries.reject_unknown_id(field, subject_id))
 
     async def _submit_update(
         self, envelope: CommandEnvelope, subject_id: int, call: Call
@@ -229,21 +241,30 @@ class AllocatorServicer:
         # This is a retry, and the allocation has ended since the first attempt.
         return await self._lookup(subject_id), outcome.index
 
-    async def _explain_decided_request(self, subject_id: int) -> allocator_pb2.ExplainResponse:
+    async def _explain_decided_request(
+        self, subject_id: int, call: Call
+    ) -> allocator_pb2.ExplainResponse:
         """Explain the decision on a request that is not pending. Raises Rejected if unknown."""
         found = await self._queries.find_decision(subject_id)
         if found is None:
             raise rejection_to_error(
                 await self._queries.reject_unknown_id("request_id", subject_id)
             )
-        return await self._explain_event(*found)
+        return await self._explain_event(*found, call)
 
-    async def _explain_event(self, index: int, sequence: int) -> allocator_pb2.ExplainResponse:
+    async def _explain_event(
+        self, index: int, sequence: int, call: Call
+    ) -> allocator_pb2.ExplainResponse:
         block = await self._queries.block_at(index)
-        if block is None or self._historical is None:
+        if block is None or self._historical is None or self._owners is None:
             problem = f"no log entry found at index {index}"
             raise InvalidRequest("event_index", problem, "use an index from Events.Read")
-        explanation = await self._historical.explain_decision(index, block, sequence)
+        if not call.scope.is_cluster_wide:
+            events = TenantEvents(self._owners, call.scope, call.principal)
+            if not await events.sees(index, sequence):
+                problem = f"none of your events has sequence {sequence} at index {index}"
+                raise InvalidRequest("event_sequence", problem, "use an event from Events.Read")
+        explanation = await self._historical.explain_decision(index, block, sequence, call)
         if explanation.decision.event == "Granted" and explanation.decision.waited_ms:
             await self._add_original_estimate(explanation.decision)
         return explanation
@@ -281,17 +302,22 @@ class AllocatorServicer:
         return responses.ended_to_proto(subject_id, found)
 
 
-def get_many(state: State, ids: Sequence[int]) -> allocator_pb2.GetResponse:
+def get_many(
+    state: State, ids: Sequence[int], view: TenantView | None = None
+) -> allocator_pb2.GetResponse:
     """Return the live allocations and pending requests among `ids`, as columns."""
     validation.max_items("ids", ids, BATCH_MAX)
     wanted = np.fromiter(ids, np.int64, len(ids))
     if (wanted <= 0).any():
         validation.required_id("ids", int(wanted.min()))
     rows = state.allocations.find_rows(wanted)
+    if view is not None:
+        rows = np.where(view.allocation_mask(np.maximum(rows, 0)), rows, -1)
     others = np.flatnonzero(rows < 0).tolist()
     other_ids = dict.fromkeys(ids[position] for position in others)
+    visible_ids = filter(view.sees_id, other_ids) if view else other_ids
     pending_by_id = {
-        pending.request_id: pending for pending in views.pending_by_ids(state, other_ids)
+        pending.request_id: pending for pending in views.pending_by_ids(state, visible_ids)
     }
     waiting = [
         (position, pending_by_id[ids[position]])
@@ -303,13 +329,15 @@ def get_many(state: State, ids: Sequence[int]) -> allocator_pb2.GetResponse:
     return response
 
 
-def list_page(state: State, request: allocator_pb2.ListRequest) -> allocator_pb2.ListResponse:
+def list_page(
+    state: State, request: allocator_pb2.ListRequest, view: TenantView | None = None
+) -> allocator_pb2.ListResponse:
     """Return one page of live allocations and pending requests, ordered by id."""
     if request.state not in _LISTABLE_STATES:
         problem = f"{request.state} is not LIVE or WAITING"
         raise InvalidRequest("state", problem, "use Events.History for ended allocations")
     limit = validation.page_size(request.page_size, BATCH_MAX if request.in_columns else PAGE_MAX)
-    live, waiting = _find_matches(state, request, limit + 1)
+    live, waiting = _find_matches(state, request, limit + 1, view)
     live_ids = state.allocations.table.columns["id"][live]
     ids = np.concatenate(
         [live_ids, np.array([pending.request_id for pending in waiting], np.int64)]
@@ -348,7 +376,7 @@ def _messages(
 
 
 def _find_matches(
-    state: State, request: allocator_pb2.ListRequest, limit: int
+    state: State, request: allocator_pb2.ListRequest, limit: int, view: TenantView | None
 ) -> tuple[Column, list[PendingRequestView]]:
     """Return up to `limit` live rows and `limit` pending requests after `page_after`, by id."""
     after = validation.optional_id("page_after", request.page_after)
@@ -369,6 +397,7 @@ def _find_matches(
             request_id=request_id,
             after=after,
             limit=limit,
+            view=view,
         )
     if request.state != types_pb2.Allocation.STATE_LIVE and not node_id:
         waiting = views.pending_requests(
@@ -379,5 +408,6 @@ def _find_matches(
             request_id=request_id,
             after=after,
             limit=limit,
+            view=view,
         )
     return live, waiting

@@ -10,10 +10,16 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.events import EVENT_TYPES, event_to_proto, history_row_to_proto
-from raftalloc.service.watch.subscriptions import FILTERS_MAX, EventFilter, FilterChange
+from raftalloc.service.reads.tenant_events import OwnerCache, TenantEvents
+from raftalloc.service.watch.subscriptions import (
+    FILTERS_MAX,
+    EventFilter,
+    FilterChange,
+    LoggedEvent,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Sequence
 
     from raftalloc.server.rpc import Call
     from raftalloc.service.reads.history import HistoryQueries
@@ -23,7 +29,8 @@ if TYPE_CHECKING:
 class EventsServicer:
     """See protos/raftalloc/api/v1/events.proto."""
 
-    def __init__(self, *, watches: WatchHub, queries: HistoryQueries) -> None:
+    def __init__(self, *, watches: WatchHub, queries: HistoryQueries, owners: OwnerCache) -> None:
+        self._owners = owners
         self._watches = watches
         self._queries = queries
 
@@ -34,13 +41,11 @@ class EventsServicer:
         requests.reject_unknown_fields(request)
         from_index = validation.optional_id("from_index", request.from_index)
         stream = self._watches.watch(from_index, _parse_filter(request.filter))
-        try:
-            async for batch in stream:
+        async with aclosing(self._confine(stream, call)) as batches:
+            async for batch in batches:
                 yield events_pb2.WatchResponse(
                     events=[event_to_proto(item) for item in batch.events], index=batch.index
                 )
-        finally:
-            await stream.aclose()
 
     async def WatchMany(
         self, requests: AsyncGenerator[events_pb2.WatchManyRequest, None], call: Call
@@ -49,11 +54,17 @@ class EventsServicer:
         first = await anext(requests, events_pb2.WatchManyRequest())
         from_index = validation.optional_id("from_index", first.from_index)
         changes = (_parse_filter_change(later, is_first=False) async for later in requests)
-        async with aclosing(
-            self._watches.watch_many(from_index, _parse_filter_change(first), changes)
-        ) as batches:
+        stream = self._watches.watch_many(from_index, _parse_filter_change(first), changes)
+        async with aclosing(self._confine(stream, call)) as batches:
             async for batch in batches:
                 yield _watch_many_response(batch)
+
+    def _confine(
+        self, stream: AsyncGenerator[WatchBatch, None], call: Call
+    ) -> AsyncGenerator[WatchBatch, None]:
+        if call.scope.is_cluster_wide:
+            return stream
+        return TenantEvents(self._owners, call.scope, call.principal).filter_stream(stream)
 
     async def Read(self, request: events_pb2.ReadRequest, call: Call) -> events_pb2.ReadResponse:
         """Return a page of events in log order."""
@@ -64,8 +75,11 @@ class EventsServicer:
         page = await self._watches.read(
             from_index, limit, _parse_filter(request.filter), events_max
         )
+        events: Sequence[LoggedEvent] = page.events
+        if not call.scope.is_cluster_wide:
+            events = await TenantEvents(self._owners, call.scope, call.principal).filter(events)
         return events_pb2.ReadResponse(
-            events=[event_to_proto(item) for item in page.events],
+            events=[event_to_proto(item) for item in events],
             next_index=page.next_index,
             head_index=page.head_index,
             lowest_index=page.lowest_index,

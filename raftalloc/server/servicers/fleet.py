@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.core.access.authority import UNRESTRICTED
+from raftalloc.core.access.targets import node_target
 from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rules import RULES_2
@@ -62,7 +65,9 @@ class FleetServicer:
             if not self._engine.state.throttle.provider(name).spec().rates:
                 request = build_set_rate_limit_request(name, requests=self._api_rate_limit)
                 command = throttle_requests.parse_set_limit(request)
-                await self._writer.execute(command, request.idempotency, call)
+                await self._writer.execute(
+                    command, request.idempotency, replace(call, authority=UNRESTRICTED)
+                )
 
     async def Heartbeat(
         self, request: fleet_pb2.HeartbeatRequest, call: Call
@@ -73,6 +78,11 @@ class FleetServicer:
             requests.parse_node_ids(request.node_ids),
             requests.parse_measurements(request),
         )
+        if not call.scope.is_cluster_wide:
+            state = self._engine.state
+            # An unknown node must learn that it has to register again.
+            for node_id in (each for each in (*node_ids, *measured) if state.fleet.row(each) >= 0):
+                call.authority.check_target(state, node_target(state, node_id))
         for index, node_id in enumerate(measured):
             if views.is_provider(self._engine.state, node_id):
                 problem = f"{node_id} is a provider"
@@ -90,13 +100,14 @@ class FleetServicer:
         node_id = validation.optional_name("node_id", request.node_id)
         after = validation.optional_name("page_after", request.page_after)
         state, index = self._engine.state, self._engine.index
+        view = call.view(state)
         if node_id:
             node = views.node(state, node_id)
-            if node is None:
+            if node is None or (view and not view.sees_node(node_id)):
                 raise rejection_to_error(Rejection(rejections.UNKNOWN_NODE, "node_id", node_id))
             return fleet_pb2.ListNodesResponse(nodes=[responses.node_to_proto(node)], index=index)
         nodes = views.nodes(
-            state, after=after, limit=limit + 1, providers_only=request.providers_only
+            state, after=after, limit=limit + 1, providers_only=request.providers_only, view=view
         )
         page = nodes[:limit]
         return fleet_pb2.ListNodesResponse(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import astuple
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgpack
@@ -36,6 +37,11 @@ def parse_read_point(request: Any) -> LogPosition:
     return at
 
 
+def _caller(call: Call) -> tuple[str, tuple[object, ...]]:
+    """Return the principal and scope in the form that the worker expects."""
+    return call.principal, astuple(call.scope)
+
+
 class HistoricalReads:
     """Sends reads to the query worker and re-raises its errors."""
 
@@ -58,10 +64,13 @@ class HistoricalReads:
         worker_request.ClearField("at_time_ms")
         return await self.read(at, rpc.path, worker_request, rpc.response_type, call)
 
-    async def explain_decision(self, index: int, block: bytes, sequence: int) -> ExplainResponse:
+    async def explain_decision(
+        self, index: int, block: bytes, sequence: int, call: Call
+    ) -> ExplainResponse:
         """Explain an event from the state before its block. Raises InvalidRequest or Compacted."""
         at = LogPosition(index - 1) if index > 1 else LogPosition(time_ms=1)
-        return ExplainResponse.FromString(await self._call_worker(at, "decision", block, sequence))
+        data = await self._call_worker(at, "decision", block, sequence, *_caller(call))
+        return ExplainResponse.FromString(data)
 
     async def forecast(self, index: int, request_id: int) -> Forecast:
         """Estimate a pending request's start as of `index`. Raises Compacted or Unavailable."""
@@ -95,7 +104,7 @@ class HistoricalReads:
         """Run an RPC in the query worker against a past or the current state."""
         now_ms = self._clock.now_ms() if at.is_now else 0
         data = request.SerializeToString()
-        response = await self._call_worker(at, "read", path, data, call.principal, now_ms)
+        response = await self._call_worker(at, "read", path, data, *_caller(call), now_ms)
         return response_type.FromString(response)
 
     async def _call_worker(self, at: LogPosition, method: str, *arguments: object) -> bytes:

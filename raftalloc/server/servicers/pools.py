@@ -34,8 +34,8 @@ class PoolsServicer:
         """Return a pool with its members."""
         requests.reject_unknown_fields(request)
         name, state = validation.required_name("name", request.name), self._state_now()
-        found = views.pools(state, name)
-        if not found:
+        found, view = views.pools(state, name), call.view(state)
+        if not found or (view and not view.sees_pool(name)):
             raise rejection_to_error(Rejection(rejections.UNKNOWN_POOL, "name", name))
         return pools.get_pool_response(found[0], state)
 
@@ -44,9 +44,12 @@ class PoolsServicer:
     ) -> pools_pb2.ListPoolsResponse:
         """List all pools."""
         requests.reject_unknown_fields(request)
-        found = views.pools(self._state_now())
+        state = self._state_now()
+        found = views.pools(state)
+        if view := call.view(state):
+            found = [each for each in found if view.sees_pool(each.definition.name)]
         return pools_pb2.ListPoolsResponse(
-            pools=[pools.pool_to_proto(view) for view in found], index=self._engine.index
+            pools=[pools.pool_to_proto(each) for each in found], index=self._engine.index
         )
 
     def _state_now(self) -> State:

@@ -44,10 +44,11 @@ class QueueServicer:
         requests.reject_unknown_fields(request)
         limit = validation.page_size(request.page_size)
         after = validation.optional_id("page_after", request.page_after)
-        rows = views.queue(self._engine.state, after=after, limit=limit + 1)
+        state = self._engine.state
+        rows = views.queue(state, after=after, limit=limit + 1, view=call.view(state))
         response = queue_pb2.ListQueueResponse(
             rows=[responses.queue_row_to_proto(row) for row in rows[:limit]],
-            next_page_after=after + limit if len(rows) > limit else 0,
+            next_page_after=rows[limit - 1].request.position if len(rows) > limit else 0,
             index=self._engine.index,
         )
         if rows:

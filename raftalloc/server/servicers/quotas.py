@@ -18,6 +18,10 @@ from raftalloc.server.status import rejection_to_error
 from raftalloc.service.reads.past_states import LogPosition
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.core.model.records import Quota
+    from raftalloc.core.query.agent_usage import AgentUsage
     from raftalloc.core.state.root import State
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.historical import HistoricalReads
@@ -58,7 +62,7 @@ class QuotasServicer:
         requests.reject_unknown_fields(request)
         name = validation.required_name("agent_type", request.agent_type)
         quota = views.quota(self._engine.state, name)
-        if quota is None:
+        if quota is None or not call.scope.covers(self._engine.state, name):
             raise rejection_to_error(Rejection(rejections.UNKNOWN_QUOTA, "agent_type", name))
         return quotas_pb2.GetQuotaUsageResponse(
             quota=quotas.usage_to_proto(quota), defaults=self._defaults, index=self._engine.index
@@ -76,6 +80,8 @@ class QuotasServicer:
                 LogPosition(), LIST_PATH, request, response_type, call
             )
         records = views.quotas(state, with_implicit=request.with_implicit, under=under)
+        if view := call.view(state):
+            records = [record for record in records if view.sees_quota(record.name)]
         if under and not records:
             raise rejection_to_error(Rejection(rejections.UNKNOWN_QUOTA, "under", under))
         if request.with_entitlements:
@@ -89,16 +95,25 @@ class QuotasServicer:
                 )
                 for record in records
             ]
-        limit = AGENTS_MAX if request.with_agents else 0
-        agents, omitted = (
-            agent_usage.list_agent_usage(state, under or ROOT, limit=limit) if limit else ([], 0)
-        )
+        agents, omitted = _list_agents(state, records) if request.with_agents else ([], 0)
         return quotas_pb2.ListQuotasResponse(
             quotas=[quotas.usage_to_proto(record) for record in records],
             index=self._engine.index,
             agents=[quotas.agent_usage_to_proto(record) for record in agents],
             agents_left_out=omitted,
         )
+
+
+def _list_agents(state: State, listed: Sequence[Quota]) -> tuple[list[AgentUsage], int]:
+    """Return the agents in the listed subtrees, and the number left out."""
+    names = {record.name for record in listed}
+    agents: list[AgentUsage] = []
+    omitted = 0
+    for top in (record.name for record in listed if record.parent not in names):
+        found, left_out = agent_usage.list_agent_usage(state, top, limit=AGENTS_MAX - len(agents))
+        agents += found
+        omitted += left_out
+    return agents, omitted
 
 
 def _is_expensive(state: State, request: quotas_pb2.ListQuotasRequest) -> bool:

@@ -56,7 +56,8 @@ class ReservationsServicer:
         requests.reject_unknown_fields(request)
         reservation_id = validation.required_id("id", request.id)
         found = reservations.find(self._engine.state, reservation_id)
-        if found is None:
+        view = call.view(self._engine.state)
+        if found is None or (view and not view.sees_id(reservation_id)):
             raise rejection_to_error(
                 Rejection(rejections.UNKNOWN_RESERVATION, "id", str(reservation_id))
             )
@@ -76,6 +77,8 @@ class ReservationsServicer:
             ),
             *map(reservations.template_to_proto, views.templates(state, workflow_id=workflow_id)),
         ]
+        if view := call.view(state):
+            found = [each for each in found if view.sees_id(each.id)]
         return reservations_pb2.ListReservationsResponse(
             reservations=sorted(found, key=lambda each: each.id), index=self._engine.index
         )

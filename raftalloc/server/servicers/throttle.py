@@ -11,13 +11,14 @@ from raftalloc.api.v1 import types_pb2
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import PRIORITIES
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import BILLING, POLL_MS, Caller
+from raftalloc.core.model.throttle import BILLING, POLL_MS, AcquirePermit, Caller
 from raftalloc.core.query.throttle import explain, limit_statuses
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.throttle.callers import provider_name
 from raftalloc.core.throttle.draws import throttled_by
 from raftalloc.core.throttle.limits import unknown_limit
 from raftalloc.server import validation
+from raftalloc.server.auth.simulation import check_simulated
 from raftalloc.server.convert import throttle_requests as requests
 from raftalloc.server.convert import throttle_responses as responses
 from raftalloc.server.convert.requests import reject_unknown_fields
@@ -51,7 +52,8 @@ class ThrottleReads:
     async def GetLimit(self, request: pb.GetLimitRequest, call: Call) -> pb.GetLimitResponse:
         name, scope = requests.parse_key(request)
         found = limit_statuses(self._engine.state, name, self._now_ms(), (scope,))
-        if not found:
+        view = call.view(self._engine.state)
+        if not found or (view and not view.sees_limit(scope)):
             raise rejection_to_error(unknown_limit(name, scope))
         status = responses.status_to_proto(found[0])
         return pb.GetLimitResponse(status=status, index=self._engine.index)
@@ -62,6 +64,8 @@ class ThrottleReads:
         state, now_ms = self._engine.state, self._now_ms()
         names = [only] if only else sorted(state.throttle.providers)
         found = [status for name in names for status in limit_statuses(state, name, now_ms)]
+        if view := call.view(state):
+            found = [status for status in found if view.sees_limit(status.limit.scope)]
         response = pb.ListLimitsResponse(index=self._engine.index)
         for count, status in enumerate(found, 1):
             response.limits.append(responses.status_to_proto(status))
@@ -76,6 +80,7 @@ class ThrottleReads:
         caller, cost = requests.parse_caller(request.caller), requests.parse_call_cost(request.cost)
         state = self._engine.state
         caller = self._match(caller, request.caller)
+        check_simulated(call, state, AcquirePermit(caller, "", cost))
         found = explain(state, caller, cost, call.principal, self._now_ms())
         if isinstance(found, Rejection):
             raise rejection_to_error(found)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +12,7 @@ from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CommandEnvelope, SwitchRules, Tick
 from raftalloc.core.model.records import REJECTED
+from raftalloc.core.model.reservation_templates import FireTrigger
 from raftalloc.core.model.rules import required_rules
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota.agent_types import match_agent_type
@@ -56,6 +58,8 @@ class Writer:
     ) -> Message:
         explicit_type = getattr(request, "agent_type", "")
         command = match_agent_type(self._engine.state, rpc.to_command(request), explicit_type)
+        if isinstance(command, FireTrigger):
+            command = replace(command, quotas=call.scope.quotas)
         outcome = await self.execute(command, request.idempotency, call)
         if rpc.to_response is None:
             return response_type(index=outcome.index)
@@ -72,14 +76,17 @@ class Writer:
         self._proposer.shed_early(lambda: rank_unparsed(batch))
 
     async def submit(self, envelopes: Sequence[CommandEnvelope], call: Call) -> ProposalResult:
-        """Submit commands and return their outcomes, including rejections."""
-        # Columnar batches hold only version 1 commands, and decoding them would be slow.
-        if self._engine.state.rules_version < RULES_VERSION and not isinstance(
-            envelopes, CommandColumns
-        ):
-            await self.require_rules(
-                max((required_rules(each.command) for each in envelopes), default=0)
-            )
+        """Submit commands and return their outcomes, including rejections. Raises Forbidden."""
+        # Decoding a columnar batch would be slow. Its parser has checked the distinct requests,
+        # and it holds only version 1 commands.
+        if not isinstance(envelopes, CommandColumns):
+            state = self._engine.state
+            for each in envelopes:
+                call.authority.check(state, each.command)
+            if state.rules_version < RULES_VERSION:
+                await self.require_rules(
+                    max((required_rules(each.command) for each in envelopes), default=0)
+                )
         result = await self._proposer.submit(envelopes, stream=str(call.metadata.get(STREAM, "")))
         call.trailing[INDEX] = str(result.index)
         return result

@@ -1,12 +1,13 @@
 """Dispatch API calls, whether they arrive as bytes over gRPC or as in-process messages.
 
-interceptor (limits, deadline, logs, metrics) -> route (local or leader) -> parse -> gate -> servicer
+interceptor (limits, deadline, logs, metrics) -> route (local or leader) -> parse -> gate ->
+authorize -> servicer -> redact
 """
 
 from __future__ import annotations
 
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import Message
@@ -19,6 +20,7 @@ from raftalloc.errors import (
     NoLeader,
     NotLeader,
     Overloaded,
+    Rejected,
     ReplicaFailed,
     Unavailable,
 )
@@ -31,6 +33,7 @@ from raftalloc.server.transport.streams import InFlightWindow, map_ordered
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 
+    from raftalloc.server.auth.authorizer import Authorizer
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.servicers.historical import HistoricalReads
     from raftalloc.server.transport.forward import Forwarder
@@ -67,6 +70,7 @@ class Dispatcher:
         leadership: Leadership,
         forwarder: Forwarder,
         historical: HistoricalReads,
+        authorizer: Authorizer,
         closed_reason: Callable[[], str] = str,
     ) -> None:
         """Serve `rpcs`, keyed by path, for as long as `closed_reason` returns ""."""
@@ -76,6 +80,7 @@ class Dispatcher:
         self._leadership = leadership
         self._forwarder = forwarder
         self._historical = historical
+        self._authorizer = authorizer
         self._closed_reason = closed_reason
         self._closing = False
 
@@ -112,9 +117,7 @@ class Dispatcher:
         self, rpc: Rpc, request: Message | AsyncIterator[Message], call: Call
     ) -> AsyncGenerator[Message, None]:
         call.trailing[LEADER] = self._leadership.leader_address
-        return self._interceptor.stream(
-            rpc, call, self._guard_stream(rpc, rpc.handler(request, call))
-        )
+        return self._interceptor.stream(rpc, call, self._guard_stream(rpc, request, call))
 
     def duplex(
         self, rpc: Rpc, requests: AsyncIterator[bytes], call: Call
@@ -145,7 +148,7 @@ class Dispatcher:
             nonlocal shed
             if shed is not None:  # A later message must not be applied before the one shed.
                 raise Overloaded(str(shed), retry_after=shed.retry_after)
-            subcall = Call(call.principal, metadata=metadata, trailing=call.trailing)
+            subcall = replace(call, metadata=metadata, timeout_seconds=None)
             try:
                 encoded = await self.unary(part.rpc, part.data, subcall)
             except Overloaded as error:
@@ -186,6 +189,7 @@ class Dispatcher:
                 raise NoLeader("this replica is still becoming the leader; try again")
             if HOP in call.metadata:
                 raise NotLeader(leader)
+            await self._authorizer.check_forwardable(call)
             self._interceptor.record_forward(rpc)
             return await self._forwarder.unary(leader, rpc, data, call)
         if request is None:
@@ -197,10 +201,10 @@ class Dispatcher:
         self._check_serving(rpc)
         try:
             if self._historical.is_historical(rpc, request):
-                return await self._gate.run(self._historical.handle, rpc, request, call)
+                return await self._gate.run(self._serve, rpc, request, call, True)
             if rpc.route is Route.READ and call.metadata.get(READ) != "any":
                 await self._leadership.read_barrier()
-            response: Message = await self._gate.run(rpc.handler, request, call)
+            response: Message = await self._gate.run(self._serve, rpc, request, call, False)
             if rpc.route is Route.READ and call.metadata.get(READ) == "any":
                 _mark_stale(response)
         except NotLeader as error:
@@ -210,10 +214,39 @@ class Dispatcher:
             call.trailing[LEADER] = self._leadership.leader_address
         return response
 
+    async def _serve(self, rpc: Rpc, request: Message, call: Call, is_historical: bool) -> Message:
+        """Authorize a call, run its handler and redact the result. Runs inside the gate."""
+        await self._admit(rpc, call)
+        try:
+            response: Message = await (
+                self._historical.handle(rpc, request, call)
+                if is_historical
+                else rpc.handler(request, call)
+            )
+        except Rejected as error:
+            raise self._authorizer.redact_error(call, error) from None
+        self._authorizer.redact(call, response)
+        return response
+
+    async def _admit(self, rpc: Rpc, call: Call) -> None:
+        await self._authorizer.admit(rpc, call, may_lag=not self._leadership.is_active_leader)
+
+    async def _authorized_stream(
+        self, rpc: Rpc, request: Message | AsyncIterator[Message], call: Call
+    ) -> AsyncGenerator[Message, None]:
+        """Authorize again before each message, so that a revocation applies to open streams."""
+        await self._admit(rpc, call)
+        with self._authorizer.open_stream(call.principal):
+            async with aclosing(rpc.handler(request, call)) as responses:
+                async for response in responses:
+                    self._authorizer.reauthorize(rpc, call)
+                    yield response
+
     async def _guard_stream(
-        self, rpc: Rpc, responses: AsyncGenerator[Message, None]
+        self, rpc: Rpc, request: Message | AsyncIterator[Message], call: Call
     ) -> AsyncGenerator[Message, None]:
         """Report shutdown as Unavailable, so that the client resumes on another replica."""
+        responses = self._authorized_stream(rpc, request, call)
         try:
             while (response := await self._gate.run(_next_response, responses)) is not None:
                 # Keepalives continue after a replica leaves the cluster, so check each message.

@@ -8,7 +8,15 @@ import grpc
 
 from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.errors import NoLeader, OutcomeUnknown
-from raftalloc.server.rpc import HOP, PRINCIPAL_KEY, READ, REQUEST_ID, STREAM
+from raftalloc.server.rpc import (
+    AUTHORIZATION,
+    CERTIFICATE_KEY,
+    HOP,
+    PRINCIPAL_KEY,
+    READ,
+    REQUEST_ID,
+    STREAM,
+)
 from raftalloc.server.status import PassedOn, Status
 from raftalloc.tracing.switch import CONTEXT_KEYS
 
@@ -51,9 +59,10 @@ class Forwarder:
         metadata = [(HOP, "1"), (REQUEST_ID, call.request_id), (PRINCIPAL_KEY, call.principal)]
         metadata += [
             (key, str(call.metadata[key]))
-            for key in (READ, STREAM, *CONTEXT_KEYS)
+            for key in (AUTHORIZATION, READ, STREAM, *CONTEXT_KEYS)
             if key in call.metadata
         ]
+        metadata += [(CERTIFICATE_KEY, serial) for serial in call.certificates[-1:]]
         outgoing = send(data, timeout=call.timeout_seconds, metadata=tuple(metadata))
         try:
             response = await outgoing

@@ -19,7 +19,8 @@ from grpc_reflection.v1alpha import reflection
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import Unauthenticated
 from raftalloc.security.names import REPLICA, Identity, explain_missing_identity, parse_identity
-from raftalloc.server.rpc import PRINCIPAL_KEY, SERVICES, Call
+from raftalloc.security.serials import read_serial_and_expiry
+from raftalloc.server.rpc import ANONYMOUS, CERTIFICATE_KEY, PRINCIPAL_KEY, SERVICES, Call
 from raftalloc.server.status import error_to_status
 from raftalloc.server.transport import accept_pool
 
@@ -42,6 +43,7 @@ PING_INTERVAL_MS_MIN: Final = 5_000
 METADATA_BYTES_MAX: Final = 16 << 10
 _PEER_URI_KEY: Final = "peer_uri"
 """The auth context key for a certificate's URIs. `peer_spiffe_id` is unset if there are several."""
+_PEER_CERTIFICATE_KEY: Final = "x509_pem_cert"
 _Context = grpc.aio.ServicerContext[Any, Any]
 
 
@@ -58,7 +60,7 @@ def connection_limit(descriptors: int) -> int:
 
 
 class GrpcServer:
-    """Serves the API on one port."""
+    """Serves the API."""
 
     def __init__(
         self,
@@ -114,8 +116,18 @@ class GrpcServer:
             (*self._service_names, reflection.SERVICE_NAME), self._server
         )
 
-    async def start(self, address: Address) -> None:
-        """Listen, initially as NOT_SERVING. Raises RuntimeError if the address is in use."""
+    async def start(self, address: Address, token_address: Address | None = None) -> None:
+        """Listen, initially as NOT_SERVING. Raises RuntimeError if an address is in use.
+
+        `token_address` accepts TLS without a client certificate. It is a second port because gRPC
+        can require client certificates or ignore them, but not make them optional.
+        """
+        if token_address is not None:
+            assert self._tls_files is not None, "the token port needs TLS"
+            credentials = build_server_credentials(
+                self._tls_files, self._on_handshake, is_mutual=False
+            )
+            self._server.add_secure_port(str(token_address), credentials)
         if self._tls_files is None:
             self._server.add_insecure_port(str(address))
         else:
@@ -147,17 +159,29 @@ class GrpcServer:
         seconds = context.time_remaining()
         if self._tls_files is None:
             return Call(metadata=metadata, timeout_seconds=seconds)
-        uris = tuple(context.auth_context().get(_PEER_URI_KEY, ()))
+        peer = context.auth_context()
+        if _PEER_CERTIFICATE_KEY not in peer:  # Only the token port lets such a caller connect.
+            return Call(ANONYMOUS, metadata=metadata, timeout_seconds=seconds)
+        uris = tuple(peer.get(_PEER_URI_KEY, ()))
         identity = _identity(uris)
         if identity is None or identity.cluster_id != self._cluster_id:
             problem = _explain_rejection(uris, self._cluster_id)
             await _abort(context, Call(), Unauthenticated(problem))
             raise AssertionError("abort must raise")
         principal = identity.name
+        serial, expires_ms = _serial_and_expiry(*peer[_PEER_CERTIFICATE_KEY])
+        serials: tuple[str, ...] = (serial,)
         if identity.role == REPLICA:
             # Only a replica is trusted to name the original caller of a forwarded call.
             principal = str(metadata.get(PRINCIPAL_KEY, principal))
-        return Call(principal, metadata=metadata, timeout_seconds=seconds)
+            serials += (str(metadata[CERTIFICATE_KEY]),) if CERTIFICATE_KEY in metadata else ()
+        return Call(
+            principal,
+            metadata=metadata,
+            timeout_seconds=seconds,
+            certificates=serials,
+            expires_ms=expires_ms,
+        )
 
     def _create_accept_pool(self) -> accept_pool.AcceptPool | None:
         """Create the pool for high-concurrency methods, or None if grpcio is incompatible."""
@@ -221,9 +245,9 @@ class GrpcServer:
 
 
 def build_server_credentials(
-    files: PemReloader, on_handshake: Callable[[], None] = lambda: None
+    files: PemReloader, on_handshake: Callable[[], None] = lambda: None, *, is_mutual: bool = True
 ) -> grpc.ServerCredentials:
-    """Build mutual TLS credentials that pick up rotated files for new connections."""
+    """Build TLS credentials that pick up rotated files for new connections."""
     pem = files.pem
 
     def current() -> grpc.ServerCertificateConfiguration:
@@ -241,7 +265,7 @@ def build_server_credentials(
     # None means "unchanged", which the type stubs do not allow for.
     fetcher = cast("Callable[[], grpc.ServerCertificateConfiguration]", fetch)
     return grpc.dynamic_ssl_server_credentials(
-        current(), fetcher, require_client_authentication=True
+        current(), fetcher, require_client_authentication=is_mutual
     )
 
 
@@ -257,6 +281,11 @@ def _explain_rejection(names: tuple[bytes, ...], cluster_id: str) -> str:
     uris = [name.decode("ascii", "replace") for name in names]
     problem = f"is for {identity.uri}" if identity else explain_missing_identity(uris)
     return f"the certificate {problem}; use one issued for cluster {cluster_id!r}"
+
+
+@lru_cache(maxsize=4_096)
+def _serial_and_expiry(pem: bytes) -> tuple[str, int]:
+    return read_serial_and_expiry(pem)
 
 
 def _set_trailing(context: _Context, call: Call) -> None:

@@ -18,9 +18,11 @@ from raftalloc.core.query.reservations import count_at_risk, count_unbooked
 from raftalloc.core.query.throttle import sample_providers
 from raftalloc.errors import RaftallocError, ReplicaFailed
 from raftalloc.raft.transport.memory import LocalNetwork
-from raftalloc.server.auth import Roles
+from raftalloc.server.auth.authorizer import Authorizer
+from raftalloc.server.auth.policy import AccessPolicy
 from raftalloc.server.convert.placement import parse_default_policy
 from raftalloc.server.rpc import build_rpc_table
+from raftalloc.server.servicers.access import AccessServicer
 from raftalloc.server.servicers.admin import AdminServicer
 from raftalloc.server.servicers.allocator import AllocatorServicer
 from raftalloc.server.servicers.analytics import AnalyticsServicer
@@ -44,6 +46,7 @@ from raftalloc.server.wiring.credentials import load_credentials
 from raftalloc.server.wiring.gauges import register_state_gauges
 from raftalloc.server.wiring.settings import quota_defaults
 from raftalloc.server.wiring.traced import TracedForwarder, TracedInterceptor
+from raftalloc.service.reads.tenant_events import OwnerCache
 from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
 from raftalloc.tracing.switch import get_tracer
@@ -303,6 +306,12 @@ def _build_dispatcher(
         forwarder=forwarder,
         closed_reason=lambda: quarantine.reason or (REMOVED if consensus.is_removed else ""),
         historical=historical,
+        authorizer=Authorizer(
+            engine=components.engine,
+            policy=AccessPolicy(config.roles),
+            clock=ports.clock,
+            cluster_clock=components.clock,
+        ),
     )
 
 
@@ -313,6 +322,7 @@ def _build_servicers(
     engine = components.engine
     writer = Writer(components.proposer, engine, embedded=not config.replicas)
     rollups = RollupReads()
+    owners = OwnerCache(engine=engine, store=components.store)
     return {
         "Allocator": AllocatorServicer(
             engine=engine,
@@ -321,7 +331,10 @@ def _build_servicers(
             default_policy=parse_default_policy(config.placement.policy),
             historical=historical,
             estimates=components.estimates,
-            roles=Roles(config.roles.non_preemptible, config.roles.operator),
+            owners=owners,
+        ),
+        "Access": AccessServicer(
+            engine=engine, writer=writer, policy=AccessPolicy(config.roles), clock=components.clock
         ),
         "Usage": UsageServicer(
             engine=engine, clock=components.clock, historical=historical, rollups=rollups
@@ -340,7 +353,9 @@ def _build_servicers(
             engine=engine, writer=writer, historical=historical, defaults=quota_defaults(config)
         ),
         "Queue": QueueServicer(engine=engine, writer=writer, estimates=components.estimates),
-        "Events": EventsServicer(watches=components.watches, queries=components.queries),
+        "Events": EventsServicer(
+            watches=components.watches, queries=components.queries, owners=owners
+        ),
         "Admin": AdminServicer(
             config=config,
             engine=engine,

@@ -20,9 +20,11 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from raftalloc.api.v1.ledger_pb2 import ReportRequest
+from raftalloc.core.access.scope import Scope
 from raftalloc.core.codec.entries import content_digest
 from raftalloc.server.convert.explain import explain_decision
 from raftalloc.server.convert.placement import DefaultPolicy, parse_default_policy
+from raftalloc.server.rpc import Call
 from raftalloc.server.servicers.usage import ReportBuilder
 from raftalloc.server.worker.read_only import ReadOnlyDispatcher
 from raftalloc.server.worker_errors import serialize_error
@@ -69,9 +71,12 @@ class QueryWorker:
             case "read":
                 self._reads.view.state = self._replayer.state
                 self._reads.view.chain = self._replayer.chain
-                return await self._reads.handle(*arguments)
+                path, data, principal, scope, now_ms = arguments
+                return await self._reads.handle(path, data, _build_call(principal, scope), now_ms)
             case "decision":
-                return explain_decision(self._replayer.fork(), *arguments)
+                block, sequence, *caller = arguments
+                state = self._replayer.fork()
+                return explain_decision(state, block, sequence, _build_call(*caller).view(state))
             case "forecast":
                 return msgpack.packb(forecast(self._replayer.state, *arguments).pack())
             case "report":
@@ -96,6 +101,11 @@ class QueryWorker:
         if self._report is not None:
             self._report.add(blocks, until)
         return 0
+
+
+def _build_call(principal: str, scope: Sequence[Any]) -> Call:
+    quotas, pools, is_cluster_wide = scope
+    return Call(principal, scope=Scope(tuple(quotas), tuple(pools), is_cluster_wide))
 
 
 def main() -> None:

@@ -76,11 +76,11 @@ class ReadOnlyDispatcher:
             _build_servicers(self.view, default_policy)
         )
 
-    async def handle(self, path: str, data: bytes, principal: str, now_ms: int) -> bytes:
+    async def handle(self, path: str, data: bytes, call: Call, now_ms: int) -> bytes:
         """Run one serialized call, propagating errors. If `now_ms` is 0, use the state's time."""
         self.view.clock_ms = now_ms
         rpc = self._rpcs[path]
-        response = await rpc.handler(rpc.request_type.FromString(data), Call(principal=principal))
+        response = await rpc.handler(rpc.request_type.FromString(data), call)
         return bytes(response.SerializeToString())
 
 

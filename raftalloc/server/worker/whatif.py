@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import simulation_pb2
+from raftalloc.core.access.owners import Owner, event_owner, find_current_owner
+from raftalloc.core.access.tenant_events import redact_rejection_event, visible_event, work_id
+from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import Allocate, Migrate
+from raftalloc.core.model.events import Event, Refused
+from raftalloc.core.model.reservation_templates import FireTrigger
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.query.rejection_details import add_rejection_details
-from raftalloc.errors import InvalidRequest
+from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.server import validation
+from raftalloc.server.auth.simulation import check_simulated
 from raftalloc.server.convert import explain, requests, responses, whatif
 from raftalloc.server.convert.events import event_to_proto
 from raftalloc.server.convert.pools import move_nodes_response
@@ -54,15 +61,15 @@ class WhatIfServicer:
         whatif.check_step_count(request.steps)
         state = self._view.state
         fork = Fork(state, now_ms=self._view.now_ms())
-        run = _Simulation(fork, self._default_policy, call.principal)
+        run = _Simulation(fork, state, self._default_policy, call)
         response = simulation_pb2.WhatIfResponse(index=state.index, at_ms=fork.now_ms)
         response.before.CopyFrom(_utilization(fork))
-        before = _queue_positions(state)
+        before = _queue_positions(state, call)
         for row, step in enumerate(request.steps):
             response.outcomes.append(run.run_step(row, step))
         response.end_ms = fork.now_ms
         response.after.CopyFrom(_utilization(fork))
-        changes = _queue_changes(before, _queue_positions(fork.state))
+        changes = _queue_changes(before, _queue_positions(fork.state, call))
         response.queue.extend(changes[:QUEUE_SHOWN_MAX])
         response.queue_count = len(changes)
         response.event_counts.update(run.counts)
@@ -72,11 +79,15 @@ class WhatIfServicer:
 class _Simulation:
     """Runs the steps of one simulation and counts their events."""
 
-    def __init__(self, fork: Fork, default_policy: DefaultPolicy, principal: str) -> None:
+    def __init__(
+        self, fork: Fork, initial: State, default_policy: DefaultPolicy, call: Call
+    ) -> None:
         self.counts: Counter[str] = Counter()
-        self._fork = fork
-        self._principal = principal
-        self._converter = whatif.StepConverter(default_policy=default_policy, principal=principal)
+        self._fork, self._initial, self._call = fork, initial, call
+        self._owners: dict[int, Owner] = {}
+        self._converter = whatif.StepConverter(
+            default_policy=default_policy, principal=call.principal
+        )
 
     def run_step(self, row: int, step: simulation_pb2.WhatIfStep) -> simulation_pb2.WhatIfOutcome:
         """Run one step. Errors have a full path, such as `steps[3].allocate.resources.cpu`."""
@@ -88,6 +99,10 @@ class _Simulation:
                 field = f"steps[{row}]"
                 return self._record_events(self._fork.advance(_parse_advance_ms(step)))
             envelope = self._converter.to_envelope(step, self._fork.state)
+            if isinstance(envelope.command, FireTrigger):
+                confined = replace(envelope.command, quotas=self._call.scope.quotas)
+                envelope = replace(envelope, command=confined)
+            check_simulated(self._call, self._fork.state, envelope.command)
             result = self._fork.submit(envelope)
             message = self._command_outcome(envelope, result)
             if name == "move_nodes" and result.outcome and not result.outcome.rejection:
@@ -97,6 +112,8 @@ class _Simulation:
             return message
         except InvalidRequest as error:
             raise InvalidRequest(f"{field}.{error.field}", error.problem, error.remedy) from error
+        except Forbidden as error:
+            raise Forbidden(f"{field}.{error}") from error
         except TooMuch as error:
             remedy = "use a shorter advance, smaller requests or fewer steps"
             raise InvalidRequest(field, str(error), remedy) from error
@@ -137,20 +154,36 @@ class _Simulation:
         if outcome.status == records.QUEUED:
             return explain.for_pending(state, outcome.subject, state.index)
         if outcome.status == records.REJECTED:
-            return explain.for_request(state, command, self._principal, state.index)
+            return explain.for_request(state, command, self._call.principal, state.index)
         return None
 
     def _record_events(self, step_result: StepResult) -> simulation_pb2.WhatIfOutcome:
         """Count a step's events and return an outcome with the first `EVENTS_SHOWN_MAX`."""
-        self.counts.update(type(item.event).__name__ for _, _, item in step_result.events)
         events, last, sequence = [], 0, 0
-        for index, at_ms, item in step_result.events[:EVENTS_SHOWN_MAX]:
+        view = self._call.view(self._fork.state)
+        for index, at_ms, item in step_result.events:
             sequence = sequence + 1 if index == last else 0
             last = index
-            events.append(event_to_proto(LoggedEvent(index, sequence, at_ms, item.event)))
+            if event := self._visible_event(view, item.event) if view else item.event:
+                events.append(LoggedEvent(index, sequence, at_ms, event))
+        self.counts.update(type(item.event).__name__ for item in events)
         return simulation_pb2.WhatIfOutcome(
-            at_ms=step_result.at_ms, events=events, events_count=len(step_result.events)
+            at_ms=step_result.at_ms,
+            events=map(event_to_proto, events[:EVENTS_SHOWN_MAX]),
+            events_count=len(events),
         )
+
+    def _visible_event(self, view: TenantView, event: Event) -> Event | None:
+        if isinstance(event, Refused):  # Only the caller's own steps are rejected.
+            return redact_rejection_event(event)
+        if owner := event_owner(event):
+            self._owners[work_id(event)] = owner
+
+        def sees_id(subject_id: int) -> bool:
+            owner = self._owners.get(subject_id) or find_current_owner(self._initial, subject_id)
+            return view.sees_owner(owner)
+
+        return visible_event(view, event, sees_id)
 
 
 def _parse_advance_ms(step: simulation_pb2.WhatIfStep) -> int:
@@ -165,9 +198,9 @@ def _utilization(fork: Fork) -> usage_pb2.UtilizationResponse:
     )
 
 
-def _queue_positions(state: State) -> Mapping[int, tuple[str, int]]:
+def _queue_positions(state: State, call: Call) -> Mapping[int, tuple[str, int]]:
     """Map each pending request id to (agent id, queue position)."""
-    rows = views.pending_requests(state, limit=WAITING_MAX)
+    rows = views.pending_requests(state, limit=WAITING_MAX, view=call.view(state))
     return {row.request_id: (row.agent_id, row.position) for row in rows}
 
 

@@ -30,6 +30,8 @@ from raftalloc.core.model.events import (
     NodeStateChanged,
     NodeThrottled,
     NodeUnthrottled,
+    ReservationDefined,
+    ReservationMade,
     Resized,
 )
 from raftalloc.core.model.pools import NodeMoved, PoolNodeChanged
@@ -124,6 +126,8 @@ def build_index_keys(events: Iterable[EventRecord]) -> list[str]:
     for item in work.counted(events, 2):
         event = item.event
         ids.update([getattr(event, name, 0) for name in _ID_FIELDS])
+        if isinstance(event, _NEW_RESERVATIONS):
+            ids.add(event.reservation_id)
         for name, key in _KEY_BUILDERS.items():
             subject = getattr(event, name, None)
             if subject:
@@ -145,6 +149,8 @@ def _build_column_keys(rows: MixedRecords) -> list[str]:
     for columns in rows.columns.values():
         streams, kind = columns.streams, columns.layout.record_type
         id_columns += [streams[name][0] for name in _ID_FIELDS if name in streams]
+        if kind in _NEW_RESERVATIONS:
+            id_columns.append(columns.column("reservation_id"))
         for name, key in (_NODE_KEY_BUILDERS if kind in _NODE_EVENTS else _KEY_BUILDERS).items():
             if name in streams:
                 by_prefix[key("")].update(
@@ -173,6 +179,8 @@ _KEY_BUILDERS: Final[dict[str, Callable[[Any], str]]] = {
 }
 _NODE_KEY_BUILDERS: Final = {**_KEY_BUILDERS, "node_id": node_key}
 _ID_FIELDS: Final = ("allocation_id", "request_id")
+_NEW_RESERVATIONS: Final = (ReservationMade, ReservationDefined)
+"""Indexed like allocations, so that the tenant of an ended reservation can be found."""
 _ZERO_ID: Final = np.zeros(1, np.int64)
 _NODE_EVENTS: Final = (
     NodeContactChanged,

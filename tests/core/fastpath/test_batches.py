@@ -37,7 +37,7 @@ from tests.marks import slow_after_first
 
 KNOWN = {
     State: {
-        "allocations", "backfill_cache_key", "budgets", "deadlines", "delegations", "demand_cache",
+        "access", "allocations", "backfill_cache_key", "budgets", "deadlines", "delegations", "demand_cache",
         "demand_mix", "feasibility_cache", "fleet", "fragmentation_cache", "freed", "index",
         "kinds", "label_index", "next_id", "now_ms", "planned_starts", "pools", "preemptions",
         "queue", "quotas", "reservations", "rules_version", "sessions", "shares", "spare_cache", "released_cache",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftalloc.core.codec.entries import Block, encode_entry, encode_events, next_chain
 from raftalloc.core.machine import apply
-from raftalloc.core.model import commands, costs, events, pools, throttle, throttle_events
+from raftalloc.core.model import access, commands, costs, events, pools, throttle, throttle_events
 from raftalloc.core.model import reservation_templates as templates
 from raftalloc.core.model.adjustments import (
     FLEET,
@@ -177,7 +177,16 @@ COMMANDS: tuple[Command, ...] = (
     pools.AbandonOrder("burst-7"),
     pools.ConfirmRemoval("burst-7"),
     templates.ExtendSeries(9, (60_000, 120_000)),
-    templates.FireTrigger("breach"),
+    templates.FireTrigger("breach", ("team",)),
+    access.Bind("alice", "agent", "team", "gpu", 3),
+    access.Unbind("alice", "agent", "team", "gpu"),
+    access.SetRole("drainer", ("view", "manage-nodes")),
+    access.DeleteRole("drainer"),
+    access.SetDefaultRole("none"),
+    access.IssueToken("00ff", "alice", 60_000, "laptop"),
+    access.RevokeToken(7),
+    access.RevokeCertificate("1f", "lost"),
+    access.SetPrincipalLimits("alice", 1, 2, 3, 4, 5),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -303,6 +312,15 @@ EVENTS: tuple[Event, ...] = (
     templates.SeriesExtended(9, 120_000),
     templates.ReservationTriggered(9, "alice", "a_1", "w"),
     templates.ReservationNotBooked(9, 120_000, "NO_CAPACITY", "a_1", "w"),
+    access.RoleBound("alice", "agent", "team", "gpu", 3),
+    access.RoleUnbound("alice", "agent", "team", "gpu"),
+    access.RoleDefined("drainer", ("view", "manage-nodes")),
+    access.RoleDeleted("drainer"),
+    access.DefaultRoleSet("none"),
+    access.TokenIssued(7, "00ff", "alice", 60_000, "laptop"),
+    access.TokenRevoked(7, "alice"),
+    access.CertificateRevoked("1f", "lost"),
+    access.PrincipalLimitsSet("alice", 1, 2, 3, 4, 5),
 )  # fmt: skip
 
 

@@ -85,7 +85,7 @@ async def run(state: RunState, log_step: Callable[[str], None]) -> Report:
     leader = await cluster.wait_leader()
     log_step(f"{leader} is the leader")
     async with (
-        Client(cluster.endpoints, tls=cluster.tls) as client,
+        Client(cluster.endpoints, tls=cluster.tls, token="") as client,
         ResourceManager(
             endpoints=cluster.endpoints, tls=cluster.tls, timeout=CALL_SECONDS
         ) as manager,

@@ -1,0 +1,1 @@
+"""`raftalloc auth`: roles, bindings, bearer tokens and revocation."""

@@ -1,0 +1,80 @@
+"""`raftalloc auth token`: bearer tokens."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+
+from raftalloc.api.v1 import access_pb2 as pb
+from raftalloc.cli import output
+from raftalloc.cli.arguments import parse_duration
+from raftalloc.cli.commands.auth.common import Principal, change, fetch
+from raftalloc.cli.connection import Connection, cluster_command, read_command
+from raftalloc.client.handles.access import issue_token
+
+app = typer.Typer(no_args_is_help=True, help="Issue, list and revoke bearer tokens.")
+
+
+@app.command("create")
+@cluster_command
+def create(
+    connection: Connection,
+    principal: Principal,
+    ttl: Annotated[
+        str, typer.Option("--ttl", metavar="DURATION", help="Lifetime, at most 366 days.")
+    ] = "24h",
+    description: Annotated[str, typer.Option(help="The token's purpose.")] = "",
+) -> None:
+    """Issue a token that has a principal's bindings, and print it once.
+
+    Only the token goes to stdout: RAFTALLOC_TOKEN=$(raftalloc auth token create alice).
+    """
+    ttl_ms = parse_duration(ttl, field="ttl")
+    token = connection.call(lambda client: issue_token(client, principal, ttl_ms, description))
+    if connection.as_json:
+        output.show_json(asdict(token))
+    else:
+        print(token.secret)
+        text = f"token {token.id} of {principal} expires at {output.format_time(token.expires_ms)}"
+        output.print_line(text, note="it cannot be shown again", error=True)
+    if not fetch(connection, principal).bindings:
+        output.print_line(
+            f"warning: {principal} has no binding, and a token never gets the default role",
+            note=f"run `raftalloc auth bind {principal} --role ROLE`",
+            error=True,
+        )
+
+
+@app.command("list")
+@read_command
+def list_tokens(
+    connection: Connection,
+    principal: Annotated[str, typer.Option(help="Only this principal.")] = "",
+) -> None:
+    """List the tokens that have not expired."""
+    tokens = fetch(connection, principal).tokens
+    if connection.as_json:
+        output.show_json({"tokens": [output.message_to_json(each) for each in tokens]})
+        return
+    rows = (
+        (str(each.id), each.principal, output.format_time(each.expires_ms), each.description)
+        for each in tokens
+    )
+    columns = ("id", "principal", "expires", "description")
+    output.console().print(output.table("tokens", columns, rows))
+
+
+@app.command("revoke")
+@cluster_command
+def revoke(
+    connection: Connection,
+    token_id: Annotated[
+        int, typer.Argument(metavar="ID", min=1, max=1 << 62, help="ID from `auth token list`.")
+    ],
+) -> None:
+    """Revoke a token. Its open streams fail from their next message."""
+    request = pb.RevokeTokenRequest(token_id=token_id)
+    text = f"token {token_id} is revoked"
+    change(connection, lambda client: client.access.revoke_token(request), text)

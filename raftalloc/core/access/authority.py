@@ -1,0 +1,132 @@
+"""Check commands against the bindings that grant one permission."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftalloc.core import work
+from raftalloc.core.access.scope import CLUSTER_WIDE, Scope
+from raftalloc.core.access.targets import Target, command_targets
+from raftalloc.core.model import access
+from raftalloc.core.model.commands import CRITICAL, HIGH, PRIORITY_NAMES, Allocate, Command
+from raftalloc.core.state.root import State
+from raftalloc.errors import Forbidden
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """A binding with its role's permissions. `source` is `binding`, `default` or `config`."""
+
+    role: str
+    permissions: tuple[str, ...]
+    quota: str = ""
+    pool: str = ""
+    max_priority: int = CRITICAL
+    source: str = "binding"
+
+    @property
+    def is_cluster_wide(self) -> bool:
+        return not (self.quota or self.pool)
+
+    def includes(self, permission: str) -> bool:
+        """Return whether the role has a permission that this binding's scope can confer."""
+        return permission in self.permissions and (
+            self.is_cluster_wide or permission not in access.CLUSTER_PERMISSIONS
+        )
+
+    def covers(self, state: State, target: Target) -> bool:
+        """Return whether the target lies in this binding's scope, whatever its priority."""
+        if self.pool and target.pool not in (None, self.pool):
+            return False
+        if not self.quota:
+            return self.is_cluster_wide or target.pool is not None or bool(target.quota)
+        if not target.quota or (target.is_settings and target.quota == self.quota):
+            return False
+        return self.quota in state.tenant_names(target.quota)
+
+    def describe_scope(self) -> str:
+        parts = [f"quota {self.quota}"] if self.quota else []
+        return " in ".join(parts + ([f"pool {self.pool}"] if self.pool else [])) or "the cluster"
+
+
+def default_max_priority(role: str) -> int:
+    """Return the priority ceiling of a binding that names none."""
+    return CRITICAL if role in (access.ADMIN, access.OPERATOR, access.LEGACY) else HIGH
+
+
+class Authority:
+    """A principal's right to use one permission.
+
+    Attributes:
+        grants: The principal's grants that include the permission.
+        scope: The part of the cluster that replies may reveal.
+    """
+
+    def __init__(self, principal: str, permission: str, grants: Sequence[Grant]) -> None:
+        """Select from all of the principal's `grants`."""
+        self.principal, self.permission = principal, permission
+        self.grants = _select(grants, permission)
+        self._non_preemptible = _select(grants, access.NON_PREEMPTIBLE)
+        self._is_unlimited = any(
+            each.is_cluster_wide and each.max_priority == CRITICAL for each in self.grants
+        )
+        self.scope = CLUSTER_WIDE
+        if not any(each.is_cluster_wide for each in self.grants):
+            self.scope = Scope(
+                tuple(each.quota for each in self.grants if each.quota),
+                tuple(each.pool for each in self.grants if not each.quota),
+            )
+
+    def check(self, state: State, command: Command) -> None:
+        """Raise Forbidden unless the principal may submit the command."""
+        if not self._is_unlimited:
+            for target in work.counted(command_targets(state, command), 2):
+                self.check_target(state, target)
+        if isinstance(command, Allocate) and command.protected:
+            (target,) = command_targets(state, command)
+            if not any(each.covers(state, target) for each in self._non_preemptible):
+                raise Forbidden(
+                    f"non_preemptible: principal {self.principal} does not have the permission "
+                    f"{access.NON_PREEMPTIBLE}; omit the field, bind a role that has it, or add "
+                    f"{self.principal} to [roles] non_preemptible on every replica"
+                )
+
+    def check_target(self, state: State, target: Target) -> None:
+        """Raise Forbidden unless one binding allows the target. The error names only own scopes."""
+        ceilings = [each.max_priority for each in self.grants if each.covers(state, target)]
+        if not ceilings:
+            scopes = ", ".join(dict.fromkeys(each.describe_scope() for each in self.grants))
+            limit = "only below" if target.is_settings else "only for"
+            raise Forbidden(
+                f"{target.field or 'request'}: principal {self.principal} has the permission "
+                f"{self.permission} {limit} {scopes}; {_suggest_remedy(self.grants, target)}"
+            )
+        if target.priority > max(ceilings):
+            raise Forbidden(
+                f"priority: principal {self.principal} may request at most "
+                f"{PRIORITY_NAMES[max(ceilings)]}; lower the priority, or have an administrator "
+                "raise the ceiling with `raftalloc auth bind --max-priority`"
+            )
+
+
+def _select(grants: Sequence[Grant], permission: str) -> tuple[Grant, ...]:
+    if permission in (access.AUTHENTICATED, access.ANY_ROLE):
+        return tuple(grants)
+    return tuple(each for each in grants if each.includes(permission))
+
+
+def _suggest_remedy(grants: Sequence[Grant], target: Target) -> str:
+    is_request = target.field.endswith("agent_type") and not target.is_settings
+    if not grants or not (is_request or target.field == "parent"):
+        return "ask an administrator for a wider binding"
+    first = grants[0]
+    steps = [f"set {target.field} to {first.quota} or a quota below it"] if first.quota else []
+    return " and ".join(steps + ([f"name the pool {first.pool}"] if first.pool else []))
+
+
+UNRESTRICTED: Final = Authority(
+    access.LOCAL, access.ANY_ROLE, (Grant(access.ADMIN, access.PERMISSIONS),)
+)
+"""For commands that the server itself decides to submit."""

@@ -1,0 +1,117 @@
+"""The quotas, pools and priorities that a command acts on, for comparison with a binding."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from raftalloc.core.access.owners import find_owner
+from raftalloc.core.model import commands, costs, pools, throttle
+from raftalloc.core.model.commands import Command
+from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.state.root import State
+
+
+class Target(NamedTuple):
+    """One thing that a command acts on. With neither a quota nor a pool, it is the cluster.
+
+    Attributes:
+        field: The request field that selects it.
+        quota: The agent type or quota, or empty.
+        pool: The pool, empty if there is none, or None if the command cannot involve a pool.
+        priority: The requested priority, or 0.
+        is_settings: The quota's own settings change, which needs a binding above that quota.
+    """
+
+    field: str
+    quota: str = ""
+    pool: str | None = ""
+    priority: int = 0
+    is_settings: bool = False
+
+
+def command_targets(state: State, command: Command) -> Iterator[Target]:
+    """Yield a command's targets. A command that is not listed here acts on the whole cluster."""
+    match command:
+        case commands.Allocate():
+            yield Target("agent_type", command.agent_type, command.terms.pool, command.priority)
+        case commands.Renew() | commands.Release() | commands.Cancel() | costs.ReportUse():
+            """Only the owner can send these, and it may always end or keep its work."""
+        case commands.CancelReservation() | commands.ReturnBudget() | throttle.SettlePermit():
+            """As above."""
+        case commands.OpenSession() | ExtendSeries():
+            """The server sends these for any caller."""
+        case commands.Reserve():
+            yield Target("agent_type", command.agent_type, command.pool, command.priority)
+            yield from (Target("shared_with", name, None) for name in command.shared_with)
+        case FireTrigger():
+            yield from (Target("name", name, None) for name in command.quotas or ("",))
+        case commands.Resize() | commands.Terminate() | commands.Migrate():
+            yield from work_targets(state, command.allocation_id)
+        case commands.DelegateBudget():
+            yield Target("agent_type", command.agent_type, None)
+        case throttle.DrawRate() | throttle.AcquirePermit():
+            caller = command.caller
+            if not caller.allocation_id:
+                yield Target("caller.agent_type", caller.agent_type, None, caller.priority)
+        case _:
+            yield from _management_targets(state, command)
+
+
+def work_targets(state: State, subject_id: int) -> Iterator[Target]:
+    """Yield the target for an allocation, request or reservation, unless it has ended for good."""
+    owner = find_owner(state, subject_id)
+    if owner is not None:
+        yield Target("id", owner.agent_type, owner.pool(state))
+    elif subject_id >= state.next_id:  # It could be issued to anyone before the command applies.
+        yield Target("id")
+
+
+def node_target(state: State, node_id: str) -> Target:
+    row = state.fleet.row(node_id)
+    return Target("node_id", pool=state.fleet.pool(row) if row >= 0 else "")
+
+
+def _management_targets(state: State, command: Command) -> Iterator[Target]:
+    match command:
+        case commands.SetQuota():
+            yield from _quota_targets(state, command.name, command.parent)
+        case commands.DeleteQuota():
+            yield Target("agent_type", command.name, is_settings=True)
+        case commands.ApplyQuotas():
+            changed = dict.fromkeys(node.name for node in command.nodes)
+            for node in command.nodes:  # A changed parent is checked in its own turn.
+                parent = None if node.parent in changed else node.parent
+                yield from _quota_targets(state, node.name, parent)
+            yield from (Target("deleted", name, is_settings=True) for name, _ in command.deleted)
+        case throttle.SetRateLimit() | throttle.DeleteRateLimit() if command.scope.startswith(
+            throttle.QUOTA_PREFIX
+        ):
+            name = command.scope.removeprefix(throttle.QUOTA_PREFIX)
+            yield Target("quota", name, is_settings=True)
+        case commands.RegisterNode():
+            yield Target("attributes.pool", pool=dict(command.attributes).get(POOL_ATTRIBUTE, ""))
+            if state.fleet.row(command.node_id) >= 0:
+                yield node_target(state, command.node_id)
+        case commands.Cordon() | commands.Uncordon() | commands.Drain() | commands.RemoveNode():
+            yield node_target(state, command.node_id)
+        case commands.MarkLost() | commands.MarkReturned() | commands.MeasureNode():
+            yield node_target(state, command.node_id)
+        case pools.MoveNodes():
+            yield Target("pool", pool=command.pool)
+            yield from (node_target(state, node_id) for node_id in command.node_ids)
+        case pools.ScalePool():
+            yield Target("name", pool=command.name)
+        case pools.AbandonOrder() | pools.ConfirmRemoval():
+            ordered = state.pools.managed.get(command.node_id)
+            yield Target("node_id", pool=ordered.pool if ordered else "")
+        case _:
+            yield Target("")
+
+
+def _quota_targets(state: State, name: str, parent: str | None) -> Iterator[Target]:
+    if state.quotas.row(name) >= 0:
+        yield Target("name", name, is_settings=True)
+    if parent is not None:
+        yield Target("parent", parent or "root")

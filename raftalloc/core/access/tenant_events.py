@@ -1,0 +1,112 @@
+"""Select and redact the events that a scoped caller may see.
+
+An event type that is not listed here is hidden, so a new one cannot leak by omission.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final, get_args
+
+from raftalloc.core.access.owners import event_owner
+from raftalloc.core.access.tenant_view import TenantView
+from raftalloc.core.model import adjustments, events, pools, quota_spec, rejections, throttle_events
+from raftalloc.core.model.events import Event
+from raftalloc.core.model.pools import POOL_ATTRIBUTE
+
+_SHARED: Final = (
+    events.KindDefined,
+    events.LeaderTook,
+    events.QueueSet,
+    events.RulesSwitched,
+    throttle_events.BreakerChanged,
+    throttle_events.ProviderResumed,
+    throttle_events.RateAdapted,
+)
+_NODE_EVENTS: Final = (
+    events.NodeContactChanged,
+    events.NodeMeasured,
+    events.NodeRegistered,
+    events.NodeRemoved,
+    events.NodeStateChanged,
+    events.NodeThrottled,
+    events.NodeUnthrottled,
+)
+_QUOTA_EVENTS: Final = (
+    adjustments.AdjustmentEnded,
+    events.BudgetDelegated,
+    events.BudgetReached,
+    events.BudgetRenewed,
+    adjustments.QuotaAdjusted,
+    quota_spec.QuotaBurst,
+    quota_spec.QuotaOverrun,
+)
+_WORK_FIELDS: Final = ("allocation_id", "request_id", "reservation_id")
+_WORK_FIELD_BY_TYPE: Final = {
+    kind: next((name for name in _WORK_FIELDS if hasattr(kind, name)), "")
+    for kind in get_args(Event)
+}
+
+
+def work_id(event: Event) -> int:
+    """Return the allocation, request or reservation that an event is about, or 0."""
+    name = _WORK_FIELD_BY_TYPE[type(event)]
+    return int(getattr(event, name)) if name else 0
+
+
+def visible_event(view: TenantView, event: Event, sees_id: Callable[[int], bool]) -> Event | None:
+    """Return the event as the caller may see it, or None.
+
+    `sees_id` decides for work that an earlier event created. `Refused` names no tenant, so the
+    caller of this function must check its command and then use `redact_rejection_event`.
+    """
+    if subject_id := work_id(event):
+        owner = event_owner(event)
+        is_visible = sees_id(subject_id) if owner is None else view.sees_owner(owner)
+        return _redact_work_event(view, event) if is_visible else None
+    match event:
+        case events.QuotaSet() | events.QuotaDeleted():
+            is_visible = view.sees_quota(event.name)
+        case throttle_events.RateLimitSet() | throttle_events.RateLimitDeleted():
+            is_visible = view.sees_limit(event.scope)
+        case throttle_events.ProviderPaused() | throttle_events.ProviderBlocked():
+            return event if event.principal == view.principal else replace(event, principal="")
+        case pools.PoolSet() | pools.PoolDeleted():
+            is_visible = event.name in view.scope.pools
+        case pools.PoolNodeChanged():
+            is_visible = event.pool in view.scope.pools
+        case _ if isinstance(event, _QUOTA_EVENTS):
+            is_visible = view.sees_quota(event.quota)
+        case events.NodeRegistered() if not view.sees_pool(
+            dict(event.attributes).get(POOL_ATTRIBUTE, "")
+        ):
+            is_visible = False
+        case _ if isinstance(event, _NODE_EVENTS):
+            is_visible = view.sees_node(event.node_id)
+        case _:
+            is_visible = isinstance(event, _SHARED)
+    return event if is_visible else None
+
+
+def redact_rejection_event(event: events.Refused) -> events.Refused:
+    """Drop the request that capacity was held for, and the name of another tenant's pool."""
+    return replace(
+        event,
+        subject="" if event.code == rejections.POOL_DEDICATED else event.subject,
+        numbers=tuple(pair for pair in event.numbers if pair[0] != "request"),
+    )
+
+
+def _redact_work_event(view: TenantView, event: Event) -> Event:
+    match event:
+        case events.Preempting():
+            preemptor = event.preemptor if view.sees_id(event.preemptor) else 0
+            quota = event.quota if view.knows_quota(event.quota) else ""
+            return replace(event, preemptor=preemptor, quota=quota)
+        case events.Queued() if event.behind:
+            return replace(event, behind=0)
+        case events.ReservationMade() | events.ReservationDefined() if event.shared_with:
+            return replace(event, shared_with=tuple(filter(view.knows_quota, event.shared_with)))
+        case _:
+            return event

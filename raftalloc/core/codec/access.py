@@ -1,0 +1,44 @@
+"""The snapshot section for access control: a header and one list of records per table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from typing import Any
+
+import msgpack
+
+from raftalloc.core.encoding.layout import pack
+from raftalloc.core.model import access
+from raftalloc.core.model.nested import decode_nested, encode_nested
+from raftalloc.core.state.access import Access
+
+
+def encode_access(tables: Access) -> Iterator[bytes]:
+    """Capture the state now, and return an iterator that encodes one record per step."""
+    header = pack([tables.version, tables.default_role, list(tables.bindings)])
+    lists: list[Sequence[Any]] = [tables.all_bindings()]
+    lists += (
+        list(each.values()) for each in (tables.roles, tables.tokens, tables.revoked, tables.limits)
+    )
+    array = msgpack.Packer().pack_array_header
+    encoded = (chain([array(len(each))], map(pack, map(encode_nested, each))) for each in lists)
+    return chain([array(1 + len(lists)), header], *encoded)
+
+
+def decode_access(packed: Sequence[Any]) -> Access:
+    (version, default_role, principals), bindings, roles, tokens, revoked, limits = packed
+    tables = Access()
+    tables.version, tables.default_role = int(version), str(default_role)
+    tables.bindings = dict.fromkeys(principals, ())
+    for binding in _decode(access.RoleBound, bindings):
+        tables.bindings[binding.principal] += (binding,)
+    tables.roles = {each.name: each for each in _decode(access.RoleDefined, roles)}
+    tables.tokens = {each.digest: each for each in _decode(access.TokenIssued, tokens)}
+    tables.revoked = {each.serial: each for each in _decode(access.CertificateRevoked, revoked)}
+    tables.limits = {each.principal: each for each in _decode(access.PrincipalLimitsSet, limits)}
+    return tables
+
+
+def _decode(record_type: Any, records: Sequence[Any]) -> Iterator[Any]:
+    return (decode_nested(record_type, each) for each in records)

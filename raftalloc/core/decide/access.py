@@ -1,0 +1,148 @@
+"""Change roles, bindings, tokens and revocations. The server checks the caller's permission."""
+
+from __future__ import annotations
+
+from dataclasses import astuple
+from typing import assert_never
+
+from raftalloc.core import work
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.model import access, rejections
+from raftalloc.core.model.access import ADMIN, AccessCommand, RoleBound
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.state.root import State
+
+
+def change_access(state: State, command: AccessCommand) -> Decision:
+    match command:
+        case access.Bind():
+            return _bind(state, command)
+        case access.Unbind():
+            return _unbind(state, command)
+        case access.SetRole():
+            return _set_role(state, command)
+        case access.DeleteRole():
+            return _delete_role(state, command.name)
+        case access.SetDefaultRole():
+            return _set_default_role(state, command.role)
+        case access.IssueToken():
+            return _issue_token(state, command)
+        case access.RevokeToken():
+            return _revoke_token(state, command.token_id)
+        case access.RevokeCertificate():
+            return _revoke_certificate(state, command)
+        case access.SetPrincipalLimits():
+            return _set_limits(state, command)
+        case _:
+            assert_never(command)
+
+
+def _bind(state: State, command: access.Bind) -> Decision:
+    bindings = state.access.bindings
+    if not state.access.permissions(command.role):
+        return Rejection(rejections.UNKNOWN_ROLE, "role", command.role)
+    if command.principal not in bindings and len(bindings) >= access.PRINCIPALS_MAX:
+        return _limit_reached("principals", access.PRINCIPALS_MAX)
+    target = command.role, command.quota, command.pool
+    held = bindings.get(command.principal, ())
+    others = sum((each.role, each.quota, each.pool) != target for each in held)
+    if others >= access.BINDINGS_PER_PRINCIPAL_MAX:
+        return _limit_reached("bindings of one principal", access.BINDINGS_PER_PRINCIPAL_MAX)
+    yield RoleBound(*astuple(command))
+    return Outcome(DONE, 0, 1)
+
+
+def _unbind(state: State, command: access.Unbind) -> Decision:
+    removed = [
+        each
+        for each in state.access.bindings.get(command.principal, ())
+        if command.role in ("", each.role)
+        and command.quota in ("", each.quota)
+        and command.pool in ("", each.pool)
+    ]
+    if not removed:
+        return Rejection(rejections.UNKNOWN_BINDING, "principal", command.principal)
+    if any(map(_is_admin, removed)) and sum(map(_is_admin, _all_bindings(state))) == 1:
+        return Rejection(rejections.LAST_ADMIN, "principal", command.principal)
+    for each in removed:
+        yield access.RoleUnbound(each.principal, each.role, each.quota, each.pool)
+    return Outcome(DONE, 0, len(removed))
+
+
+def _is_admin(binding: RoleBound) -> bool:
+    return binding.role == ADMIN and not (binding.quota or binding.pool)
+
+
+def _all_bindings(state: State) -> list[RoleBound]:
+    work.spend(len(state.access.bindings))
+    return state.access.all_bindings()
+
+
+def _set_role(state: State, command: access.SetRole) -> Decision:
+    roles = state.access.roles
+    if command.name not in roles and len(roles) >= access.ROLES_MAX:
+        return _limit_reached("roles", access.ROLES_MAX)
+    yield access.RoleDefined(command.name, command.permissions)
+    return Outcome(DONE, 0, 1)
+
+
+def _delete_role(state: State, name: str) -> Decision:
+    if name not in state.access.roles:
+        return Rejection(rejections.UNKNOWN_ROLE, "name", name)
+    if name == state.access.default_role or any(each.role == name for each in _all_bindings(state)):
+        return Rejection(rejections.ROLE_IN_USE, "name", name)
+    yield access.RoleDeleted(name)
+    return Outcome(DONE, 0, 1)
+
+
+def _set_default_role(state: State, role: str) -> Decision:
+    if role != access.NO_ROLE and not state.access.permissions(role):
+        return Rejection(rejections.UNKNOWN_ROLE, "role", role)
+    yield access.DefaultRoleSet(role)
+    return Outcome(DONE, 0, 1)
+
+
+def _issue_token(state: State, command: access.IssueToken) -> Decision:
+    tokens = state.access.tokens
+    if command.digest in tokens:
+        return Rejection(rejections.KEY_REUSED, "token")
+    work.spend(len(tokens))
+    if sum(each.expires_ms > state.now_ms for each in tokens.values()) >= access.TOKENS_MAX:
+        return _limit_reached("tokens", access.TOKENS_MAX)
+    token_id, expires_ms = state.next_id, state.now_ms + command.ttl_ms
+    yield access.TokenIssued(
+        token_id, command.digest, command.principal, expires_ms, command.description
+    )
+    return Outcome(DONE, token_id, 1)
+
+
+def _revoke_token(state: State, token_id: int) -> Decision:
+    work.spend(len(state.access.tokens))
+    token = state.access.find_token(token_id)
+    if token is None:
+        return Rejection(rejections.UNKNOWN_TOKEN, "token_id", str(token_id))
+    yield access.TokenRevoked(token_id, token.principal)
+    return Outcome(DONE, token_id, 1)
+
+
+def _revoke_certificate(state: State, command: access.RevokeCertificate) -> Decision:
+    revoked = state.access.revoked
+    if command.serial in revoked:
+        return Outcome(DONE)
+    if len(revoked) >= access.REVOCATIONS_MAX:
+        return _limit_reached("revoked certificates", access.REVOCATIONS_MAX)
+    yield access.CertificateRevoked(command.serial, command.reason)
+    return Outcome(DONE, 0, 1)
+
+
+def _set_limits(state: State, command: access.SetPrincipalLimits) -> Decision:
+    limits = state.access.limits
+    if command.principal not in limits and len(limits) >= access.PRINCIPALS_MAX:
+        return _limit_reached("principals", access.PRINCIPALS_MAX)
+    yield access.PrincipalLimitsSet(*astuple(command))
+    return Outcome(DONE, 0, 1)
+
+
+def _limit_reached(subject: str, limit: int) -> Rejection:
+    return Rejection(rejections.LIMIT_REACHED, "", subject, (("limit", limit),))

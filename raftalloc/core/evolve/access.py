@@ -1,0 +1,46 @@
+"""Apply access control events."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from raftalloc.core.model import access
+from raftalloc.core.model.access import AccessEvent, RoleBound, RoleUnbound
+from raftalloc.core.state.root import State
+
+
+def apply_access_event(state: State, event: AccessEvent) -> None:
+    tables = state.access
+    tables.version = state.index
+    match event:
+        case RoleBound() | RoleUnbound():
+            kept = tuple(
+                each
+                for each in tables.bindings.get(event.principal, ())
+                if (each.role, each.quota, each.pool) != (event.role, event.quota, event.pool)
+            )
+            tables.bindings[event.principal] = (
+                (*kept, event) if isinstance(event, RoleBound) else kept
+            )
+        case access.RoleDefined():
+            tables.roles[event.name] = event
+        case access.RoleDeleted():
+            del tables.roles[event.name]
+        case access.DefaultRoleSet():
+            tables.default_role = event.role
+        case access.TokenIssued():
+            valid = (each for each in tables.tokens.values() if each.expires_ms > state.now_ms)
+            tables.tokens = {each.digest: each for each in (*valid, event)}
+            state.next_id = max(state.next_id, event.token_id + 1)
+        case access.TokenRevoked():
+            token = tables.find_token(event.token_id)
+            assert token is not None, "revoked a token that does not exist"
+            del tables.tokens[token.digest]
+        case access.CertificateRevoked():
+            tables.revoked[event.serial] = event
+        case access.PrincipalLimitsSet():
+            tables.limits[event.principal] = event
+            if event == access.PrincipalLimitsSet(event.principal):
+                del tables.limits[event.principal]
+        case _:
+            assert_never(event)

@@ -1,0 +1,298 @@
+"""Permissions, built-in roles, and the commands and events of access control."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+AUTHENTICATED: Final = "authenticated"
+ANY_ROLE: Final = "any-role"
+"""Requirements that a method can declare, but a role cannot list."""
+
+VIEW: Final = "view"
+ALLOCATE: Final = "allocate"
+RESERVE: Final = "reserve"
+NON_PREEMPTIBLE: Final = "non-preemptible"
+TERMINATE: Final = "terminate"
+REGISTER_NODES: Final = "register-nodes"
+MANAGE_NODES: Final = "manage-nodes"
+MANAGE_POOLS: Final = "manage-pools"
+MANAGE_QUOTAS: Final = "manage-quotas"
+MANAGE_QUEUE: Final = "manage-queue"
+MANAGE_CLUSTER: Final = "manage-cluster"
+BACKUP: Final = "backup"
+AUDIT: Final = "audit"
+MANAGE_ACCESS: Final = "manage-access"
+"""Permissions. options.proto documents them."""
+
+_AGENT: Final = (VIEW, ALLOCATE, RESERVE)
+_FLEET: Final = (REGISTER_NODES, MANAGE_NODES, MANAGE_POOLS)
+_OVERRIDES: Final = (NON_PREEMPTIBLE, TERMINATE)
+CLUSTER_PERMISSIONS: Final = (MANAGE_QUEUE, MANAGE_CLUSTER, BACKUP, AUDIT, MANAGE_ACCESS)
+"""Permissions that only a cluster-wide binding grants."""
+PERMISSIONS: Final = (*_AGENT, *_OVERRIDES, *_FLEET, MANAGE_QUOTAS, *CLUSTER_PERMISSIONS)
+
+ADMIN: Final = "admin"
+OPERATOR: Final = "operator"
+LEGACY: Final = "legacy"
+"""The rights that every certificate had before roles existed."""
+NO_ROLE: Final = "none"
+BUILT_IN_ROLES: Final[dict[str, tuple[str, ...]]] = {
+    ADMIN: PERMISSIONS,
+    OPERATOR: (*_AGENT, *_OVERRIDES, *_FLEET, MANAGE_QUEUE),
+    "quota-admin": (VIEW, MANAGE_QUOTAS),
+    "agent": _AGENT,
+    "node": (REGISTER_NODES,),
+    "auditor": (VIEW, AUDIT),
+    "viewer": (VIEW,),
+    LEGACY: (*_AGENT, *_FLEET, MANAGE_QUOTAS, MANAGE_QUEUE, MANAGE_CLUSTER, BACKUP),
+}
+
+LOCAL: Final = "local"
+"""The first administrator, and the principal of callers without TLS."""
+PRINCIPALS_MAX: Final = 65_536
+BINDINGS_PER_PRINCIPAL_MAX: Final = 64
+ROLES_MAX: Final = 256
+TOKENS_MAX: Final = 16_384
+REVOCATIONS_MAX: Final = 65_536
+
+
+@dataclass(frozen=True, slots=True)
+class Bind:
+    """Give a principal a role, or change the priority ceiling of that binding."""
+
+    principal: str
+    role: str
+    quota: str
+    pool: str
+    max_priority: int
+
+
+@dataclass(frozen=True, slots=True)
+class Unbind:
+    """Remove a principal's bindings. An empty field matches any value."""
+
+    principal: str
+    role: str = ""
+    quota: str = ""
+    pool: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SetRole:
+    """Create or replace a custom role."""
+
+    name: str
+    permissions: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteRole:
+    """Delete an unused custom role."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class SetDefaultRole:
+    """Set the role of certificate principals that have never had a binding, or `NO_ROLE`."""
+
+    role: str
+
+
+@dataclass(frozen=True, slots=True)
+class IssueToken:
+    """Accept the bearer token with this digest as `principal` for `ttl_ms`."""
+
+    digest: str
+    principal: str
+    ttl_ms: int
+    description: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RevokeToken:
+    """Stop accepting a bearer token."""
+
+    token_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class RevokeCertificate:
+    """Stop accepting the certificate with this serial number, in lowercase hexadecimal."""
+
+    serial: str
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SetPrincipalLimits:
+    """Replace a principal's limits. `PrincipalLimitsSet` documents the fields."""
+
+    principal: str
+    sessions: int = 0
+    keys: int = 0
+    pending: int = 0
+    watchers: int = 0
+    calls_per_second: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RoleBound:
+    """A principal was given a role.
+
+    Attributes:
+        principal: The principal that holds the role.
+        role: Role name.
+        quota: The quota subtree that the binding is confined to, or empty.
+        pool: The pool that the binding is confined to, or empty.
+        max_priority: The highest priority that the principal may request under it.
+    """
+
+    principal: str
+    role: str
+    quota: str
+    pool: str
+    max_priority: int
+
+
+@dataclass(frozen=True, slots=True)
+class RoleUnbound:
+    """A binding was removed.
+
+    Attributes:
+        principal: The principal that held the role.
+        role: Role name.
+        quota: The binding's quota subtree, or empty.
+        pool: The binding's pool, or empty.
+    """
+
+    principal: str
+    role: str
+    quota: str
+    pool: str
+
+
+@dataclass(frozen=True, slots=True)
+class RoleDefined:
+    """A custom role was created or replaced.
+
+    Attributes:
+        name: Role name.
+        permissions: The permissions that it grants.
+    """
+
+    name: str
+    permissions: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class RoleDeleted:
+    """A custom role was deleted.
+
+    Attributes:
+        name: Role name.
+    """
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class DefaultRoleSet:
+    """The role of certificate principals that have never had a binding was changed.
+
+    Attributes:
+        role: Role name, or `none`.
+    """
+
+    role: str
+
+
+@dataclass(frozen=True, slots=True)
+class TokenIssued:
+    """A bearer token was issued.
+
+    Attributes:
+        token_id: The ID by which it can be revoked.
+        digest: One-way hash of the token, which is itself never stored.
+        principal: The principal that it authenticates.
+        expires_ms: Expiry time.
+        description: Free text.
+    """
+
+    token_id: int
+    digest: str
+    principal: str
+    expires_ms: int
+    description: str
+
+
+@dataclass(frozen=True, slots=True)
+class TokenRevoked:
+    """A bearer token was revoked.
+
+    Attributes:
+        token_id: Token ID.
+        principal: The principal that it authenticated.
+    """
+
+    token_id: int
+    principal: str
+
+
+@dataclass(frozen=True, slots=True)
+class CertificateRevoked:
+    """A certificate was revoked.
+
+    Attributes:
+        serial: Serial number in lowercase hexadecimal.
+        reason: Free text.
+    """
+
+    serial: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class PrincipalLimitsSet:
+    """A principal's limits were replaced. 0 means no limit.
+
+    Attributes:
+        principal: The limited principal.
+        sessions: Open idempotency sessions.
+        keys: Idempotency keys used in the last day.
+        pending: Pending requests.
+        watchers: Open event streams on each replica.
+        calls_per_second: Calls served by each replica.
+    """
+
+    principal: str
+    sessions: int = 0
+    keys: int = 0
+    pending: int = 0
+    watchers: int = 0
+    calls_per_second: int = 0
+
+
+AccessCommand = (
+    Bind
+    | Unbind
+    | SetRole
+    | DeleteRole
+    | SetDefaultRole
+    | IssueToken
+    | RevokeToken
+    | RevokeCertificate
+    | SetPrincipalLimits
+)
+AccessEvent = (
+    RoleBound
+    | RoleUnbound
+    | RoleDefined
+    | RoleDeleted
+    | DefaultRoleSet
+    | TokenIssued
+    | TokenRevoked
+    | CertificateRevoked
+    | PrincipalLimitsSet
+)

@@ -1,0 +1,55 @@
+"""Roles, bindings, bearer tokens, revoked certificates and per-principal limits."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftalloc.core.model.access import (
+    ADMIN,
+    BUILT_IN_ROLES,
+    LOCAL,
+    CertificateRevoked,
+    PrincipalLimitsSet,
+    RoleBound,
+    RoleDefined,
+    TokenIssued,
+)
+from raftalloc.core.model.commands import CRITICAL
+
+INITIAL_BINDING: Final = RoleBound(LOCAL, ADMIN, "", "", CRITICAL)
+_NO_LIMITS: Final = PrincipalLimitsSet("")
+
+
+class Access:
+    """The access control state.
+
+    Attributes:
+        version: Log index of the last change, or 0.
+        bindings: By principal. A principal keeps its entry, even if empty, so that losing its last
+            binding does not give it the default role.
+        default_role: Empty until it is set; the configuration file decides until then.
+        tokens: By digest. Expired tokens remain until the next one is issued.
+    """
+
+    def __init__(self) -> None:
+        self.version = 0
+        self.bindings: dict[str, tuple[RoleBound, ...]] = {LOCAL: (INITIAL_BINDING,)}
+        self.roles: dict[str, RoleDefined] = {}
+        self.default_role = ""
+        self.tokens: dict[str, TokenIssued] = {}
+        self.revoked: dict[str, CertificateRevoked] = {}
+        self.limits: dict[str, PrincipalLimitsSet] = {}
+
+    def permissions(self, role: str) -> tuple[str, ...]:
+        """Return a role's permissions, or nothing if there is no such role."""
+        custom = self.roles.get(role)
+        return custom.permissions if custom else BUILT_IN_ROLES.get(role, ())
+
+    def all_bindings(self) -> list[RoleBound]:
+        return [binding for held in self.bindings.values() for binding in held]
+
+    def find_token(self, token_id: int) -> TokenIssued | None:
+        return next((each for each in self.tokens.values() if each.token_id == token_id), None)
+
+    def principal_limits(self, principal: str) -> PrincipalLimitsSet:
+        return self.limits.get(principal, _NO_LIMITS)

@@ -1,0 +1,192 @@
+"""Decide whether a call may proceed, from its credentials and the replicated state.
+
+The replica that serves a call authorizes it, so a follower forwards credentials unchecked. Past
+reads are authorized against the current state.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.core.access.authority import Authority
+from raftalloc.core.model import access
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.errors import Forbidden, Overloaded, Rejected, Unauthenticated, Unavailable
+from raftalloc.server import validation
+from raftalloc.server.auth import redaction
+from raftalloc.server.rpc import ANONYMOUS, AUTHORIZATION
+from raftalloc.telemetry.logs import bind_request
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from google.protobuf.message import Message
+
+    from raftalloc.core.state.access import Access
+    from raftalloc.ports import Clock
+    from raftalloc.server.auth.policy import AccessPolicy
+    from raftalloc.server.rpc import Call, Rpc
+    from raftalloc.service.fsm.clock import ClusterClock
+    from raftalloc.service.fsm.engine import Engine
+
+CACHE_MAX: Final = 16_384
+CATCH_UP_SECONDS: Final = 0.2
+"""Time for a follower to learn of a token or binding that the leader has just acknowledged."""
+_LISTED_IN: Final = {access.TERMINATE: ", or add it to [roles] operator on every replica"}
+
+
+class Authorizer:
+    """Checks credentials, permissions and per-principal limits. Call it inside the gate."""
+
+    def __init__(
+        self, *, engine: Engine, policy: AccessPolicy, clock: Clock, cluster_clock: ClusterClock
+    ) -> None:
+        self._engine, self._policy = engine, policy
+        self._clock, self._cluster_clock = clock, cluster_clock
+        self._version = 0
+        self._cache: dict[tuple[str, str, bool], Authority] = {}
+        self._streams: Counter[str] = Counter()
+        self._buckets: dict[str, tuple[float, float]] = {}
+
+    async def admit(self, rpc: Rpc, call: Call, *, may_lag: bool) -> None:
+        """Authorize a new call and count it against the principal's rate limit.
+
+        Sets the call's principal, authority and scope. Raises Unauthenticated, Forbidden or
+        Overloaded. With `may_lag`, a denial is confirmed after a short wait.
+        """
+        try:
+            self.authorize(rpc, call)
+        except (Unauthenticated, Forbidden):
+            if not may_lag:
+                raise
+            await self._clock.sleep(CATCH_UP_SECONDS)
+            self.authorize(rpc, call)
+        limits = self._engine.state.access.principal_limits(call.principal)
+        # An administrator must stay able to lift a limit, and a health check to run.
+        if limits.calls_per_second and not (
+            rpc.always_available or rpc.permission == access.MANAGE_ACCESS
+        ):
+            self._take_call(call.principal, limits.calls_per_second)
+
+    def authorize(self, rpc: Rpc, call: Call) -> None:
+        tables = self._engine.state.access
+        is_token = self._authenticate(tables, call)
+        if tables.version != self._version or len(self._cache) >= CACHE_MAX:
+            self._version = tables.version
+            self._cache.clear()
+        key = call.principal, rpc.permission, is_token
+        authority = self._cache.get(key)
+        if authority is None:
+            grants = self._policy.grants(tables, call.principal, is_token=is_token)
+            authority = self._cache[key] = Authority(call.principal, rpc.permission, grants)
+        if rpc.permission != access.AUTHENTICATED:
+            _check_permission(rpc, authority)
+        call.authority, call.is_token = authority, is_token
+        if rpc.is_scoped:
+            call.scope = authority.scope
+
+    def reauthorize(self, rpc: Rpc, call: Call) -> None:
+        """Check an open stream before it sends a message that was built for its earlier scope."""
+        scope = call.scope
+        self.authorize(rpc, call)
+        if call.scope != scope:
+            raise Unavailable("your bindings have changed; resume after the last index received")
+
+    @contextmanager
+    def open_stream(self, principal: str) -> Iterator[None]:
+        """Count a stream against the principal's limit. Raises Overloaded."""
+        limit = self._engine.state.access.principal_limits(principal).watchers
+        if 0 < limit <= self._streams[principal]:
+            raise Overloaded(
+                f"principal {principal} has reached its limit of {limit} watchers; close one, or "
+                "raise the limit with `raftalloc auth limit`"
+            )
+        self._streams[principal] += 1
+        try:
+            yield
+        finally:
+            self._streams[principal] -= 1
+            if not self._streams[principal]:
+                del self._streams[principal]
+
+    def redact(self, call: Call, response: Message) -> None:
+        if view := call.view(self._engine.state):
+            redaction.redact(view, response)
+
+    def redact_error(self, call: Call, error: Rejected) -> Rejected:
+        view = call.view(self._engine.state)
+        return redaction.redact_error(view, error) if view else error
+
+    async def check_forwardable(self, call: Call) -> None:
+        """Make the checks that the leader cannot. Call this one outside the gate."""
+        self._check_expiry(call)
+        # Before rules 2, the leader may be of a release that trusts any forwarded principal.
+        if call.principal == ANONYMOUS and await self._engine.gate.run(self._rules) < RULES_2:
+            raise Unauthenticated("tokens need rules version 2; run `raftalloc admin raise-rules`")
+
+    async def _rules(self) -> int:
+        return self._engine.state.rules_version
+
+    def _check_expiry(self, call: Call) -> None:
+        """Raise Unauthenticated if the connection has outlived its certificate."""
+        if call.expires_ms and call.expires_ms <= self._clock.wall_ms():
+            raise Unauthenticated(
+                "the certificate has expired; issue a new one with `raftalloc certs issue --force`"
+            )
+
+    def _authenticate(self, tables: Access, call: Call) -> bool:
+        """Check the credentials, and return whether a token identifies the caller."""
+        self._check_expiry(call)
+        for serial in call.certificates:
+            if serial in tables.revoked:
+                raise Unauthenticated(f"certificate {serial} is revoked; ask for a new one")
+        header = call.metadata.get(AUTHORIZATION)
+        if header is None:
+            if call.principal == ANONYMOUS:
+                raise Unauthenticated("this port needs a bearer token; set RAFTALLOC_TOKEN")
+            return False
+        scheme, _, secret = str(header).partition(" ")
+        # Looking up a digest reveals nothing about the token through timing.
+        is_bearer = scheme.lower() == "bearer"
+        token = tables.tokens.get(validation.token_digest(secret.strip())) if is_bearer else None
+        now_ms = max(self._engine.state.now_ms, self._cluster_clock.now_ms())
+        if token is None or token.expires_ms <= now_ms:
+            raise Unauthenticated(
+                "the bearer token is unknown, expired or revoked; an administrator can issue a "
+                "new one with `raftalloc auth token create`"
+            )
+        call.principal = token.principal
+        bind_request(request_id=call.request_id, principal=call.principal)
+        return True
+
+    def _take_call(self, principal: str, rate: int) -> None:
+        """Take one call from a token bucket that holds one second of calls."""
+        now = self._clock.monotonic()
+        level, updated = self._buckets.get(principal, (rate, now))
+        level = min(rate, level + (now - updated) * rate)
+        if level < 1:
+            raise Overloaded(
+                f"principal {principal} has reached its limit of {rate} calls per second",
+                retry_after=(1 - level) / rate,
+            )
+        self._buckets[principal] = level - 1, now
+
+
+def _check_permission(rpc: Rpc, authority: Authority) -> None:
+    principal, permission = authority.principal, authority.permission
+    if not authority.grants:
+        lacks = "a role" if permission == access.ANY_ROLE else f"the permission {permission}"
+        where = " for the whole cluster" if permission in access.CLUSTER_PERMISSIONS else ""
+        raise Forbidden(
+            f"principal {principal} does not have {lacks}{where}, which {rpc.name} needs; an "
+            f"administrator can run `raftalloc auth bind {principal} --role ROLE`"
+            + _LISTED_IN.get(permission, "")
+        )
+    if not (rpc.is_scoped or permission == access.ANY_ROLE or authority.scope.is_cluster_wide):
+        raise Forbidden(
+            f"principal {principal} has the permission {permission} only for "
+            f"{authority.grants[0].describe_scope()}, but {rpc.name} affects the whole cluster; "
+            "ask an administrator for a cluster-wide binding"
+        )

@@ -1,0 +1,122 @@
+"""The Access service: roles, bindings, tokens and revocation."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1 import access_pb2 as pb
+from raftalloc.core.access.authority import Authority, Grant
+from raftalloc.core.access.targets import Target
+from raftalloc.core.model import access
+from raftalloc.errors import Forbidden
+from raftalloc.server import validation
+from raftalloc.server.convert import access as convert
+from raftalloc.server.convert.requests import parse_priority, reject_unknown_fields
+
+if TYPE_CHECKING:
+    from raftalloc.server.auth.policy import AccessPolicy
+    from raftalloc.server.rpc import Call
+    from raftalloc.server.servicers.writer import Writer
+    from raftalloc.service.fsm.clock import ClusterClock
+    from raftalloc.service.fsm.engine import Engine
+
+
+class AccessServicer:
+    """See protos/raftalloc/api/v1/access.proto. The writes are defined in `WRITE_RPCS`."""
+
+    def __init__(
+        self, *, engine: Engine, writer: Writer, policy: AccessPolicy, clock: ClusterClock
+    ) -> None:
+        self._engine, self._policy, self._clock = engine, policy, clock
+        writer.add_handlers(self, "Access")
+
+    async def ListAccess(self, request: pb.ListAccessRequest, call: Call) -> pb.ListAccessResponse:
+        reject_unknown_fields(request)
+        only = validation.optional_name("principal", request.principal)
+        tables, now_ms = self._engine.state.access, self._clock.now_ms()
+        bindings = sorted(tables.all_bindings(), key=lambda each: each.principal)
+        return pb.ListAccessResponse(
+            bindings=[
+                convert.binding_to_proto(each) for each in bindings if only in ("", each.principal)
+            ],
+            roles=[
+                pb.Role(
+                    name=name,
+                    permissions=tables.permissions(name),
+                    built_in=name in access.BUILT_IN_ROLES,
+                )
+                for name in (*access.BUILT_IN_ROLES, *sorted(tables.roles))
+            ],
+            default_role=self._policy.default_role(tables),
+            tokens=[
+                convert.token_to_proto(each)
+                for each in tables.tokens.values()
+                if each.expires_ms > now_ms and only in ("", each.principal)
+            ],
+            revoked_certificates=[
+                pb.RevokedCertificate(serial=each.serial, reason=each.reason)
+                for each in tables.revoked.values()
+            ],
+            limits=[
+                convert.limits_to_proto(each)
+                for each in tables.limits.values()
+                if only in ("", each.principal)
+            ],
+            index=self._engine.index,
+        )
+
+    async def WhoAmI(self, request: pb.WhoAmIRequest, call: Call) -> pb.WhoAmIResponse:
+        reject_unknown_fields(request)
+        limits = self._engine.state.access.limits.get(call.principal)
+        method = "token" if call.is_token else "certificate" if call.certificates else "none"
+        return pb.WhoAmIResponse(
+            principal=call.principal,
+            authenticated_by=method,
+            grants=[_grant_to_proto(call.principal, each) for each in call.authority.grants],
+            limits=convert.limits_to_proto(limits) if limits else None,
+            index=self._engine.index,
+        )
+
+    async def CanI(self, request: pb.CanIRequest, call: Call) -> pb.CanIResponse:
+        reject_unknown_fields(request)
+        permission = convert.parse_permission("permission", request.permission)
+        target = Target(
+            "quota" if request.quota else "pool",
+            validation.optional_name("quota", request.quota),
+            validation.optional_name("pool", request.pool),
+            request.priority and parse_priority(request.priority),
+            is_settings=permission == access.MANAGE_QUOTAS and bool(request.quota),
+        )
+        authority = Authority(call.principal, permission, call.authority.grants)
+        try:
+            grant = self._find_grant(authority, target)
+        except Forbidden as denial:
+            return pb.CanIResponse(reason=str(denial), index=self._engine.index)
+        reason = f"role {grant.role} for {grant.describe_scope()}"
+        return pb.CanIResponse(allowed=True, reason=reason, index=self._engine.index)
+
+    def _find_grant(self, authority: Authority, target: Target) -> Grant:
+        """Return a grant that allows the target, which may be partial. Raises Forbidden."""
+        if not authority.grants:
+            raise Forbidden(f"no role of {authority.principal} grants {authority.permission}")
+        denials = []
+        for grant in authority.grants:
+            filled = target._replace(
+                quota=target.quota or grant.quota, pool=target.pool or grant.pool
+            )
+            try:
+                single = Authority(authority.principal, authority.permission, [grant])
+                single.check_target(self._engine.state, filled)
+            except Forbidden as denial:
+                denials.append(denial)
+            else:
+                return grant
+        raise denials[0]
+
+
+def _grant_to_proto(principal: str, grant: Grant) -> pb.Grant:
+    binding = access.RoleBound(principal, grant.role, grant.quota, grant.pool, grant.max_priority)
+    usable = [each for each in grant.permissions if grant.includes(each)]
+    return pb.Grant(
+        binding=convert.binding_to_proto(binding), permissions=usable, source=grant.source
+    )
