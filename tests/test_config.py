@@ -43,8 +43,9 @@ def test_the_example_is_three_replicas_on_loopback_with_the_defaults():
     assert config.endpoints() == ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
     assert config.replica("n2").http == Address("127.0.0.1", 7202)
     for name, kind in SECTIONS.items():
-        if name not in ("storage", "tls"):
+        if name not in ("storage", "tls", "roles"):
             assert getattr(config, name) == kind(), name
+    assert config.roles == SECTIONS["roles"](default="none")  # New clusters start closed.
 
 
 def test_the_example_documents_every_option_with_its_default():
@@ -54,8 +55,8 @@ def test_the_example_documents_every_option_with_its_default():
         assert section, f"[{name}] is missing"
         for option in fields(kind):
             # The example's certificates are the local group's, which `raftalloc up` makes.
-            tls = (name, option.name) == ("tls", "directory")
-            default = "local/certs" if tls else option.default
+            changed = {("tls", "directory"): "local/certs", ("roles", "default"): "none"}
+            default = changed.get((name, option.name), option.default)
             shown = f'"{default}"' if isinstance(default, str) else str(default)
             line = rf"^(# )?{option.name} = {re.escape(shown)}$"
             assert re.search(line, section[1], re.M), f"{name}.{option.name} = {shown} is missing"

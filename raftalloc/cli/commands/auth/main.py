@@ -13,7 +13,7 @@ from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.arguments import Priority
 from raftalloc.cli.commands.auth import roles, tokens
-from raftalloc.cli.commands.auth.common import Principal, change, fetch
+from raftalloc.cli.commands.auth.calls import Principal, change, fetch
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.suggestions import closest_quota_names
 from raftalloc.errors import Forbidden, InvalidRequest

@@ -9,7 +9,7 @@ import typer
 from raftalloc.api.v1 import access_pb2 as pb
 from raftalloc.cli import output
 from raftalloc.cli.arguments import split_names
-from raftalloc.cli.commands.auth.common import change, fetch
+from raftalloc.cli.commands.auth.calls import change, fetch
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 
 app = typer.Typer(no_args_is_help=True, help="List roles, and define custom ones.")

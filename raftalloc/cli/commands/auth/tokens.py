@@ -10,7 +10,7 @@ import typer
 from raftalloc.api.v1 import access_pb2 as pb
 from raftalloc.cli import output
 from raftalloc.cli.arguments import parse_duration
-from raftalloc.cli.commands.auth.common import Principal, change, fetch
+from raftalloc.cli.commands.auth.calls import Principal, change, fetch
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.handles.access import issue_token
 

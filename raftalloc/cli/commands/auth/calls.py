@@ -1,4 +1,4 @@
-"""Arguments and output that the `auth` commands share."""
+"""The calls that several `auth` commands make."""
 
 from __future__ import annotations
 
