@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftalloc.api.v1 import access_pb2 as pb
+from raftalloc.api.v1 import access_pb2
 from raftalloc.client.stubs.base import Service
 
 
@@ -12,113 +12,122 @@ class AccessService(Service):
     path = "Access"
 
     async def bind(
-        self, request: pb.BindRequest, *, timeout: float | None = None
-    ) -> pb.AccessChangeResponse:
+        self, request: access_pb2.BindRequest, *, timeout: float | None = None
+    ) -> access_pb2.AccessChangeResponse:
         """Give a principal a role."""
         return await self._caller.write(
-            self._method("Bind"), request, pb.AccessChangeResponse, timeout=timeout
+            self._method("Bind"), request, access_pb2.AccessChangeResponse, timeout=timeout
         )
 
     async def unbind(
-        self, request: pb.UnbindRequest, *, timeout: float | None = None
-    ) -> pb.AccessChangeResponse:
+        self, request: access_pb2.UnbindRequest, *, timeout: float | None = None
+    ) -> access_pb2.AccessChangeResponse:
         """Remove a principal's matching bindings."""
         return await self._caller.write(
-            self._method("Unbind"), request, pb.AccessChangeResponse, timeout=timeout
+            self._method("Unbind"), request, access_pb2.AccessChangeResponse, timeout=timeout
         )
 
     async def set_role(
-        self, request: pb.SetRoleRequest, *, timeout: float | None = None
-    ) -> pb.AccessChangeResponse:
+        self, request: access_pb2.SetRoleRequest, *, timeout: float | None = None
+    ) -> access_pb2.AccessChangeResponse:
         """Create or replace a custom role."""
         return await self._caller.write(
-            self._method("SetRole"), request, pb.AccessChangeResponse, timeout=timeout
+            self._method("SetRole"), request, access_pb2.AccessChangeResponse, timeout=timeout
         )
 
     async def delete_role(
-        self, request: pb.DeleteRoleRequest, *, timeout: float | None = None
-    ) -> pb.AccessChangeResponse:
+        self, request: access_pb2.DeleteRoleRequest, *, timeout: float | None = None
+    ) -> access_pb2.AccessChangeResponse:
         """Delete an unused custom role."""
         return await self._caller.write(
-            self._method("DeleteRole"), request, pb.AccessChangeResponse, timeout=timeout
+            self._method("DeleteRole"), request, access_pb2.AccessChangeResponse, timeout=timeout
         )
 
     async def set_default_role(
-        self, request: pb.SetDefaultRoleRequest, *, timeout: float | None = None
-    ) -> pb.AccessChangeResponse:
+        self, request: access_pb2.SetDefaultRoleRequest, *, timeout: float | None = None
+    ) -> access_pb2.AccessChangeResponse:
         """Set the role of certificate principals that have never had a binding."""
         return await self._caller.write(
-            self._method("SetDefaultRole"), request, pb.AccessChangeResponse, timeout=timeout
+            self._method("SetDefaultRole"),
+            request,
+            access_pb2.AccessChangeResponse,
+            timeout=timeout,
         )
 
     async def issue_token(
-        self, request: pb.IssueTokenRequest, *, timeout: float | None = None
-    ) -> pb.IssueTokenResponse:
-        """Register a bearer token, such as one from `client.model.access.generate_token`."""
+        self, request: access_pb2.IssueTokenRequest, *, timeout: float | None = None
+    ) -> access_pb2.IssueTokenResponse:
+        """Register a bearer token, such as one from `generate_token`."""
         return await self._caller.write(
-            self._method("IssueToken"), request, pb.IssueTokenResponse, timeout=timeout
+            self._method("IssueToken"), request, access_pb2.IssueTokenResponse, timeout=timeout
         )
 
     async def revoke_token(
-        self, request: pb.RevokeTokenRequest, *, timeout: float | None = None
-    ) -> pb.AccessChangeResponse:
+        self, request: access_pb2.RevokeTokenRequest, *, timeout: float | None = None
+    ) -> access_pb2.AccessChangeResponse:
         """Revoke a bearer token."""
         return await self._caller.write(
-            self._method("RevokeToken"), request, pb.AccessChangeResponse, timeout=timeout
+            self._method("RevokeToken"), request, access_pb2.AccessChangeResponse, timeout=timeout
         )
 
     async def revoke_certificate(
-        self, request: pb.RevokeCertificateRequest, *, timeout: float | None = None
-    ) -> pb.AccessChangeResponse:
+        self, request: access_pb2.RevokeCertificateRequest, *, timeout: float | None = None
+    ) -> access_pb2.AccessChangeResponse:
         """Revoke a certificate by its serial number."""
         return await self._caller.write(
-            self._method("RevokeCertificate"), request, pb.AccessChangeResponse, timeout=timeout
+            self._method("RevokeCertificate"),
+            request,
+            access_pb2.AccessChangeResponse,
+            timeout=timeout,
         )
 
     async def set_principal_limits(
-        self, request: pb.SetPrincipalLimitsRequest, *, timeout: float | None = None
-    ) -> pb.AccessChangeResponse:
+        self, request: access_pb2.SetPrincipalLimitsRequest, *, timeout: float | None = None
+    ) -> access_pb2.AccessChangeResponse:
         """Replace a principal's limits."""
         return await self._caller.write(
-            self._method("SetPrincipalLimits"), request, pb.AccessChangeResponse, timeout=timeout
+            self._method("SetPrincipalLimits"),
+            request,
+            access_pb2.AccessChangeResponse,
+            timeout=timeout,
         )
 
     async def list_access(
         self,
-        request: pb.ListAccessRequest | None = None,
+        request: access_pb2.ListAccessRequest | None = None,
         *,
         timeout: float | None = None,
         stale: bool = False,
-    ) -> pb.ListAccessResponse:
+    ) -> access_pb2.ListAccessResponse:
         """List roles, bindings, tokens, revoked certificates and limits."""
         return await self._caller.read(
             self._method("ListAccess"),
-            request or pb.ListAccessRequest(),
-            pb.ListAccessResponse,
+            request or access_pb2.ListAccessRequest(),
+            access_pb2.ListAccessResponse,
             timeout=timeout,
             stale=stale,
         )
 
     async def who_am_i(
         self,
-        request: pb.WhoAmIRequest | None = None,
+        request: access_pb2.WhoAmIRequest | None = None,
         *,
         timeout: float | None = None,
         stale: bool = False,
-    ) -> pb.WhoAmIResponse:
+    ) -> access_pb2.WhoAmIResponse:
         """Return the caller's identity and permissions."""
         return await self._caller.read(
             self._method("WhoAmI"),
-            request or pb.WhoAmIRequest(),
-            pb.WhoAmIResponse,
+            request or access_pb2.WhoAmIRequest(),
+            access_pb2.WhoAmIResponse,
             timeout=timeout,
             stale=stale,
         )
 
     async def can_i(
-        self, request: pb.CanIRequest, *, timeout: float | None = None, stale: bool = False
-    ) -> pb.CanIResponse:
+        self, request: access_pb2.CanIRequest, *, timeout: float | None = None, stale: bool = False
+    ) -> access_pb2.CanIResponse:
         """Check one of the caller's permissions."""
         return await self._caller.read(
-            self._method("CanI"), request, pb.CanIResponse, timeout=timeout, stale=stale
+            self._method("CanI"), request, access_pb2.CanIResponse, timeout=timeout, stale=stale
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import KeysView
 from dataclasses import dataclass
 from typing import Final
 
@@ -27,15 +28,15 @@ class Scope:
             name in self.quotas for name in state.tenant_names(agent_type)
         )
 
-    def quota_names(self, state: State) -> frozenset[str]:
+    def quota_names(self, state: State) -> KeysView[str]:
         """Return the name of every quota in the subtrees, including implicit ones."""
         quotas = state.quotas
         if self.is_cluster_wide:
-            return frozenset(quotas.names) - {""}
+            return dict.fromkeys(filter(None, quotas.names)).keys()
         rows = [row for name in self.quotas if (row := quotas.row(name)) >= 0]
         for row in rows:  # The list grows as children are found.
             rows.extend(quotas.child_rows.get(row, ()))
-        return frozenset((*self.quotas, *(quotas.names[row] for row in rows)))
+        return dict.fromkeys((*self.quotas, *(quotas.names[row] for row in rows))).keys()
 
 
 CLUSTER_WIDE: Final = Scope(is_cluster_wide=True)

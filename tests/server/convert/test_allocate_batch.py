@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -11,10 +12,11 @@ from hypothesis import strategies as st
 from raftalloc.api import unparsed
 from raftalloc.api.v1.allocator_pb2 import AllocateBatchRequest, AllocateBatchResponse
 from raftalloc.api.v1.types_pb2 import Idempotency
+from raftalloc.core.access.authority import Authority, Grant
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model.commands import BEST_FIT
+from raftalloc.core.state.root import State
 from raftalloc.errors import Forbidden, InvalidRequest
-from raftalloc.server.auth import Roles
 from raftalloc.server.convert import allocate_batch, batch_response
 from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.convert.responses import allocate_response
@@ -27,9 +29,15 @@ PLAIN = allocate_request().SerializeToString()
 ATTEMPT = b"\x7a\x04\x08\x01\x10\x02"
 
 
+AGENT = Authority("me", "allocate", [Grant("agent", ("allocate",))])
+
+
 def read(*each: bytes) -> allocate_batch.ParsedRequests:
     return allocate_batch.parse(
-        unparsed.BatchRequest(requests=each), "me", RequestCache(BEST_FIT), Roles("you")
+        unparsed.BatchRequest(requests=each),
+        "me",
+        RequestCache(BEST_FIT),
+        partial(AGENT.check, State()),
     )
 
 

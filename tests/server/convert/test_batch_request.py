@@ -19,7 +19,6 @@ from raftalloc.core.model.commands import BEST_FIT, CommandEnvelope, Entry, Open
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
-from raftalloc.server.auth import Roles
 from raftalloc.server.convert import batch_request
 from raftalloc.server.convert.batch_response import build_response
 from raftalloc.server.convert.request_cache import RequestCache
@@ -65,7 +64,7 @@ class Side:
         self, request: allocator_pb2.ApplyRequest, monkeypatch: pytest.MonkeyPatch
     ) -> tuple[bytes, allocator_pb2.ApplyResponse]:
         monkeypatch.setattr(batch_request, "COLUMNAR_MIN", 1 if self.columns else 1_000_000)
-        rows = batch_request.parse(request, "me", RequestCache(BEST_FIT), Roles())
+        rows = batch_request.parse(request, "me", RequestCache(BEST_FIT), lambda _: None)
         assert isinstance(rows.envelopes, CommandColumns) or not self.columns
         data, answer = self.enter(rows.envelopes)
         return data, build_response(self.state, rows, answer)
@@ -161,7 +160,10 @@ def read_as(data: bytes, block_min: int) -> Any:
         patched.setattr(batch_request, "COLUMNAR_MIN", block_min)
         try:
             rows = batch_request.parse(
-                parse_message(unparsed.ApplyRequest, data), "me", RequestCache(BEST_FIT), Roles()
+                parse_message(unparsed.ApplyRequest, data),
+                "me",
+                RequestCache(BEST_FIT),
+                lambda _: None,
             )
         except InvalidRequest as error:
             return str(error)

@@ -293,7 +293,7 @@ def test_a_bad_step_is_named_and_leaves_the_state_as_it_was(run: Run, steps: lis
         digest = content_digest(reads.view.state)
         request = simulation_pb2.WhatIfRequest(steps=steps)
         with pytest.raises(InvalidRequest) as refused:
-            await reads.handle(PATH, request.SerializeToString(), "local", 0)
+            await reads.handle(PATH, request.SerializeToString(), Call(), 0)
         assert refused.value.field == field
         assert refused.value.remedy
         assert content_digest(reads.view.state) == digest
@@ -357,7 +357,7 @@ def test_every_sort_of_step_can_be_tried_on_any_state(run: Run):
         reads.view.state = state_after(log(2))
         digest = content_digest(reads.view.state)
         request = simulation_pb2.WhatIfRequest(steps=steps)
-        data = await reads.handle(PATH, request.SerializeToString(), "local", 0)
+        data = await reads.handle(PATH, request.SerializeToString(), Call(), 0)
         answer = simulation_pb2.WhatIfResponse.FromString(data)
         assert len(answer.outcomes) == len(steps)
         happened = [event.type for outcome in answer.outcomes for event in outcome.events]
@@ -379,10 +379,9 @@ def test_what_lets_too_much_happen_is_refused_with_its_step(
         reads = ReadOnlyDispatcher(default_policy=BEST_FIT)
         request = simulation_pb2.WhatIfRequest(steps=[Step(lose_node="n")] * 9)
         with pytest.raises(InvalidRequest) as refused:
-            await reads.handle(PATH, request.SerializeToString(), "local", 0)
+            await reads.handle(PATH, request.SerializeToString(), Call(), 0)
         assert refused.value.field == "steps[3].lose_node"
         assert ENTRIES_MAX > 1000
-        assert Call().principal
 
     run(story())
 
@@ -482,7 +481,7 @@ def test_a_fork_of_an_index_that_is_gone_says_which_there_is(run: Run):
         request = simulation_pb2.WhatIfRequest(steps=[Step(advance_ms=1)])
         data = request.SerializeToString()
         with pytest.raises(Compacted) as gone:
-            await past.query(LogPosition(3), "read", PATH, data, "local", 0)
+            await past.query(LogPosition(3), "read", PATH, data, Call(), 0)
         assert gone.value.lowest_index == lowest
         await past.close()
         await replica.close()
