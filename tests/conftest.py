@@ -26,6 +26,9 @@ _CALLS_END_S = 10.0
 
 # Observer errors are fatal in tests. Daemons that tests start inherit the variable.
 os.environ["RAFTALLOC_STRICT_OBSERVERS"] = "1"
+# Tests must not send spans to the developer's own collector.
+for _name in [name for name in os.environ if name.startswith("OTEL_")]:
+    del os.environ[_name]
 
 # No deadline: the machines that run this are shared. In CI the same examples every time, so that a
 # red run can be repeated; elsewhere new ones, with the failing one printed as a line to paste.

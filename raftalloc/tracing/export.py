@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from opentelemetry.sdk.trace import ReadableSpan
 
-FLUSH_SECONDS_MAX: Final = 1.0
+FLUSH_SECONDS_MAX: Final = 0.5
 """How long an exiting process waits for a collector that has not failed yet."""
 _OTLP_EXPORTERS: Final = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}
 

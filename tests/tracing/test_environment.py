@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import subprocess
@@ -9,6 +10,9 @@ import sys
 
 import pytest
 
+from raftalloc.api.v1 import fleet_pb2
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.client.client import Client
 from tests.tracing.receiver import grpc_receiver, http_receiver
 
 # The collector gets an hour, so a process that waited for it would exceed the timeout.
@@ -33,10 +37,9 @@ IS_OFF = "from raftalloc.tracing.switch import get_tracer; assert get_tracer() i
 
 
 def execute(program, directory=None, **variables):
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
     done = subprocess.run(
         [sys.executable, "-c", program],
-        env=inherited | variables,
+        env=os.environ | variables,
         cwd=directory,
         capture_output=True,
         text=True,
@@ -121,3 +124,26 @@ def test_a_hung_collector_blocks_neither_calls_nor_exit(tmp_path, port):
     small_queue = {"OTEL_BSP_MAX_QUEUE_SIZE": "8", "OTEL_BSP_MAX_EXPORT_BATCH_SIZE": "2"}
     variables = endpoint(port) | SLOW_EXPORT | {"OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}
     assert execute(ALLOCATE, tmp_path, **variables, **small_queue).stdout == "True\n"
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+def test_a_replica_serves_and_stops_while_its_collector_hangs(tmp_path, port, run):
+    async def story():
+        async with LocalCluster.create(tmp_path, replicas=1, any_ports=True) as cluster:
+            with pytest.MonkeyPatch.context() as patch:
+                for name, value in (endpoint(port) | SLOW_EXPORT).items():
+                    patch.setenv(name, value)
+                patch.setenv("OTEL_BSP_SCHEDULE_DELAY", "1")
+                cluster.start()
+            await cluster.wait_leader(seconds=60)
+            export, _ = await asyncio.to_thread(port.accept)
+            with export:
+                async with Client(cluster.endpoints, tls=cluster.tls) as client:
+                    node = fleet_pb2.RegisterNodeRequest(node_id="m1", capacity={"cpu": 1000})
+                    await client.fleet.register_node(node)
+                return await cluster.stop(seconds=10)
+
+    port.listen()
+    port.settimeout(60)
+    assert run(story()) == [], "the replica had to be killed"
