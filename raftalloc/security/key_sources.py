@@ -6,8 +6,10 @@ Any text from a source may be a secret, so errors never quote it.
 from __future__ import annotations
 
 import os
+import select
 import shlex
 import subprocess
+import time
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +18,7 @@ from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, looks_like_key
 
 TEXT_BYTES_MAX: Final = 64 << 10
 COMMAND_SECONDS_MAX: Final = 30
+_now: Final = time.monotonic  # noqa: TID251 - times a real process, before the replica has a clock
 
 
 def load_keys(file: str, variable: str, command: str) -> Keyring:
@@ -59,14 +62,7 @@ def _run_command(command: str) -> Keyring:
     """Run a command, without a shell, and read the keys that it prints. Raises ConfigError."""
     source = "encryption.key_command"
     try:
-        result = subprocess.run(
-            shlex.split(command) or [""],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            timeout=COMMAND_SECONDS_MAX,
-            check=False,
-        )
+        code, output = _capture(shlex.split(command) or [""])
     except subprocess.TimeoutExpired:
         problem = f"did not finish in {COMMAND_SECONDS_MAX} s"
     except OSError as error:
@@ -74,10 +70,32 @@ def _run_command(command: str) -> Keyring:
     except ValueError:
         problem = "has an unclosed quotation"
     else:
-        if result.returncode == 0:
-            return _parse(result.stdout, source)
-        problem = f"exited with code {result.returncode}"
+        if code == 0:
+            return _parse(output, source)
+        problem = f"exited with code {code}"
     raise ConfigError(f"{source}: {problem}; run it by hand, and check that it prints the keys")
+
+
+def _capture(words: list[str]) -> tuple[int, bytes]:
+    """Return a command's exit code and output, ending it once the output is too long."""
+    silent = subprocess.DEVNULL
+    with subprocess.Popen(words, stdin=silent, stdout=subprocess.PIPE, stderr=silent) as process:
+        assert process.stdout is not None
+        deadline, output = _now() + COMMAND_SECONDS_MAX, b""
+        poller = select.poll()
+        poller.register(process.stdout, select.POLLIN)
+        try:
+            while len(output) <= TEXT_BYTES_MAX:
+                remaining = deadline - _now()
+                if remaining <= 0 or not poller.poll(remaining * 1000):
+                    raise subprocess.TimeoutExpired("", COMMAND_SECONDS_MAX)
+                part = os.read(process.stdout.fileno(), TEXT_BYTES_MAX)
+                if not part:
+                    return process.wait(remaining), output
+                output += part
+            return 0, output
+        finally:
+            process.kill()
 
 
 def _parse(content: bytes, source: str) -> Keyring:

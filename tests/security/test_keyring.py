@@ -7,6 +7,7 @@ import pytest
 
 from raftalloc.config import embedded_config
 from raftalloc.errors import ConfigError
+from raftalloc.security import key_sources
 from raftalloc.security.keyring import (
     NO_ENCRYPTION,
     OVERHEAD_BYTES,
@@ -79,12 +80,16 @@ def test_keys_come_from_a_file_a_variable_or_a_command(tmp_path, monkeypatch):
         ({"key_env": "UNSET"}, "UNSET is not set"),
         ({"key_env": "KEYS"}, "line 2 is not a key"),
         ({"key_command": "no-such-program"}, "cannot be started"),
+        ({"key_command": "yes"}, "exceeds 64 KiB"),
+        ({"key_command": "sleep 60"}, "did not finish"),
         ({"key_command": "echo 'a"}, "unclosed quotation"),
         ({"key_command": "sh -c 'echo $KEYS; echo $KEYS >&2; exit 3'"}, "exited with code 3"),
         ({"key_file": "a", "key_env": "KEYS"}, "set only one source"),
     ],
 )
 def test_a_bad_source_is_explained_without_quoting_it(options, message, monkeypatch, capfd):
+    if "sleep" in str(options):
+        monkeypatch.setattr(key_sources, "COMMAND_SECONDS_MAX", 0.1)
     monkeypatch.setenv("KEYS", f"{NEW.export()}\n{OLD.export()[:-1]}")
     with pytest.raises(ConfigError, match=message) as raised:
         load(**options)
