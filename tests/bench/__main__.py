@@ -36,6 +36,7 @@ from tests.bench import (
     reservations,
     restart,
     scale,
+    security,
     stall_cases,
     stalls,
     steady,
@@ -81,6 +82,7 @@ BENCHES: Final[dict[str, Bench]] = {
         quota,
         reservations,
         throttle,
+        security,
         stalls,
         telemetry,
         guard,
@@ -88,7 +90,7 @@ BENCHES: Final[dict[str, Bench]] = {
 }
 STANDARD: Final = (
     "kernel", "raft", "unary", "batch", "stream", "mixed", "watch", "steady", "restart", "catchup", "scale", "replay",
-    "reads", "memory",
+    "reads", "memory", "security",
 )  # fmt: skip
 """What is measured where nothing is named; `floor` comes with most of them."""
 FAILURES: Final = (RaftallocError, ChildFailed, AssertionError, OSError)

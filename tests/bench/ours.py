@@ -25,7 +25,7 @@ from tests.bench.machine import cpu_seconds
 from tests.bench.parts import PARTS, counting, seconds_by_part
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
+    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
     from pathlib import Path
 
     from raftalloc.client.rpc.sessions import SequenceRange
@@ -277,10 +277,15 @@ class Group:
             await asyncio.sleep(0.1)
 
     async def caller(
-        self, name: str, address: str = "", batch: int = 0, module: str = "tests.bench.ours"
+        self,
+        name: str,
+        address: str = "",
+        batch: int = 0,
+        module: str = "tests.bench.ours",
+        tls: TlsFiles | None = None,
     ) -> Child:
         """A process that does the job in one of JOBS, or in batches. address: other than the leader's."""
-        tls = self.group.tls
+        tls = tls or self.group.tls
         assert tls is not None, "groups are made with certificates"
         log = self.group.directory / f"{name}.log"
         child = await Child.start(
@@ -299,13 +304,17 @@ class Group:
 
 @asynccontextmanager
 async def started(
-    directory: Path, nodes: int = NODES, *, kind: type[LocalCluster] = Sampled
+    directory: Path,
+    nodes: int = NODES,
+    *,
+    kind: type[LocalCluster] = Sampled,
+    settings: Mapping[str, Mapping[str, int | str]] | None = None,
 ) -> AsyncIterator[Group]:
     """A group on the disk, synced; every agent's type has a quota that is checked, and stands below two others.
 
     kind: how its replicas are run; by default they count what they spend their time on.
     """
-    async with kind.create(directory, any_ports=True) as group:
+    async with kind.create(directory, any_ports=True, settings=settings) as group:
         group.start()
         await group.wait_responsive()
         leader = await group.wait_leader()
