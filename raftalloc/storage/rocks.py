@@ -1,4 +1,4 @@
-"""The RocksDB event store. This is the only module that uses rocksdict.
+"""The RocksDB event store. This is the only module that uses rocksdict and lz4.
 
 Key layout, with log indexes as 8 bytes, big-endian:
 
@@ -7,8 +7,9 @@ Key layout, with log indexes as 8 bytes, big-endian:
     n                         the caller's metadata record
     e                         in an encrypted store, a sealed empty value that proves the key
 
-With encryption, a secondary key is replaced by its keyed hash, and each other value is sealed and
-bound to the cluster and its database key. RocksDB never sees a name, so none of its files holds one.
+With encryption, a secondary key is replaced by its keyed hash, and each other value is compressed,
+sealed and bound to the cluster and its database key. RocksDB never sees a name, so none of its files
+holds one.
 
 A block and its keys are written atomically. RocksDB's WAL is synced after each megabyte; an
 unsynced tail lost in a power failure is replayed from the Raft log. Recovery truncates a torn tail
@@ -25,6 +26,7 @@ from contextlib import contextmanager
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
+import lz4.block
 from rocksdict import (
     AccessType,
     Checkpoint,
@@ -266,11 +268,15 @@ class RocksStore:
         self._open(_KEY_CHECK_KEY, check)
 
     def _seal(self, db_key: bytes, value: bytes) -> bytes:
-        return self._keyring.seal(value, self._context + db_key)
+        if not self._keyring.is_enabled:
+            return value
+        return self._keyring.seal(lz4.block.compress(value), self._context + db_key)
 
     def _open(self, db_key: bytes, value: bytes) -> bytes:
+        if not self._keyring.is_enabled:
+            return value
         try:
-            return self._keyring.open(value, self._context + db_key)
+            return bytes(lz4.block.decompress(self._keyring.open(value, self._context + db_key)))
         except DataDirectoryError as error:
             is_block = db_key.startswith(_BLOCK_PREFIX)
             place = f"index {_INDEX.unpack(db_key[1:])[0]}" if is_block else "its metadata"
