@@ -7,4 +7,5 @@ the event store for any range. Start with `changes`.
     tally      request outcomes, wait times (`waits`) and utilization (`usage`, `series`)
     fairness   dominant shares and Jain's index
     ledger     usage and cost accounting (with `opening`, `payers` and `rates`)
+    rollups    the stored time series behind reports and history
 """

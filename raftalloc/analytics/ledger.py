@@ -11,6 +11,11 @@ The consumption side assigns that total to accounts, with a payer, workflow and 
 Amounts are exact integers in unit-ms: one canonical unit for one millisecond. The two sides are
 summed independently, by supplier and by holder, so `discrepancies` exposes an error in either.
 
+Work that should have ended while the cluster had no leader is charged only until that end.
+
+`Ledger` replays events one by one, and defines the result. Reports compute the same result from `rollups`, which
+tests compare with it.
+
 Memory is O(live allocations + groups); groups beyond `GROUPS_MAX` are merged. An event takes O(1)
 time, or O(live allocations) when a quota's parent or a node's class changes.
 """
@@ -18,12 +23,12 @@ time, or O(live allocations) when a quota's parent or a node's class changes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftalloc.analytics.changes import UsageStream
-from raftalloc.analytics.payers import Payers
+from raftalloc.analytics.payers import Payers, split_evenly
 from raftalloc.analytics.rates import SUM, Part, Rates, to_micros
 from raftalloc.core.model.events import (
     READY,
@@ -31,11 +36,13 @@ from raftalloc.core.model.events import (
     Event,
     EventRecord,
     Granted,
+    LeaderTook,
     NodeRegistered,
     NodeRemoved,
     NodeStateChanged,
     QuotaDeleted,
     QuotaSet,
+    Renewed,
     ReservationAtRisk,
     ReservationEnded,
     ReservationMade,
@@ -69,6 +76,8 @@ GROUPS_MAX: Final = 10_000
 OTHERS: Final = "(others)"
 CLASS_ATTRIBUTE: Final = "class"
 """The node attribute that selects class-specific rates."""
+_Payer = tuple[str, tuple[str, ...]]
+"""A group, and the quotas among which its total is split, if any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +101,7 @@ class OpeningAllocation:
     reservation_id: int
     replaces: int
     parts: Mapping[str, tuple[str, int]]
+    ends_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -121,6 +131,7 @@ class _Holder:
     parts: dict[str, tuple[str, int]]
     since_ms: int
     reservation_id: int = 0
+    ends_ms: int = 0
 
 
 class Ledger:
@@ -141,8 +152,8 @@ class Ledger:
         self.capacity: Counter[str] = Counter()
         self.overdrawn: Counter[str] = Counter()
         self._supplier_totals: Counter[tuple[str, str]] = Counter()
-        self._lines: Counter[tuple[str, str, str, str]] = Counter()
-        self._billed: Counter[tuple[str, str]] = Counter()
+        self._lines: Counter[tuple[_Payer, str, str, str]] = Counter()
+        self._billed: Counter[tuple[_Payer, str]] = Counter()
         self._groups: dict[str, None] = {}
         self._suppliers: dict[str, _Supplier] = {}
         self._stream = UsageStream()
@@ -150,6 +161,7 @@ class Ledger:
         self._open_reservations: dict[int, _Holder] = {}
         self._undrawn: dict[int, Counter[str]] = {}
         self._booked: dict[int, ReservationMade] = {}
+        self._stopped: dict[int, dict[str, tuple[str, int]]] = {}
 
     # Initial state
 
@@ -188,6 +200,7 @@ class Ledger:
             {},
             self.now_ms,
             allocation.reservation_id,
+            allocation.ends_ms,
         )
 
     def add_reservation(self, reservation: ReservationMade) -> None:
@@ -217,18 +230,42 @@ class Ledger:
 
     def add(self, at_ms: int, records: Sequence[EventRecord]) -> None:
         """Apply the events of one log entry."""
+        if any(type(record.event) is LeaderTook for record in records):
+            self._stop_overdue(at_ms)
         self.now_ms = max(self.now_ms, at_ms)
         for record in records:
             self._apply_usage(record.event)
             self._apply_event(record.event)
 
+    def _stop_overdue(self, at_ms: int) -> None:
+        """Stop charging, in order, for the work whose end passed without a leader to record it."""
+        ends = [(holder.ends_ms, number) for number, holder in self._holders.items()]
+        ends += [(self._booked[number].end_ms, number) for number in self._open_reservations]
+        for end_ms, number in sorted(ends):
+            if 0 < end_ms < at_ms and number not in self._stopped:
+                self.now_ms = max(self.now_ms, end_ms)
+                if number in self._holders:
+                    self._stopped[number] = self._holders[number].parts
+                    self._set_parts(number, {})
+                else:
+                    self._close_reservation(number)
+
     def _apply_usage(self, event: Event) -> None:
         if type(event) is Granted:
             self._add_holder(event.allocation_id, event)
         if change := self._stream.apply(event):
-            self._set_parts(change.allocation_id, _parts(change.after, change.suppliers))
+            parts = _parts(change.after, change.suppliers)
+            if change.allocation_id in self._stopped:
+                self._stopped[change.allocation_id] = parts
+            else:
+                self._set_parts(change.allocation_id, parts)
+        if type(event) is Renewed:
+            self._holders[event.allocation_id].ends_ms = event.ends_ms
+            if event.allocation_id in self._stopped and not 0 < event.ends_ms <= self.now_ms:
+                self._set_parts(event.allocation_id, self._stopped.pop(event.allocation_id))
         if type(event) is Ended:
             del self._holders[event.allocation_id]
+            self._stopped.pop(event.allocation_id, None)
 
     def _apply_event(self, event: Event) -> None:
         match event:
@@ -265,12 +302,15 @@ class Ledger:
             case ReservationOpened():
                 self.open_reservation(reservation_id)
             case ReservationEnded():
-                window = self._open_reservations.pop(reservation_id, None)
-                if window is not None:
-                    self._post_holder(window)
-                    self._adjust_reserved(window.parts, -1)
+                self._close_reservation(reservation_id)
                 self._booked.pop(reservation_id, None)
                 self._undrawn.pop(reservation_id, None)
+
+    def _close_reservation(self, reservation_id: int) -> None:
+        window = self._open_reservations.pop(reservation_id, None)
+        if window is not None:
+            self._post_holder(window)
+            self._adjust_reserved(window.parts, -1)
 
     def _move_reservation(self, reservation_id: int, suppliers: tuple[str, ...]) -> None:
         self._booked[reservation_id] = replace(self._booked[reservation_id], suppliers=suppliers)
@@ -290,13 +330,11 @@ class Ledger:
     def _apply_quota_event(self, event: QuotaSet | QuotaDeleted) -> None:
         """Post accrued usage to the current payers before changing the quota tree."""
         if isinstance(event, QuotaDeleted):
-            self._post_reservations()
+            self._post_all_holders()
             self.payers.remove(event.name)
             return
-        if self.payers.parents.get(event.name, event.parent) != event.parent:
+        if self.payers.parents.get(event.name) != event.parent:
             self._post_all_holders()
-        elif event.name not in self.payers.parents:
-            self._post_reservations()
         self.payers.set_parent(event.name, event.parent)
 
     # Posting
@@ -353,7 +391,8 @@ class Ledger:
                 self.overdrawn[kind] -= free * span_ms
             elif free:
                 group = {NODE: supplier_id, KIND: kind}.get(self.by, "")
-                self._add_to_line(group, free_account, kind, supplier.node_class, free * span_ms)
+                payer = self._bounded_group(group), ()
+                self._lines[payer, free_account, kind, supplier.node_class] += free * span_ms
 
     def _post_holder(self, holder: _Holder) -> None:
         """Post a holder's usage since its last posting (consumption side)."""
@@ -363,12 +402,11 @@ class Ledger:
             return
         for kind, (supplier, amount) in holder.parts.items():
             node_class = self._suppliers[supplier].node_class
-            for group, units in self._split_by_group(holder, kind, supplier, amount * span_ms):
-                self._add_to_line(group, holder.account, kind, node_class, units)
-        if self.rates.mode != SUM:
+            payer = self._payer(holder, kind, supplier)
+            self._lines[payer, holder.account, kind, node_class] += amount * span_ms
+        if self.rates.mode != SUM and (holder.parts or holder.account == RESERVED):
             scaled_cost = self.rates.bill(self._billing_parts(holder)) * span_ms
-            for group, share in self._split_by_group(holder, "", "", scaled_cost):
-                self._billed[self._bounded_group(group), holder.account] += share
+            self._billed[self._payer(holder, "", ""), holder.account] += scaled_cost
 
     def _billing_parts(self, holder: _Holder) -> list[Part]:
         return [
@@ -376,32 +414,18 @@ class Ledger:
             for kind, (supplier, amount) in holder.parts.items()
         ]
 
-    def _split_by_group(
-        self, holder: _Holder, kind: str, supplier: str, amount: int
-    ) -> Iterable[tuple[str, int]]:
-        """Split an amount into (group, share) pairs that sum to it exactly."""
-        match self.by:
-            case "team":
-                return ((self.payers.team(holder.agent_type), amount),)
-            case "agent_type":
-                if holder.account == RESERVED:
-                    return self.payers.split(holder.agent_type, amount)
-                return ((holder.agent_type, amount),)
-            case "agent":
-                return ((holder.agent_id, amount),)
-            case "workflow":
-                return ((holder.workflow_id, amount),)
-            case "node":
-                return ((supplier, amount),)
-            case "kind":
-                return ((kind, amount),)
-            case _:
-                return ((holder.cause, amount),)
-
-    def _add_to_line(
-        self, group: str, account: str, kind: str, node_class: str, unit_ms: int
-    ) -> None:
-        self._lines[self._bounded_group(group), account, kind, node_class] += unit_ms
+    def _payer(self, holder: _Holder, kind: str, supplier: str) -> _Payer:
+        group = {
+            TEAM: self.payers.team(holder.agent_type),
+            AGENT_TYPE: holder.agent_type,
+            AGENT: holder.agent_id,
+            WORKFLOW: holder.workflow_id,
+            NODE: supplier,
+            KIND: kind,
+            CAUSE: holder.cause,
+        }[self.by]
+        is_shared = self.by == AGENT_TYPE and holder.account == RESERVED
+        return self._bounded_group(group), self.payers.heirs(group) if is_shared else ()
 
     def _bounded_group(self, group: str) -> str:
         if group not in self._groups:
@@ -410,13 +434,8 @@ class Ledger:
             self._groups[group] = None
         return group
 
-    def _post_reservations(self) -> None:
-        for window in self._open_reservations.values():
-            self._post_holder(window)
-
     def _post_all_holders(self) -> None:
-        self._post_reservations()
-        for holder in self._holders.values():
+        for holder in (*self._open_reservations.values(), *self._holders.values()):
             self._post_holder(holder)
 
     # Results
@@ -430,7 +449,11 @@ class Ledger:
 
     def lines(self) -> list[LedgerLine]:
         """Return the nonzero lines, sorted by group, account and kind."""
-        return [LedgerLine(*key, units) for key, units in sorted(self._lines.items()) if units]
+        totals: Counter[tuple[str, str, str, str]] = Counter()
+        for (payer, account, kind, node_class), units in self._lines.items():
+            for group, share in split_evenly(*payer, units):
+                totals[group, account, kind, node_class] += share
+        return [LedgerLine(*key, units) for key, units in sorted(totals.items()) if units]
 
     def kinds(self) -> list[str]:
         """Return the resource kinds with capacity or overdrawn usage in the period."""
@@ -439,10 +462,13 @@ class Ledger:
     def costs(self) -> dict[tuple[str, str], int]:
         """Return the cost of each (group, account) in millionths, rounded once."""
         scaled_cost: Counter[tuple[str, str]] = Counter()
-        for (group, account, kind, node_class), units in sorted(self._lines.items()):
-            if self.rates.mode == SUM or account not in (USED, RESERVED):
-                scaled_cost[group, account] += self.rates.scaled_cost(kind, node_class, units)
-        scaled_cost.update(self._billed)
+        for line in self.lines():
+            if self.rates.mode == SUM or line.account not in (USED, RESERVED):
+                cost = self.rates.scaled_cost(line.kind, line.node_class, line.unit_ms)
+                scaled_cost[line.group, line.account] += cost
+        for (payer, account), cost in self._billed.items():
+            for group, share in split_evenly(*payer, cost):
+                scaled_cost[group, account] += share
         return {key: to_micros(total) for key, total in sorted(scaled_cost.items())}
 
     def discrepancies(self) -> dict[str, int]:

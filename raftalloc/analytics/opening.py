@@ -46,4 +46,5 @@ def _read_allocation(state: State, row: int) -> OpeningAllocation:
         allocations.get(row, "reservation_id"),
         allocations.get(row, "replaces"),
         parts,
+        allocations.get(row, "ends_ms"),
     )

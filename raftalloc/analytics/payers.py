@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
@@ -12,47 +12,53 @@ SPLIT_CHILDREN_MAX: Final = 1_000
 
 
 class Payers:
-    """The parent of each quota. Team lookups are cached until the tree changes."""
+    """The parent of each quota. Lookups are cached until the tree changes."""
 
     def __init__(self, level: int) -> None:
         """Treat the quotas at depth `level` as teams; the root is 0."""
         self.level = level
         self.parents: dict[str, str] = {ROOT: "", DEFAULT: ROOT}
-        self._teams: dict[str, str] = {}
+        self._paths: dict[str, tuple[str, ...]] = {}
+        self._heirs: dict[str, tuple[str, ...]] = {}
 
     def set_parent(self, name: str, parent: str) -> None:
         """Add or reparent a quota."""
         if self.parents.get(name) != parent and name != ROOT:
             self.parents[name] = parent
-            self._teams.clear()
+            self._forget()
 
     def remove(self, name: str) -> None:
         """Remove a quota. Its agent type is then charged under `default`."""
         self.parents.pop(name, None)
-        self._teams.clear()
+        self._forget()
 
     def team(self, agent_type: str) -> str:
         """Return the ancestor at depth `level`, or the agent type itself if it is shallower."""
-        team = self._teams.get(agent_type)
-        if team is None:
-            path = [agent_type, *self._ancestors(agent_type)]
-            team = path[max(0, len(path) - 1 - self.level)]
-            self._teams[agent_type] = team
-        return team
+        path = self.path(agent_type)
+        return path[min(self.level, len(path) - 1)]
 
-    def split(self, name: str, amount: int) -> Iterator[tuple[str, int]]:
-        """Split an amount evenly among a quota's children; the first get the remainder.
+    def path(self, agent_type: str) -> tuple[str, ...]:
+        """Return an agent type and its ancestors, root first."""
+        path = self._paths.get(agent_type)
+        if path is None:
+            path = (agent_type, *self._ancestors(agent_type))[::-1]
+            if agent_type in self.parents:
+                self._paths[agent_type] = path
+        return path
 
-        As in Slurm, an unused reservation is charged to those entitled to use it. A leaf quota pays
-        the whole amount.
+    def heirs(self, name: str) -> tuple[str, ...]:
+        """Return the children that share the cost of a quota's unused reservation.
+
+        As in Slurm, it is charged to those entitled to use it. Without heirs, the quota pays.
         """
-        children = sorted(child for child, parent in self.parents.items() if parent == name)
-        if not children or len(children) > SPLIT_CHILDREN_MAX:
-            yield name, amount
-            return
-        share, remainder = divmod(amount, len(children))
-        for position, child in enumerate(children):
-            yield child, share + (position < remainder)
+        if name not in self._heirs:
+            children = sorted(child for child, parent in self.parents.items() if parent == name)
+            self._heirs[name] = tuple(children) if len(children) <= SPLIT_CHILDREN_MAX else ()
+        return self._heirs[name]
+
+    def _forget(self) -> None:
+        self._paths.clear()
+        self._heirs.clear()
 
     def _ancestors(self, name: str) -> Iterator[str]:
         for _ in range(QUOTA_DEPTH_MAX):
@@ -60,3 +66,11 @@ class Payers:
             if not name:
                 return
             yield name
+
+
+def split_evenly(owner: str, heirs: Sequence[str], amount: int) -> Iterator[tuple[str, int]]:
+    """Split an amount among the heirs, of which the first get the remainder, or charge the owner."""
+    payers = heirs or (owner,)
+    share, remainder = divmod(amount, len(payers))
+    for position, payer in enumerate(payers):
+        yield payer, share + (position < remainder)

@@ -42,6 +42,7 @@ Result = TypeVar("Result")
 
 DEFAULT_ENDPOINTS: Final = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
 TIMEOUT_SECONDS: Final = 10.0
+REPORT_TIMEOUT_SECONDS: Final = 90.0
 _PANEL: Final = "Connection and output"
 
 Endpoint = Annotated[
@@ -148,8 +149,17 @@ def read_command(
     return _with_connection(command, [("stale", Stale, False)])
 
 
+def report_command(
+    command: Callable[Concatenate[Connection, Parameters], None],
+) -> Callable[..., None]:
+    """Decorate a `read_command` that may wait for the rollups, and so has a longer --timeout."""
+    return _with_connection(command, [("stale", Stale, False)], REPORT_TIMEOUT_SECONDS)
+
+
 def _with_connection(
-    command: Callable[..., None], extra_options: Sequence[tuple[str, object, object]]
+    command: Callable[..., None],
+    extra_options: Sequence[tuple[str, object, object]],
+    default_timeout: float = TIMEOUT_SECONDS,
 ) -> Callable[..., None]:
     parameters = command_parameters(command)[1:]
 
@@ -171,7 +181,7 @@ def _with_connection(
 
     common: list[tuple[str, object, object]] = [
         ("endpoint", Endpoint, None),
-        ("timeout", Timeout, TIMEOUT_SECONDS),
+        ("timeout", Timeout, default_timeout),
         *_OUTPUT_OPTIONS,
         *extra_options,
     ]

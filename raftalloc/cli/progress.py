@@ -29,7 +29,8 @@ class ProgressBar:
     The first Ctrl-C sets `stopped` and calls `on_stop`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, log_seconds: float = _LOG_INTERVAL_S) -> None:
+        self._log_seconds = log_seconds
         self.stopped = False
         self.on_stop: Callable[[], object] | None = None
         console = output.console(error=True)
@@ -59,7 +60,7 @@ class ProgressBar:
     def show(self, description: str, done: int, total: int, note: str = "") -> None:
         """Report progress. Output is rate-limited, so frequent calls are cheap."""
         now = perf_counter()
-        if now - self._shown_at < (_REDRAW_INTERVAL_S if self._is_terminal else _LOG_INTERVAL_S):
+        if now - self._shown_at < (_REDRAW_INTERVAL_S if self._is_terminal else self._log_seconds):
             return
         self._shown_at = now
         if not self._is_terminal:

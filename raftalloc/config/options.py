@@ -60,6 +60,8 @@ class Storage:
     snapshot_entries: int = option(10_000, low=1)
     retention_days: int = option(7, low=0, high=36_500)
     retention_gb: int = option(10, low=0, high=1 << 20)
+    rollup_days: int = option(400, low=0, high=36_500)
+    rollup_gb: int = option(10, low=0, high=1 << 20)
 
 
 _POLICIES: Final = (

@@ -11,7 +11,7 @@ from raftalloc.api.v1 import (
     usage_pb2,
 )
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.results import HistoryRecord, UtilizationMetrics
+from raftalloc.client.model.results import AllocationHistory, HistoryRecord, UtilizationMetrics
 from raftalloc.client.model.usage import UsageReport, build_report_request
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.base import ManagerBase
@@ -21,6 +21,7 @@ from raftalloc.values.times import (
     Timestamp,
     is_relative_time,
     parse_index_or_time,
+    to_datetime,
     to_duration_ms,
     to_epoch_ms,
 )
@@ -65,6 +66,7 @@ class UsageMixin(ManagerBase):
         level: int = 1,
         rates: Mapping[str, Amount | Mapping[str, Amount]] | None = None,
         billing: str = "sum",
+        timeout: float | None = None,
     ) -> UsageReport:
         """Report resource usage and cost over a time range.
 
@@ -80,12 +82,11 @@ class UsageMixin(ManagerBase):
             billing: "sum" charges for every resource, "max" for an allocation's most expensive node
                 resource, and "max_gpu" for GPUs plus the most expensive other node resource.
                 Provider resources are always charged.
+            timeout: Seconds to wait for the report. Defaults to 60.
 
         Returns:
-            A report whose lines add up exactly to capacity multiplied by time.
-
-        Raises:
-            Compacted: The range starts before the retained history.
+            A report whose lines add up exactly to capacity multiplied by time. Its `complete_from`
+            is later than its `since` if the start of the range is no longer kept.
         """
         start = await self._resolve_past_ms(since, "since")
         end = (
@@ -94,7 +95,7 @@ class UsageMixin(ManagerBase):
             else await self._resolve_past_ms(until, "until")
         )
         request = build_report_request(by, start, end, level=level, rates=rates, billing=billing)
-        report = UsageReport.of(by, await self.client.usage.report(request))
+        report = UsageReport.of(by, await self.client.usage.report(request, timeout=timeout))
         for warning in report.warnings:
             _log.warning("usage report: %s", warning)
         return report
@@ -106,23 +107,21 @@ class UsageMixin(ManagerBase):
         agent_id: str = "",
         workflow_id: str = "",
         limit: int = HISTORY_MAX,
-    ) -> list[HistoryRecord]:
-        """Get the allocation history of an agent or a workflow.
+        timeout: float | None = None,
+    ) -> AllocationHistory:
+        """Get the allocations that were live at any time in a range.
 
         Args:
             time_range: A duration before now, or a `(start, end)` tuple of timestamps.
-            agent_id: The agent to look up.
-            workflow_id: The workflow to look up.
+            agent_id: The agent to look up. Defaults to all.
+            workflow_id: The workflow to look up. Defaults to all.
             limit: Maximum number of records. Must be positive.
+            timeout: Seconds to wait for each page of 1,000 records. Defaults to 60.
 
         Returns:
-            The records, newest first.
-
-        Raises:
-            InvalidRequest: Neither `agent_id` nor `workflow_id` is set.
+            A list of records, newest first. Its `complete_from` and `truncated` tell whether any
+            are missing.
         """
-        if not (agent_id or workflow_id):
-            raise InvalidRequest("agent_id", "is missing", "pass agent_id or workflow_id")
         if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
             raise InvalidRequest("limit", "must be a positive integer", f"e.g. {HISTORY_MAX}")
         from_ms, to_ms = await self._resolve_range_ms(time_range)
@@ -133,11 +132,18 @@ class UsageMixin(ManagerBase):
             to_ms=to_ms,
             page_size=min(limit, HISTORY_MAX),
         )
-        records: list[HistoryRecord] = []
-        async for row in self.client.events.history_all(request):
+        records, complete_from_ms = AllocationHistory(), from_ms
+        async for page in self.client.events.history_pages(request, timeout=timeout):
+            records.until = records.until or to_datetime(page.to_ms)
+            complete_from_ms = max(complete_from_ms, page.complete_from_ms)
+            records += map(HistoryRecord.of, page.rows)
             if len(records) >= limit:
+                records.truncated = len(records) > limit or bool(page.next_page_before)
+                del records[limit:]
                 break
-            records.append(HistoryRecord.of(row))
+        records.since, records.complete_from = to_datetime(from_ms), to_datetime(complete_from_ms)
+        if complete_from_ms > from_ms:
+            _log.warning("allocations that ended before %s may be missing", records.complete_from)
         return records
 
     async def _resolve_range_ms(

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -29,6 +30,8 @@ from raftalloc.service.fsm.recovery import Manifest, hash_state
 from raftalloc.storage.backups import BackupHeader, backup_key_id, parse_header, read_backup
 from raftalloc.storage.directory import open_directory
 from raftalloc.storage.rocks import RocksStore
+from raftalloc.storage.rollups import DIRECTORY as ROLLUPS
+from raftalloc.storage.rollups import RollupStore
 from raftalloc.system import SystemDisk, SystemRng, sync_directory
 
 if TYPE_CHECKING:
@@ -180,6 +183,7 @@ def _create_directory(
     )
     try:
         asyncio.run(_fill_event_store(path, backup, opened))
+        _fill_rollups(path, backup, opened)
         _create_log(opened.raft_path, backup.head.index, identity, members, keyring)
     finally:
         opened.close()
@@ -222,6 +226,20 @@ async def _fill_event_store(path: Path, backup: _VerifiedBackup, directory: Data
         await store.save_snapshot(backup.head.index, backup.state, manifest.encode())
     finally:
         await store.close()
+
+
+def _fill_rollups(path: Path, backup: _VerifiedBackup, directory: DataDirectory) -> None:
+    """Restore the rollups. Without them, the replica builds what it can from the events."""
+    frames = itertools.takewhile(
+        lambda frame: frame[0] != "blocks", read_backup(path, backup.keyring)
+    )
+    parts = (content for kind, content in frames if kind == "rollups")
+    if first := next(parts, None):
+        with closing(RollupStore(f"{directory.path}/{ROLLUPS}", directory.keyring)) as store:
+            copy = store.receive()
+            for part in itertools.chain([first], parts):
+                copy.write(part)
+            store.install(copy)
 
 
 def _index_keys(data: bytes) -> list[str]:

@@ -5,6 +5,7 @@ checksum are 4 bytes each, big-endian. Payloads are msgpack arrays, in this orde
 
     ["head", {...}]                    the header
     ["state", bytes]                   repeated
+    ["rollups", bytes]                 repeated; absent if the cluster has none
     ["blocks", [[index, block], ...]]  repeated
     ["end", {...}]                     block count and a digest of all preceding bytes
 
@@ -121,6 +122,10 @@ class BackupWriter:
     def write_state(self, chunk: bytes) -> None:
         """Append the next chunk of the serialized state."""
         self._write(self._encode_frame(["state", chunk]))
+
+    def write_rollups(self, part: bytes) -> None:
+        """Append the next part of the exported rollups."""
+        self._write(self._encode_frame(["rollups", part]))
 
     def write_blocks(self, blocks: Sequence[tuple[int, bytes]]) -> None:
         """Append (index, block) pairs, which must be in ascending order."""

@@ -4,6 +4,7 @@
     lock            exclusive lock containing the holder's PID
     raft/           the Raft log
     events/         the event store and snapshots
+    rollups/        usage rollups and allocation history
     stopped.json    present if the replica stopped on an entry it could not apply
     diverged.json   present if the replica diverged from its peers; prevents startup
 

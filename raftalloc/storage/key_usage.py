@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.storage import rollups
 from raftalloc.storage.backups import backup_key_id
 from raftalloc.storage.directory import is_being_rewritten, read_identity
 from raftalloc.system import SystemDisk
@@ -28,4 +29,4 @@ def key_ids(path: Path) -> set[str]:
         raise DataDirectoryError(
             f"{path} is being rewritten under a new key; start its replica and let it finish"
         )
-    return {identity.key_id}
+    return {identity.key_id, *rollups.key_ids(str(path))}

@@ -12,6 +12,7 @@ from raftalloc.analytics.opening import open_ledger
 from raftalloc.core.codec import entries
 from raftalloc.core.machine import fold
 from raftalloc.core.model.commands import ApplyQuotas, CommandEnvelope
+from raftalloc.core.model.events import LeaderTook
 from raftalloc.core.model.periods import MONTH
 from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
@@ -81,7 +82,11 @@ def noted_by(walk: Walk) -> list:
 
 
 def ledger_of(log, by: str, from_ms: int, until_ms: int, level: int = 1) -> Ledger:
-    """As a reader makes it: from the state before, then the events up to the end."""
+    """As a reader makes it: from the state before, then the events up to the end.
+
+    Leader changes are left out: the state and budgets count an allocation until its end is recorded, even after an
+    outage. `rollups/test_fold.py` covers that rule.
+    """
     state = State.genesis()
     rest = list(enumerate(log, 1))
     while rest and rest[0][1][0].at_ms <= from_ms:
@@ -91,7 +96,9 @@ def ledger_of(log, by: str, from_ms: int, until_ms: int, level: int = 1) -> Ledg
     open_ledger(ledger, entries.decode_state(entries.encode_state(state)))
     for _, (entry, happened) in rest:
         if entry.at_ms <= until_ms:
-            ledger.add(entry.at_ms, happened)
+            ledger.add(
+                entry.at_ms, [each for each in happened if type(each.event) is not LeaderTook]
+            )
     ledger.close(until_ms)
     return ledger
 

@@ -9,10 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-import numpy as np
-
-from raftalloc.core.columnar.columns import Column
-
 MINUTE_MS: Final = 60_000
 HOUR_MS: Final = 60 * MINUTE_MS
 DAY_MS: Final = 24 * HOUR_MS
@@ -47,7 +43,7 @@ OTHERS: Final = "(others)"
 BUCKETS_PER_DOUBLING: Final = 8
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Measure:
     """A stored measure. Its tables have all of `dimensions` and at most one of `wide`."""
 
@@ -111,9 +107,7 @@ IDLE_TERMS: Final = (
 MEASURE_NAMES: Final = (*MEASURES, IDLE)
 
 
-def bucket_bounds(values: Column) -> Column:
-    """Round non-negative values up to their histogram bucket's upper bound, by less than 12.5%."""
-    steps = np.ones(len(values), np.int64)
-    while (is_coarse := values > 2 * BUCKETS_PER_DOUBLING * steps).any():
-        steps[is_coarse] *= 2
-    return -(-values // steps) * steps
+def bucket_bound(value: int) -> int:
+    """Round a non-negative value up to its histogram bucket's upper bound, by less than 12.5%."""
+    step = 1 << max(0, value.bit_length() - BUCKETS_PER_DOUBLING.bit_length())
+    return -(-value // step) * step

@@ -420,7 +420,7 @@ class HistoryRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_BEFORE_FIELD_NUMBER: _builtins.int
     agent_id: _builtins.str
-    """The agent to list. Either this field or `workflow_id` is required."""
+    """The agent to list. Without this field and `workflow_id`, all allocations are listed."""
     workflow_id: _builtins.str
     from_ms: _builtins.int
     """The start of the time range."""
@@ -488,6 +488,7 @@ class HistoryResponse(_message.Message):
         END_REASON_FIELD_NUMBER: _builtins.int
         INDEX_FIELD_NUMBER: _builtins.int
         WAITED_MS_FIELD_NUMBER: _builtins.int
+        AGENT_TYPE_FIELD_NUMBER: _builtins.int
         allocation_id: _builtins.int
         agent_id: _builtins.str
         workflow_id: _builtins.str
@@ -501,6 +502,7 @@ class HistoryResponse(_message.Message):
         """The log index of the grant."""
         waited_ms: _builtins.int
         """The time spent in the queue."""
+        agent_type: _builtins.str
         @_builtins.property
         def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
             """The amounts by kind, in canonical units."""
@@ -518,18 +520,28 @@ class HistoryResponse(_message.Message):
             end_reason: _builtins.str = ...,
             index: _builtins.int = ...,
             waited_ms: _builtins.int = ...,
+            agent_type: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "allocation_id", b"allocation_id", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "granted_ms", b"granted_ms", "index", b"index", "node_id", b"node_id", "resources", b"resources", "waited_ms", b"waited_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_id", b"agent_id", "agent_type", b"agent_type", "allocation_id", b"allocation_id", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "granted_ms", b"granted_ms", "index", b"index", "node_id", b"node_id", "resources", b"resources", "waited_ms", b"waited_ms", "workflow_id", b"workflow_id"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     ROWS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_BEFORE_FIELD_NUMBER: _builtins.int
+    FROM_MS_FIELD_NUMBER: _builtins.int
+    TO_MS_FIELD_NUMBER: _builtins.int
+    COMPLETE_FROM_MS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     next_page_before: _builtins.int
     """The `page_before` of the next page, or 0 if there are no more pages."""
+    from_ms: _builtins.int
+    """The start of the time range."""
+    to_ms: _builtins.int
+    """The end of the time range."""
+    complete_from_ms: _builtins.int
+    """Allocations that ended before this time may be missing. It equals `from_ms` if none is."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
@@ -539,11 +551,14 @@ class HistoryResponse(_message.Message):
         *,
         rows: _abc.Iterable[Global___HistoryResponse.Row] | None = ...,
         next_page_before: _builtins.int = ...,
+        from_ms: _builtins.int = ...,
+        to_ms: _builtins.int = ...,
+        complete_from_ms: _builtins.int = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_before", b"next_page_before", "rows", b"rows", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete_from_ms", b"complete_from_ms", "from_ms", b"from_ms", "next_page_before", b"next_page_before", "rows", b"rows", "stale", b"stale", "to_ms", b"to_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -104,7 +104,7 @@ class EventsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def History(self, request, context):
-        """Lists the live and ended allocations of an agent or workflow in a time range, newest first.
+        """Lists the allocations that were live at any time in a time range, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

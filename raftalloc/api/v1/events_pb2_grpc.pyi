@@ -56,7 +56,7 @@ class EventsStub:
     blocks up to and including it.
     """
     History: _grpc.UnaryUnaryMultiCallable[_events_pb2.HistoryRequest, _events_pb2.HistoryResponse]
-    """Lists the live and ended allocations of an agent or workflow in a time range, newest first."""
+    """Lists the allocations that were live at any time in a time range, newest first."""
 
 @_typing.type_check_only
 class EventsAsyncStub(EventsStub):
@@ -84,7 +84,7 @@ class EventsAsyncStub(EventsStub):
     blocks up to and including it.
     """
     History: _aio.UnaryUnaryMultiCallable[_events_pb2.HistoryRequest, _events_pb2.HistoryResponse]  # type: ignore[assignment]
-    """Lists the live and ended allocations of an agent or workflow in a time range, newest first."""
+    """Lists the allocations that were live at any time in a time range, newest first."""
 
 class EventsServicer(metaclass=_abc_1.ABCMeta):
     """Reads and watches the event log."""
@@ -139,6 +139,6 @@ class EventsServicer(metaclass=_abc_1.ABCMeta):
         request: _events_pb2.HistoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_events_pb2.HistoryResponse, _abc.Awaitable[_events_pb2.HistoryResponse]]:
-        """Lists the live and ended allocations of an agent or workflow in a time range, newest first."""
+        """Lists the allocations that were live at any time in a time range, newest first."""
 
 def add_EventsServicer_to_server(servicer: EventsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

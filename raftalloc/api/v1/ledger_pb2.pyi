@@ -20,7 +20,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ReportRequest(_message.Message):
-    """Requests a usage report for a time range, computed from the serving replica's event log."""
+    """Requests a usage report for a time range, computed from the serving replica's rollups."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -122,15 +122,21 @@ class ReportResponse(_message.Message):
     FROM_INDEX_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    COMPLETE_FROM_MS_FIELD_NUMBER: _builtins.int
+    SCOPED_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     from_ms: _builtins.int
-    """The start of the time range."""
+    """The start of the time range. Old data is coarser, so both ends can be earlier than requested."""
     until_ms: _builtins.int
     """The end of the time range."""
     from_index: _builtins.int
     """The log index of the state at the start of the report."""
     index: _builtins.int
     """The index of the last log entry included."""
+    complete_from_ms: _builtins.int
+    """The time from which nothing is missing. It equals `from_ms` if the report is complete."""
+    scoped: _builtins.bool
+    """Whether the report has only the caller's quotas and pools, so that it need not balance."""
     stale: _builtins.bool
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
@@ -147,7 +153,9 @@ class ReportResponse(_message.Message):
 
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The rates that match nothing in the time range, and the usage that has no rate."""
+        """The rates that match nothing in the time range, the usage that has no rate, and the ways in
+        which the report differs from the one requested.
+        """
 
     def __init__(
         self,
@@ -160,11 +168,13 @@ class ReportResponse(_message.Message):
         from_index: _builtins.int = ...,
         index: _builtins.int = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        complete_from_ms: _builtins.int = ...,
+        scoped: _builtins.bool = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["costs", b"costs", "from_index", b"from_index", "from_ms", b"from_ms", "index", b"index", "lines", b"lines", "stale", b"stale", "totals", b"totals", "until_ms", b"until_ms", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete_from_ms", b"complete_from_ms", "costs", b"costs", "from_index", b"from_index", "from_ms", b"from_ms", "index", b"index", "lines", b"lines", "scoped", b"scoped", "stale", b"stale", "totals", b"totals", "until_ms", b"until_ms", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -183,6 +193,7 @@ class ReportLine(_message.Message):
     UNIT_SECONDS_FIELD_NUMBER: _builtins.int
     UNIT_MS_FIELD_NUMBER: _builtins.int
     SCALE_FIELD_NUMBER: _builtins.int
+    EXACT_UNIT_MS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """The group name. Empty for unattributed capacity. Groups beyond the first 10,000 are combined as
     `(others)`.
@@ -199,6 +210,10 @@ class ReportLine(_message.Message):
     """The remainder in unit-milliseconds, from 0 to 999."""
     scale: _builtins.int
     """The number of canonical units per whole unit."""
+    exact_unit_ms: _builtins.str
+    """The usage in unit-milliseconds as a decimal integer, set only if `unit_seconds` had to be capped
+    at 2^63 - 1.
+    """
     def __init__(
         self,
         *,
@@ -209,10 +224,11 @@ class ReportLine(_message.Message):
         unit_seconds: _builtins.int = ...,
         unit_ms: _builtins.int = ...,
         scale: _builtins.int = ...,
+        exact_unit_ms: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "group", b"group", "kind", b"kind", "node_class", b"node_class", "scale", b"scale", "unit_ms", b"unit_ms", "unit_seconds", b"unit_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "exact_unit_ms", b"exact_unit_ms", "group", b"group", "kind", b"kind", "node_class", b"node_class", "scale", b"scale", "unit_ms", b"unit_ms", "unit_seconds", b"unit_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -227,6 +243,7 @@ class ReportCost(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     ACCOUNT_FIELD_NUMBER: _builtins.int
     MICROS_FIELD_NUMBER: _builtins.int
+    EXACT_MICROS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """The group name. Empty for unattributed capacity. Groups beyond the first 10,000 are combined as
     `(others)`.
@@ -237,16 +254,19 @@ class ReportCost(_message.Message):
     """
     micros: _builtins.int
     """The cost in millionths of the currency unit, rounded half up once."""
+    exact_micros: _builtins.str
+    """The same as a decimal integer, set only if `micros` had to be capped at 2^63 - 1."""
     def __init__(
         self,
         *,
         group: _builtins.str = ...,
         account: _builtins.str = ...,
         micros: _builtins.int = ...,
+        exact_micros: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "group", b"group", "micros", b"micros"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "exact_micros", b"exact_micros", "group", b"group", "micros", b"micros"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -264,6 +284,8 @@ class ReportTotal(_message.Message):
     OVERDRAWN_UNIT_SECONDS_FIELD_NUMBER: _builtins.int
     OVERDRAWN_UNIT_MS_FIELD_NUMBER: _builtins.int
     SCALE_FIELD_NUMBER: _builtins.int
+    EXACT_CAPACITY_UNIT_MS_FIELD_NUMBER: _builtins.int
+    EXACT_OVERDRAWN_UNIT_MS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     capacity_unit_seconds: _builtins.int
     """The capacity of nodes and providers in any state, in whole unit-seconds."""
@@ -275,6 +297,10 @@ class ReportTotal(_message.Message):
     """The remainder in unit-milliseconds, from 0 to 999."""
     scale: _builtins.int
     """The number of canonical units per whole unit."""
+    exact_capacity_unit_ms: _builtins.str
+    """See `ReportLine.exact_unit_ms`."""
+    exact_overdrawn_unit_ms: _builtins.str
+    """See `ReportLine.exact_unit_ms`."""
     def __init__(
         self,
         *,
@@ -284,10 +310,12 @@ class ReportTotal(_message.Message):
         overdrawn_unit_seconds: _builtins.int = ...,
         overdrawn_unit_ms: _builtins.int = ...,
         scale: _builtins.int = ...,
+        exact_capacity_unit_ms: _builtins.str = ...,
+        exact_overdrawn_unit_ms: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_unit_ms", b"capacity_unit_ms", "capacity_unit_seconds", b"capacity_unit_seconds", "kind", b"kind", "overdrawn_unit_ms", b"overdrawn_unit_ms", "overdrawn_unit_seconds", b"overdrawn_unit_seconds", "scale", b"scale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_unit_ms", b"capacity_unit_ms", "capacity_unit_seconds", b"capacity_unit_seconds", "exact_capacity_unit_ms", b"exact_capacity_unit_ms", "exact_overdrawn_unit_ms", b"exact_overdrawn_unit_ms", "kind", b"kind", "overdrawn_unit_ms", b"overdrawn_unit_ms", "overdrawn_unit_seconds", b"overdrawn_unit_seconds", "scale", b"scale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

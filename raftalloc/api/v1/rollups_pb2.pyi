@@ -238,3 +238,51 @@ class RollupProgressResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RollupProgressResponse: _TypeAlias = RollupProgressResponse  # noqa: Y015
+
+@_typing.final
+class ExportRollupsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXPORT_ID_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    export_id: _builtins.int
+    """The `export_id` of the first part, or 0 to begin. An export expires after 10 idle minutes."""
+    offset: _builtins.int
+    """The number of bytes received so far."""
+    def __init__(
+        self,
+        *,
+        export_id: _builtins.int = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["export_id", b"export_id", "offset", b"offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportRollupsRequest: _TypeAlias = ExportRollupsRequest  # noqa: Y015
+
+@_typing.final
+class ExportRollupsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXPORT_ID_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    export_id: _builtins.int
+    """Identifies a consistent copy of the rollups."""
+    part: _builtins.bytes
+    """The next bytes of the copy, which are not encrypted. Empty at the end."""
+    def __init__(
+        self,
+        *,
+        export_id: _builtins.int = ...,
+        part: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["export_id", b"export_id", "part", b"part"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportRollupsResponse: _TypeAlias = ExportRollupsResponse  # noqa: Y015

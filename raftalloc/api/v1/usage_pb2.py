@@ -27,7 +27,7 @@ from raftalloc.api.v1 import options_pb2 as raftalloc_dot_api_dot_v1_dot_options
 from raftalloc.api.v1 import rollups_pb2 as raftalloc_dot_api_dot_v1_dot_rollups__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftalloc/api/v1/usage.proto\x12\x10raftalloc.api.v1\x1a\x1draftalloc/api/v1/ledger.proto\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1eraftalloc/api/v1/rollups.proto\":\n\x12UtilizationRequest\x12\x10\n\x08\x61t_index\x18\x01 \x01(\x03\x12\x12\n\nat_time_ms\x18\x02 \x01(\x03\"\xed\x01\n\x13UtilizationResponse\x12\x30\n\x05kinds\x18\x01 \x03(\x0b\x32!.raftalloc.api.v1.KindUtilization\x12\x1a\n\x12\x61\x63tive_allocations\x18\x02 \x01(\x03\x12\x18\n\x10waiting_requests\x18\x03 \x01(\x03\x12\x13\n\x0bnodes_ready\x18\x04 \x01(\x03\x12\x13\n\x0bnodes_total\x18\x05 \x01(\x03\x12\x17\n\x0fproviders_total\x18\x06 \x01(\x03\x12\r\n\x05index\x18\x07 \x01(\x03\x12\r\n\x05\x61t_ms\x18\x08 \x01(\x03\x12\r\n\x05stale\x18\x64 \x01(\x08\"\xa0\x01\n\x0fKindUtilization\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\x03\x12\x0c\n\x04used\x18\x03 \x01(\x03\x12\x10\n\x08reserved\x18\x04 \x01(\x03\x12\x11\n\tavailable\x18\x05 \x01(\x03\x12\r\n\x05scale\x18\x06 \x01(\x03\x12\x10\n\x08measured\x18\x07 \x01(\x03\x12\x19\n\x11measured_capacity\x18\x08 \x01(\x03\x32\xaa\x02\n\x05Usage\x12h\n\x0bUtilization\x12$.raftalloc.api.v1.UtilizationRequest\x1a%.raftalloc.api.v1.UtilizationResponse\"\x0c\x8a\xb5\x18\x08\x08\x02\x10\x03\x18\x01\x30\x01\x12W\n\x06Report\x12\x1f.raftalloc.api.v1.ReportRequest\x1a .raftalloc.api.v1.ReportResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x03\x18\x01\x12^\n\x07Rollups\x12 .raftalloc.api.v1.RollupsRequest\x1a!.raftalloc.api.v1.RollupsResponse\"\x0e\x8a\xb5\x18\n\x08\x02\x10\x03\x18\x01\x30\x01\x38\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftalloc/api/v1/usage.proto\x12\x10raftalloc.api.v1\x1a\x1draftalloc/api/v1/ledger.proto\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1eraftalloc/api/v1/rollups.proto\":\n\x12UtilizationRequest\x12\x10\n\x08\x61t_index\x18\x01 \x01(\x03\x12\x12\n\nat_time_ms\x18\x02 \x01(\x03\"\xed\x01\n\x13UtilizationResponse\x12\x30\n\x05kinds\x18\x01 \x03(\x0b\x32!.raftalloc.api.v1.KindUtilization\x12\x1a\n\x12\x61\x63tive_allocations\x18\x02 \x01(\x03\x12\x18\n\x10waiting_requests\x18\x03 \x01(\x03\x12\x13\n\x0bnodes_ready\x18\x04 \x01(\x03\x12\x13\n\x0bnodes_total\x18\x05 \x01(\x03\x12\x17\n\x0fproviders_total\x18\x06 \x01(\x03\x12\r\n\x05index\x18\x07 \x01(\x03\x12\r\n\x05\x61t_ms\x18\x08 \x01(\x03\x12\r\n\x05stale\x18\x64 \x01(\x08\"\xa0\x01\n\x0fKindUtilization\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08\x63\x61pacity\x18\x02 \x01(\x03\x12\x0c\n\x04used\x18\x03 \x01(\x03\x12\x10\n\x08reserved\x18\x04 \x01(\x03\x12\x11\n\tavailable\x18\x05 \x01(\x03\x12\r\n\x05scale\x18\x06 \x01(\x03\x12\x10\n\x08measured\x18\x07 \x01(\x03\x12\x19\n\x11measured_capacity\x18\x08 \x01(\x03\x32\x91\x04\n\x05Usage\x12h\n\x0bUtilization\x12$.raftalloc.api.v1.UtilizationRequest\x1a%.raftalloc.api.v1.UtilizationResponse\"\x0c\x8a\xb5\x18\x08\x08\x02\x10\x03\x18\x01\x30\x01\x12[\n\x06Report\x12\x1f.raftalloc.api.v1.ReportRequest\x1a .raftalloc.api.v1.ReportResponse\"\x0e\x8a\xb5\x18\n\x08\x02\x10\x03\x18\x01\x30\x01\x38\x01\x12^\n\x07Rollups\x12 .raftalloc.api.v1.RollupsRequest\x1a!.raftalloc.api.v1.RollupsResponse\"\x0e\x8a\xb5\x18\n\x08\x02\x10\x03\x18\x01\x30\x01\x38\x01\x12q\n\x0eRollupProgress\x12\'.raftalloc.api.v1.RollupProgressRequest\x1a(.raftalloc.api.v1.RollupProgressResponse\"\x0c\x8a\xb5\x18\x08\x08\x02\x10\x03\x18\x01\x30\x01\x12n\n\rExportRollups\x12&.raftalloc.api.v1.ExportRollupsRequest\x1a\'.raftalloc.api.v1.ExportRollupsResponse\"\x0c\x8a\xb5\x18\x08\x08\x03\x10\x0e\x18\x01\x38\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,9 +37,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USAGE'].methods_by_name['Utilization']._loaded_options = None
   _globals['_USAGE'].methods_by_name['Utilization']._serialized_options = b'\212\265\030\010\010\002\020\003\030\0010\001'
   _globals['_USAGE'].methods_by_name['Report']._loaded_options = None
-  _globals['_USAGE'].methods_by_name['Report']._serialized_options = b'\212\265\030\006\010\002\020\003\030\001'
+  _globals['_USAGE'].methods_by_name['Report']._serialized_options = b'\212\265\030\n\010\002\020\003\030\0010\0018\001'
   _globals['_USAGE'].methods_by_name['Rollups']._loaded_options = None
   _globals['_USAGE'].methods_by_name['Rollups']._serialized_options = b'\212\265\030\n\010\002\020\003\030\0010\0018\001'
+  _globals['_USAGE'].methods_by_name['RollupProgress']._loaded_options = None
+  _globals['_USAGE'].methods_by_name['RollupProgress']._serialized_options = b'\212\265\030\010\010\002\020\003\030\0010\001'
+  _globals['_USAGE'].methods_by_name['ExportRollups']._loaded_options = None
+  _globals['_USAGE'].methods_by_name['ExportRollups']._serialized_options = b'\212\265\030\010\010\003\020\016\030\0018\001'
   _globals['_UTILIZATIONREQUEST']._serialized_start=145
   _globals['_UTILIZATIONREQUEST']._serialized_end=203
   _globals['_UTILIZATIONRESPONSE']._serialized_start=206
@@ -47,5 +51,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_KINDUTILIZATION']._serialized_start=446
   _globals['_KINDUTILIZATION']._serialized_end=606
   _globals['_USAGE']._serialized_start=609
-  _globals['_USAGE']._serialized_end=907
+  _globals['_USAGE']._serialized_end=1138
 # @@protoc_insertion_point(module_scope)

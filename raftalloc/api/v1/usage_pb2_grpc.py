@@ -52,6 +52,16 @@ class UsageStub(object):
                 request_serializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsRequest.SerializeToString,
                 response_deserializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsResponse.FromString,
                 _registered_method=True)
+        self.RollupProgress = channel.unary_unary(
+                '/raftalloc.api.v1.Usage/RollupProgress',
+                request_serializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupProgressRequest.SerializeToString,
+                response_deserializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupProgressResponse.FromString,
+                _registered_method=True)
+        self.ExportRollups = channel.unary_unary(
+                '/raftalloc.api.v1.Usage/ExportRollups',
+                request_serializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.ExportRollupsRequest.SerializeToString,
+                response_deserializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.ExportRollupsResponse.FromString,
+                _registered_method=True)
 
 
 class UsageServicer(object):
@@ -67,8 +77,6 @@ class UsageServicer(object):
 
     def Report(self, request, context):
         """Reports resource usage and costs by group over a time range.
-
-        Errors: OUT_OF_RANGE (COMPACTED) if the range starts before the retained log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -76,6 +84,20 @@ class UsageServicer(object):
 
     def Rollups(self, request, context):
         """Returns totals or time series of capacity, usage, demand, waits and other measures.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RollupProgress(self, request, context):
+        """Returns how far the rollups have followed the log. Reports and history wait for them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ExportRollups(self, request, context):
+        """Returns a part of the receiving replica's rollups, for a backup.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -98,6 +120,16 @@ def add_UsageServicer_to_server(servicer, server):
                     servicer.Rollups,
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsRequest.FromString,
                     response_serializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsResponse.SerializeToString,
+            ),
+            'RollupProgress': grpc.unary_unary_rpc_method_handler(
+                    servicer.RollupProgress,
+                    request_deserializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupProgressRequest.FromString,
+                    response_serializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupProgressResponse.SerializeToString,
+            ),
+            'ExportRollups': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExportRollups,
+                    request_deserializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.ExportRollupsRequest.FromString,
+                    response_serializer=raftalloc_dot_api_dot_v1_dot_rollups__pb2.ExportRollupsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -182,6 +214,60 @@ class Usage(object):
             '/raftalloc.api.v1.Usage/Rollups',
             raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsRequest.SerializeToString,
             raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RollupProgress(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftalloc.api.v1.Usage/RollupProgress',
+            raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupProgressRequest.SerializeToString,
+            raftalloc_dot_api_dot_v1_dot_rollups__pb2.RollupProgressResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportRollups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftalloc.api.v1.Usage/ExportRollups',
+            raftalloc_dot_api_dot_v1_dot_rollups__pb2.ExportRollupsRequest.SerializeToString,
+            raftalloc_dot_api_dot_v1_dot_rollups__pb2.ExportRollupsResponse.FromString,
             options,
             channel_credentials,
             insecure,

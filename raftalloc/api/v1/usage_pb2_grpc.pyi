@@ -38,12 +38,13 @@ class UsageStub:
     Utilization: _grpc.UnaryUnaryMultiCallable[_usage_pb2.UtilizationRequest, _usage_pb2.UtilizationResponse]
     """Returns the fleet's capacity and utilization for each resource kind."""
     Report: _grpc.UnaryUnaryMultiCallable[_ledger_pb2.ReportRequest, _ledger_pb2.ReportResponse]
-    """Reports resource usage and costs by group over a time range.
-
-    Errors: OUT_OF_RANGE (COMPACTED) if the range starts before the retained log.
-    """
+    """Reports resource usage and costs by group over a time range."""
     Rollups: _grpc.UnaryUnaryMultiCallable[_rollups_pb2.RollupsRequest, _rollups_pb2.RollupsResponse]
     """Returns totals or time series of capacity, usage, demand, waits and other measures."""
+    RollupProgress: _grpc.UnaryUnaryMultiCallable[_rollups_pb2.RollupProgressRequest, _rollups_pb2.RollupProgressResponse]
+    """Returns how far the rollups have followed the log. Reports and history wait for them."""
+    ExportRollups: _grpc.UnaryUnaryMultiCallable[_rollups_pb2.ExportRollupsRequest, _rollups_pb2.ExportRollupsResponse]
+    """Returns a part of the receiving replica's rollups, for a backup."""
 
 @_typing.type_check_only
 class UsageAsyncStub(UsageStub):
@@ -53,12 +54,13 @@ class UsageAsyncStub(UsageStub):
     Utilization: _aio.UnaryUnaryMultiCallable[_usage_pb2.UtilizationRequest, _usage_pb2.UtilizationResponse]  # type: ignore[assignment]
     """Returns the fleet's capacity and utilization for each resource kind."""
     Report: _aio.UnaryUnaryMultiCallable[_ledger_pb2.ReportRequest, _ledger_pb2.ReportResponse]  # type: ignore[assignment]
-    """Reports resource usage and costs by group over a time range.
-
-    Errors: OUT_OF_RANGE (COMPACTED) if the range starts before the retained log.
-    """
+    """Reports resource usage and costs by group over a time range."""
     Rollups: _aio.UnaryUnaryMultiCallable[_rollups_pb2.RollupsRequest, _rollups_pb2.RollupsResponse]  # type: ignore[assignment]
     """Returns totals or time series of capacity, usage, demand, waits and other measures."""
+    RollupProgress: _aio.UnaryUnaryMultiCallable[_rollups_pb2.RollupProgressRequest, _rollups_pb2.RollupProgressResponse]  # type: ignore[assignment]
+    """Returns how far the rollups have followed the log. Reports and history wait for them."""
+    ExportRollups: _aio.UnaryUnaryMultiCallable[_rollups_pb2.ExportRollupsRequest, _rollups_pb2.ExportRollupsResponse]  # type: ignore[assignment]
+    """Returns a part of the receiving replica's rollups, for a backup."""
 
 class UsageServicer(metaclass=_abc_1.ABCMeta):
     """Reports utilization, historical usage and costs."""
@@ -77,10 +79,7 @@ class UsageServicer(metaclass=_abc_1.ABCMeta):
         request: _ledger_pb2.ReportRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ledger_pb2.ReportResponse, _abc.Awaitable[_ledger_pb2.ReportResponse]]:
-        """Reports resource usage and costs by group over a time range.
-
-        Errors: OUT_OF_RANGE (COMPACTED) if the range starts before the retained log.
-        """
+        """Reports resource usage and costs by group over a time range."""
 
     @_abc_1.abstractmethod
     def Rollups(
@@ -89,5 +88,21 @@ class UsageServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_rollups_pb2.RollupsResponse, _abc.Awaitable[_rollups_pb2.RollupsResponse]]:
         """Returns totals or time series of capacity, usage, demand, waits and other measures."""
+
+    @_abc_1.abstractmethod
+    def RollupProgress(
+        self,
+        request: _rollups_pb2.RollupProgressRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_rollups_pb2.RollupProgressResponse, _abc.Awaitable[_rollups_pb2.RollupProgressResponse]]:
+        """Returns how far the rollups have followed the log. Reports and history wait for them."""
+
+    @_abc_1.abstractmethod
+    def ExportRollups(
+        self,
+        request: _rollups_pb2.ExportRollupsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_rollups_pb2.ExportRollupsResponse, _abc.Awaitable[_rollups_pb2.ExportRollupsResponse]]:
+        """Returns a part of the receiving replica's rollups, for a backup."""
 
 def add_UsageServicer_to_server(servicer: UsageServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftalloc.api.v1 import admin_pb2, events_pb2
+from raftalloc.api.v1 import admin_pb2, events_pb2, rollups_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.status import fetch_statuses
 from raftalloc.cli.connection import Connection, cluster_command, local_command, open_client
 from raftalloc.cli.key_options import KeyOptions
 from raftalloc.cli.progress import ProgressBar
+from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.config import load_config
-from raftalloc.errors import InvalidRequest, Unavailable
+from raftalloc.errors import InvalidRequest, ReplicaFailed, Unavailable
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from raftalloc.server.restore import restore as make
 from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter
@@ -40,7 +41,7 @@ def backup(
         typer.Option("--unencrypted", help="Do not encrypt the backup of an encrypted cluster."),
     ] = False,
 ) -> None:
-    """Back up the state and events of a running cluster to a file.
+    """Back up the state, events and usage rollups of a running cluster to a file.
 
     The backup is encrypted with the first of the given keys, which need not be the
     cluster's own. An encrypted cluster requires keys or --unencrypted.
@@ -81,11 +82,13 @@ async def _require_unencrypted_cluster(client: Client) -> None:
 async def _write_backup(
     client: Client, file: Path, keyring: Keyring
 ) -> dict[str, output.JsonValue]:
+    rollups = await _begin_rollups(client)  # First, because they must not be ahead of the state.
     status = await client.admin.status()
     at_index = status.digest_index
     blocks = 0
     with ProgressBar() as progress, BackupWriter(file, keyring) as writer:
         index = await _write_state(client, writer, status, at_index)
+        await _write_rollups(client, writer, rollups)
         position = 0
         while position <= index:
             request = events_pb2.ReadBlocksRequest(from_index=position, page_size=PAGE_BLOCKS)
@@ -104,6 +107,27 @@ async def _write_backup(
         "blocks": blocks,
         "key_id": keyring.active_id,
     }
+
+
+async def _begin_rollups(client: Client) -> rollups_pb2.ExportRollupsResponse:
+    """Return the first part of the rollups. A failure there must not prevent a backup of the state."""
+    try:
+        return await client.usage.export_rollups(rollups_pb2.ExportRollupsRequest())
+    except UnknownMethod:  # The replica predates the rollups.
+        pass
+    except ReplicaFailed as error:
+        output.print_line(f"warning: the backup has no usage rollups: {error}", error=True)
+    return rollups_pb2.ExportRollupsResponse()
+
+
+async def _write_rollups(
+    client: Client, writer: BackupWriter, response: rollups_pb2.ExportRollupsResponse
+) -> None:
+    request = rollups_pb2.ExportRollupsRequest(export_id=response.export_id)
+    while response.part:
+        writer.write_rollups(response.part)
+        request.offset += len(response.part)
+        response = await client.usage.export_rollups(request)
 
 
 async def _write_state(

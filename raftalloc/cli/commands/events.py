@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftalloc.api.v1 import events_pb2, fleet_pb2
-from raftalloc.cli import arguments, output
+from raftalloc.cli import output
 from raftalloc.cli.commands import limit_events, pool_events
 from raftalloc.cli.commands.event_enums import with_enum_names
-from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
+from raftalloc.cli.commands.history import history
+from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.client.model.adjustments import format_change, format_reasons
-from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -196,75 +196,7 @@ async def _lowest_index(client: Client) -> int:
     return max(status.lowest_index, 1)
 
 
-@app.command("history")
-@read_command
-def history(
-    connection: Connection,
-    agent: Agent = "",
-    workflow: Workflow = "",
-    since: Annotated[
-        str,
-        typer.Option(
-            metavar="TIME",
-            help="Show allocations granted since this time, such as 24h or 2026-12-01T09:00:00Z.",
-        ),
-    ] = "",
-    limit: Annotated[
-        int, typer.Option(min=0, help="Maximum number of rows; 0 for all.")
-    ] = READ_EVENTS,
-) -> None:
-    """List the live and ended allocations of an agent or workflow, newest first."""
-    if not agent and not workflow:
-        raise InvalidRequest(
-            "agent", "an agent or workflow is required", "pass --agent or --workflow"
-        )
-
-    async def call(client: Client) -> events_pb2.HistoryResponse:
-        request = events_pb2.HistoryRequest(agent_id=agent, workflow_id=workflow)
-        if since:
-            now_ms = await cluster_now_ms(client)
-            request.from_ms = arguments.parse_past_time(since, field="since", now_ms=now_ms)
-        response = events_pb2.HistoryResponse()
-        async for row in client.events.history_all(request):
-            if limit and len(response.rows) == limit:
-                response.next_page_before = response.rows[-1].index
-                break
-            response.rows.append(row)
-        return response
-
-    response = connection.call(call)
-    connection.show(response, lambda: _print_history(response, limit))
-
-
-def _print_history(response: events_pb2.HistoryResponse, limit: int) -> None:
-    rows = (
-        (
-            str(row.allocation_id),
-            row.agent_id,
-            row.workflow_id or "-",
-            output.format_amounts(row.resources),
-            row.node_id or "-",
-            output.format_duration(row.waited_ms),
-            output.format_time(row.granted_ms),
-            output.format_duration(row.ended_ms - row.granted_ms) if row.ended_ms else "live",
-            row.end_reason or "-",
-        )
-        for row in response.rows
-    )
-    columns = (
-        "ID#",
-        "AGENT",
-        "WORKFLOW",
-        "RESOURCES",
-        "NODE",
-        "WAITED#",
-        "GRANTED",
-        "HELD#",
-        "END REASON",
-    )
-    output.console().print(output.table("", columns, rows))
-    if response.next_page_before:
-        output.print_line("", note=f"showing the newest {limit}; --limit 0 lists all")
+app.command("history")(history)
 
 
 def show_event(event: events_pb2.Event, *, as_json: bool) -> None:

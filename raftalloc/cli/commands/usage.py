@@ -16,7 +16,8 @@ from raftalloc.api.v1 import quotas_pb2, usage_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands.quota import tables
-from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
+from raftalloc.cli.connection import Connection, read_command, report_command
+from raftalloc.cli.rollup_wait import query_rollups
 from raftalloc.client.model.usage import UsageReport, build_report_request, parse_rates
 from raftalloc.config.document import Document
 from raftalloc.core.model.quantities import display_unit, format_quantity
@@ -29,9 +30,9 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from raftalloc.api.v1 import ledger_pb2
+    from raftalloc.cli.progress import ProgressBar
+    from raftalloc.client.client import Client
 
-TIMEOUT_SECONDS: Final = 90.0
-"""The query worker may scan the log for up to a minute."""
 EMPTY_CELL: Final = "-"
 CSV_COLUMNS: Final = (
     "group",
@@ -44,6 +45,7 @@ CSV_COLUMNS: Final = (
     "cost",
     "from",
     "to",
+    "complete_from",
 )
 
 
@@ -67,7 +69,7 @@ class Billing(StrEnum):
     MAX_GPU = "max_gpu"
 
 
-@cluster_command
+@report_command
 def report(
     connection: Connection,
     by: Annotated[GroupBy, typer.Option(help="Group rows by this field.")] = GroupBy.TEAM,
@@ -109,23 +111,26 @@ def report(
     """
     if as_csv and connection.as_json:
         raise InvalidRequest("csv", "cannot be combined with --json", "pass only one of them")
-    now_ms = connection.call(cluster_now_ms)
-    request = build_report_request(
-        by.value,
-        arguments.parse_past_time(since, field="since", now_ms=now_ms),
-        arguments.parse_past_time(until, field="until", now_ms=now_ms)
-        if until not in ("", "now")
-        else None,
-        level=level,
-        billing=billing.value,
-    )
-    if rates is not None:
-        request.rates.extend(read_rates(rates))
-    response = connection.call(lambda client: client.usage.report(request, timeout=TIMEOUT_SECONDS))
+    prices = read_rates(rates) if rates is not None else []
+
+    async def read(client: Client, now_ms: int, _: ProgressBar) -> ledger_pb2.ReportResponse:
+        request = build_report_request(
+            by.value,
+            arguments.parse_past_time(since, field="since", now_ms=now_ms),
+            arguments.parse_past_time(until, field="until", now_ms=now_ms)
+            if until not in ("", "now")
+            else None,
+            level=level,
+            billing=billing.value,
+        )
+        request.rates.extend(prices)
+        return await client.usage.report(request, timeout=connection.timeout)
+
+    response = query_rollups(connection, read)
     for warning in response.warnings:
         output.print_line(f"warning: {warning}", error=True)
     if as_csv:
-        _write_csv(UsageReport.of(by.value, response))
+        _write_csv(by.value, response)
     else:
         connection.show(response, lambda: _print_report(UsageReport.of(by.value, response)))
 
@@ -163,7 +168,7 @@ def _print_report(report: UsageReport) -> None:
             line.node_class or EMPTY_CELL,
             _format_hours(line.hours),
             line.unit,
-            _format_percent(line.hours, report.capacity[line.kind]),
+            _format_percent(line.hours, None if report.scoped else report.capacity.get(line.kind)),
         )
         for line in report.lines
     ]
@@ -182,29 +187,31 @@ def _print_report(report: UsageReport) -> None:
         output.print_line(
             f"{kind}: {_format_hours(hours)} unit-hours were used above a reduced capacity"
         )
-    output.print_line(
-        f"Period: {period}. All capacity is accounted for.", note=f"up to index {report.index}"
-    )
+    coverage = "All capacity is accounted for."
+    if report.complete_from != report.since:
+        coverage = f"Complete from {report.complete_from:%Y-%m-%d %H:%M:%S}Z."
+    elif report.scoped:
+        coverage = "Complete for your quotas and pools."
+    output.print_line(f"Period: {period}. {coverage}", note=f"up to index {report.index}")
 
 
-def _write_csv(report: UsageReport) -> None:
+def _write_csv(by: str, response: ledger_pb2.ReportResponse) -> None:
     """Write the usage rows, then cost rows, which have kind `cost`.
 
     Cost rows repeat the amount in `hours`, where version 0.1 put it.
     """
-    period = [
-        bound.isoformat(timespec="milliseconds").replace("+00:00", "Z") if bound else ""
-        for bound in (report.since, report.until)
-    ]
+    report = UsageReport.of(by, response)
+    bounds = response.from_ms, response.until_ms, response.complete_from_ms or response.from_ms
+    period = [output.csv_time(at_ms) for at_ms in bounds]
     writer = csv.writer(sys.stdout, lineterminator="\n")
     writer.writerow(CSV_COLUMNS)
     for line in report.lines:
         writer.writerow(
             (
-                _escape_cell(line.group),
+                output.csv_cell(line.group),
                 line.account,
                 line.kind,
-                _escape_cell(line.node_class),
+                output.csv_cell(line.node_class),
                 line.unit_ms,
                 _format_hours(line.hours),
                 line.unit,
@@ -214,13 +221,8 @@ def _write_csv(report: UsageReport) -> None:
         )
     for (group, account), cost in report.costs.items():
         writer.writerow(
-            (_escape_cell(group), account, "cost", "", "", f"{cost:f}", "", f"{cost:f}", *period)
+            (output.csv_cell(group), account, "cost", "", "", f"{cost:f}", "", f"{cost:f}", *period)
         )
-
-
-def _escape_cell(text: str) -> str:
-    """Escape a name that a spreadsheet would evaluate as a formula (CSV injection)."""
-    return f"'{text}" if text.startswith(("=", "+", "-", "@", "\t")) else text
 
 
 def _format_hours(hours: Fraction) -> str:
@@ -229,7 +231,7 @@ def _format_hours(hours: Fraction) -> str:
     return f"{millionths // 1_000_000}.{millionths % 1_000_000:06d}".rstrip("0").rstrip(".")
 
 
-def _format_percent(part: Fraction, whole: Fraction) -> str:
+def _format_percent(part: Fraction, whole: Fraction | None) -> str:
     return f"{float(100 * part / whole):.2f} %" if whole else "-"
 
 

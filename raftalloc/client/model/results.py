@@ -321,6 +321,7 @@ class HistoryRecord:
         end_reason: Reason code; empty while live.
         waited: Seconds spent in the queue.
         index: Log index of the grant.
+        agent_type: The holder's agent type.
     """
 
     allocation_id: int
@@ -333,6 +334,7 @@ class HistoryRecord:
     end_reason: str
     waited: float
     index: int
+    agent_type: str = ""
 
     @classmethod
     def of(cls, row: events_pb2.HistoryResponse.Row) -> HistoryRecord:
@@ -348,7 +350,24 @@ class HistoryRecord:
             end_reason=row.end_reason,
             waited=row.waited_ms / 1000,
             index=row.index,
+            agent_type=row.agent_type,
         )
+
+
+class AllocationHistory(list[HistoryRecord]):
+    """A list of records, newest first, that also states what it covers.
+
+    Attributes:
+        since: Start of the period, or None for all history.
+        until: End of the period.
+        complete_from: Allocations that ended before this time may be missing; `since` if none is.
+        truncated: Whether the limit cut off older records.
+    """
+
+    since: datetime | None = None
+    until: datetime | None = None
+    complete_from: datetime | None = None
+    truncated: bool = False
 
 
 def _quota_from_proto(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from decimal import Decimal
+from decimal import Context, Decimal
 from fractions import Fraction
 from typing import TYPE_CHECKING, Final
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 MICRO: Final = 1_000_000
 HOUR_MS: Final = 3_600_000
 SECOND_MS: Final = 1000
+_EXACT: Final = Context(prec=60)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,9 @@ class UsageReport:
         capacity: Fleet capacity in unit-hours, by kind.
         overdrawn: Unit-hours held in excess of a reduced node capacity, by kind.
         index: Log index of the report.
-        warnings: Rates that match nothing, and usage that has no rate.
+        warnings: Rates that match nothing, usage that has no rate, and missing or coarser data.
+        complete_from: Time from which nothing is missing; `since` if the report is complete.
+        scoped: Whether it has only the caller's quotas and pools, and so need not balance.
     """
 
     by: str
@@ -77,6 +80,8 @@ class UsageReport:
     overdrawn: Mapping[str, Fraction]
     index: int
     warnings: tuple[str, ...] = ()
+    complete_from: datetime | None = None
+    scoped: bool = False
 
     @classmethod
     def of(cls, by: str, answer: ledger_pb2.ReportResponse) -> UsageReport:
@@ -86,22 +91,34 @@ class UsageReport:
             to_datetime(answer.from_ms),
             to_datetime(answer.until_ms),
             tuple(map(_line_from_proto, answer.lines)),
-            {(each.group, each.account): Decimal(each.micros) / MICRO for each in answer.costs},
+            {(each.group, each.account): _to_cost(each) for each in answer.costs},
             {
                 each.kind: _to_unit_hours(
-                    each.capacity_unit_seconds, each.capacity_unit_ms, each.scale
+                    _join(
+                        each.capacity_unit_seconds,
+                        each.capacity_unit_ms,
+                        each.exact_capacity_unit_ms,
+                    ),
+                    each.scale,
                 )
                 for each in answer.totals
             },
             {
                 each.kind: _to_unit_hours(
-                    each.overdrawn_unit_seconds, each.overdrawn_unit_ms, each.scale
+                    _join(
+                        each.overdrawn_unit_seconds,
+                        each.overdrawn_unit_ms,
+                        each.exact_overdrawn_unit_ms,
+                    ),
+                    each.scale,
                 )
                 for each in answer.totals
                 if each.overdrawn_unit_seconds or each.overdrawn_unit_ms
             },
             answer.index,
             tuple(answer.warnings),
+            to_datetime(answer.complete_from_ms or answer.from_ms),
+            answer.scoped,
         )
 
 
@@ -168,16 +185,25 @@ def _until_ms(until: Timestamp | int | None) -> int:
 
 
 def _line_from_proto(line: ledger_pb2.ReportLine) -> UsageLine:
+    unit_ms = _join(line.unit_seconds, line.unit_ms, line.exact_unit_ms)
     return UsageLine(
         line.group,
         line.account,
         line.kind,
         line.node_class,
-        line.unit_seconds * SECOND_MS + line.unit_ms,
-        _to_unit_hours(line.unit_seconds, line.unit_ms, line.scale),
+        unit_ms,
+        _to_unit_hours(unit_ms, line.scale),
         f"{display_unit(line.kind)} x h",
     )
 
 
-def _to_unit_hours(unit_seconds: int, unit_ms: int, scale: int) -> Fraction:
-    return Fraction(unit_seconds * SECOND_MS + unit_ms, scale * HOUR_MS)
+def _join(unit_seconds: int, unit_ms: int, exact_unit_ms: str) -> int:
+    return int(exact_unit_ms) if exact_unit_ms else unit_seconds * SECOND_MS + unit_ms
+
+
+def _to_unit_hours(unit_ms: int, scale: int) -> Fraction:
+    return Fraction(unit_ms, scale * HOUR_MS)
+
+
+def _to_cost(cost: ledger_pb2.ReportCost) -> Decimal:
+    return _EXACT.divide(Decimal(cost.exact_micros or cost.micros), MICRO)

@@ -130,17 +130,9 @@ class UsageService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> ledger_pb2.ReportResponse:
-        """Report usage and cost over a period.
-
-        Raises:
-            Compacted: The history of the period is no longer retained.
-        """
-        return await self._caller.read(
-            self._method("Report"),
-            request,
-            ledger_pb2.ReportResponse,
-            timeout=timeout,
-            stale=stale,
+        """Report usage and cost over a period. `complete_from_ms` tells whether any is missing."""
+        return await self._read_long(
+            "Report", request, ledger_pb2.ReportResponse, timeout=timeout, stale=stale
         )
 
     async def rollups(
@@ -153,6 +145,30 @@ class UsageService(Service):
         """Return totals or time series of capacity, usage, demand, waits and other measures."""
         return await self._read_long(
             "Rollups", request, rollups_pb2.RollupsResponse, timeout=timeout, stale=stale
+        )
+
+    async def rollup_progress(
+        self,
+        request: rollups_pb2.RollupProgressRequest | None = None,
+        *,
+        timeout: float | None = None,
+        stale: bool = False,
+    ) -> rollups_pb2.RollupProgressResponse:
+        """Return how far the rollups have followed the log. Reports and history wait for them."""
+        return await self._caller.read(
+            self._method("RollupProgress"),
+            request or rollups_pb2.RollupProgressRequest(),
+            rollups_pb2.RollupProgressResponse,
+            timeout=timeout,
+            stale=stale,
+        )
+
+    async def export_rollups(
+        self, request: rollups_pb2.ExportRollupsRequest, *, timeout: float | None = None
+    ) -> rollups_pb2.ExportRollupsResponse:
+        """Return a part of one replica's rollups. Use a client with that replica as its only endpoint."""
+        return await self._read_long(
+            "ExportRollups", request, rollups_pb2.ExportRollupsResponse, timeout=timeout
         )
 
 
@@ -643,13 +659,9 @@ class EventsService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> events_pb2.HistoryResponse:
-        """Return one page of an agent's or workflow's allocations, newest first."""
-        return await self._caller.read(
-            self._method("History"),
-            request,
-            events_pb2.HistoryResponse,
-            timeout=timeout,
-            stale=stale,
+        """Return one page of the allocations that overlap a period, newest first."""
+        return await self._read_long(
+            "History", request, events_pb2.HistoryResponse, timeout=timeout, stale=stale
         )
 
     def watch(
@@ -678,13 +690,24 @@ class EventsService(Service):
         self, request: events_pb2.HistoryRequest, *, stale: bool = False
     ) -> AsyncGenerator[events_pb2.HistoryResponse.Row, None]:
         """Yield the rows of every `history` page, newest first."""
+        async for page in self.history_pages(request, stale=stale):
+            for row in page.rows:
+                yield row
+
+    async def history_pages(
+        self,
+        request: events_pb2.HistoryRequest,
+        *,
+        timeout: float | None = None,
+        stale: bool = False,
+    ) -> AsyncGenerator[events_pb2.HistoryResponse, None]:
+        """Yield every `history` page. Each also says from when the history is complete."""
         page = events_pb2.HistoryRequest()
         page.CopyFrom(request)
         page.page_size = request.page_size or PAGE_SIZE
         while True:
-            response = await self.history(page, stale=stale)
-            for row in response.rows:
-                yield row
+            response = await self.history(page, timeout=timeout, stale=stale)
+            yield response
             if not response.next_page_before:
                 return
             page.page_before = response.next_page_before

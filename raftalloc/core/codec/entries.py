@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
+from typing import Any
 
 from raftalloc.core import work
 from raftalloc.core.codec.snapshot_reader import decode_state
@@ -59,6 +60,7 @@ __all__ = [
     "encode_events",
     "encode_state",
     "next_chain",
+    "unpack_events",
 ]
 
 CHAIN_START = bytes(32)
@@ -157,6 +159,12 @@ def count_events(data: bytes, event_type: type[Event]) -> int:
         return bytes.count(packed[0], EVENTS.type_ids[event_type])
     except DECODE_ERRORS as error:
         raise ValueError(f"corrupt event block: {error!r}") from error
+
+
+def unpack_events(data: bytes) -> tuple[list[str], bytes, dict[int, list[Any]]]:
+    """Return the string table, the type of each event, and each type's count and packed columns."""
+    _, strings, (type_ids, tables), *_ = unpack(data, 4, "event block")
+    return strings, type_ids, tables
 
 
 def encode_block(block: Block) -> bytes:

@@ -119,6 +119,7 @@ HELD_FOR: Final = "queue"
 _PLANNED: Final = "(planned)"
 _NO_PROVIDER: Final = "(no provider)"
 _COMPACTED: Final = "(compacted)"
+_COMPACTED_LIVE: Final = "(compacted, live)"
 
 Category = Literal[
     "ABORTED",
@@ -427,6 +428,14 @@ SPECS: Final = (
                 _COMPACTED,
                 "allocation or request {subject} not found; history before index {lowest_index} has been deleted",
                 "check the ID; to keep more history, raise `storage.retention_days` and `storage.retention_gb`",
+            ),
+            Variant(
+                _COMPACTED_LIVE,
+                (
+                    "allocation {subject} is live, but its grant at index {granted_index} cannot be "
+                    "explained: history before index {lowest_index} has been deleted"
+                ),
+                "`raftalloc allocation get` and `raftalloc events history` still show it",
             ),
         ),
     ),
@@ -1007,7 +1016,7 @@ def _variant_key(rejection: Rejection) -> str:
     if field == "duration_ms" and "request" in numbers:
         return _PLANNED
     if code == UNKNOWN_ALLOCATION and numbers:
-        return _COMPACTED
+        return _COMPACTED_LIVE if "granted_index" in numbers else _COMPACTED
     # A new request reports its member count; a resize does not.
     if code == NO_CAPACITY and "members" not in numbers:
         if field == "gpu_models":

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from raftalloc.core.model.commands import Constraint
     from raftalloc.core.model.quantities import Vector
-    from raftalloc.service.reads.history import HistoryRow
     from raftalloc.service.watch.subscriptions import LoggedEvent
 
 EVENT_TYPES: Final[tuple[str, ...]] = tuple(kind.__name__ for kind in get_args(events.Event))
@@ -125,20 +124,3 @@ def event_to_proto(
     )
     message.detail_json = detail_json(record.event)
     return message
-
-
-def history_row_to_proto(row: HistoryRow) -> events_pb2.HistoryResponse.Row:
-    work.spend(25)
-    grant = row.granted
-    return events_pb2.HistoryResponse.Row(
-        allocation_id=grant.allocation_id,
-        agent_id=grant.agent_id,
-        workflow_id=grant.workflow_id,
-        node_id=grant.node_id,
-        resources=dict(row.demand),
-        granted_ms=row.granted_ms,
-        ended_ms=row.ended_ms,
-        end_reason=row.reason,
-        index=row.index,
-        waited_ms=grant.waited_ms,
-    )

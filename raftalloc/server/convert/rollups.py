@@ -16,6 +16,7 @@ from raftalloc.core.state.quotas import QUOTA_DEPTH_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
+from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -55,12 +56,20 @@ def parse_query(request: rollups_pb2.RollupsRequest) -> Query:
     )
 
 
-def check_period(from_ms: int, until_ms: int, until_field: str = "until_ms") -> None:
+def check_period(from_ms: int, until_ms: int) -> None:
     """Validate a period whose end is 0 for now. Raises InvalidRequest."""
     validation.time_ms("from_ms", from_ms)
-    if 0 < validation.time_ms(until_field, until_ms) < from_ms:
+    if 0 < validation.time_ms("until_ms", until_ms) < from_ms:
         problem = f"{until_ms} is before from_ms {from_ms}"
-        raise InvalidRequest(until_field, problem, "use an end time after the start time")
+        raise InvalidRequest("until_ms", problem, "use an end time after the start time")
+
+
+def describe_gap(from_ms: int, complete_from_ms: int) -> list[str]:
+    """Return a warning if the start of a period is incomplete."""
+    start = to_datetime(-(-complete_from_ms // 1000) * 1000)
+    if start is None or complete_from_ms <= from_ms:
+        return []
+    return [f"complete only from {start:%Y-%m-%dT%H:%M:%SZ}: earlier data is no longer kept"]
 
 
 def result_to_proto(result: Result) -> rollups_pb2.RollupsResponse:
@@ -71,7 +80,7 @@ def result_to_proto(result: Result) -> rollups_pb2.RollupsResponse:
         first_ms=result.first_ms,
         final_until_ms=result.final_until_ms,
         index=result.index,
-        warnings=result.warnings,
+        warnings=[*describe_gap(result.from_ms, result.complete_from_ms), *result.warnings],
     )
     for row in result.rows:
         response.rows.add(start_ms=row.start_ms, group=row.group, values=map(str, row.values))

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from contextlib import aclosing
+from dataclasses import astuple
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import events_pb2
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
-from raftalloc.server.convert.events import EVENT_TYPES, event_to_proto, history_row_to_proto
+from raftalloc.server.convert.events import EVENT_TYPES, event_to_proto
+from raftalloc.server.convert.reports import parse_history
 from raftalloc.service.reads.tenant_events import OwnerCache, TenantEvents
 from raftalloc.service.watch.subscriptions import (
     FILTERS_MAX,
@@ -22,17 +24,17 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence
 
     from raftalloc.server.rpc import Call
-    from raftalloc.service.reads.history import HistoryQueries
+    from raftalloc.server.servicers.rollups import RollupReads
     from raftalloc.service.watch.streams import WatchBatch, WatchHub
 
 
 class EventsServicer:
     """See protos/raftalloc/api/v1/events.proto."""
 
-    def __init__(self, *, watches: WatchHub, queries: HistoryQueries, owners: OwnerCache) -> None:
+    def __init__(self, *, watches: WatchHub, rollups: RollupReads, owners: OwnerCache) -> None:
         self._owners = owners
         self._watches = watches
-        self._queries = queries
+        self._rollups = rollups
 
     async def Watch(
         self, request: events_pb2.WatchRequest, call: Call
@@ -107,22 +109,9 @@ class EventsServicer:
     async def History(
         self, request: events_pb2.HistoryRequest, call: Call
     ) -> events_pb2.HistoryResponse:
-        """List the allocations of an agent or workflow, newest first."""
-        requests.reject_unknown_fields(request)
-        limit = validation.page_size(request.page_size)
-        if not (request.agent_id or request.workflow_id):
-            raise InvalidRequest("agent_id", "is required", "set agent_id or workflow_id")
-        page = await self._queries.history(
-            agent_id=validation.optional_name("agent_id", request.agent_id),
-            workflow_id=validation.optional_name("workflow_id", request.workflow_id),
-            from_ms=validation.time_ms("from_ms", request.from_ms),
-            to_ms=validation.time_ms("to_ms", request.to_ms),
-            limit=limit,
-            before=validation.optional_id("page_before", request.page_before),
-        )
-        return events_pb2.HistoryResponse(
-            rows=[history_row_to_proto(row) for row in page.rows], next_page_before=page.next_before
-        )
+        """List the allocations that overlap a period, newest first."""
+        data = await self._rollups.run(call, "history", *astuple(parse_history(request)))
+        return events_pb2.HistoryResponse.FromString(data)
 
 
 def _parse_filter_change(

@@ -9,7 +9,6 @@ import msgpack
 from google.protobuf.message import Message
 
 from raftalloc.api.v1.allocator_pb2 import ExplainResponse
-from raftalloc.api.v1.ledger_pb2 import ReportRequest, ReportResponse
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.worker_errors import deserialize_error
@@ -76,22 +75,6 @@ class HistoricalReads:
         """Estimate a pending request's start as of `index`. Raises Compacted or Unavailable."""
         packed = await self._call_worker(LogPosition(index), "forecast", [request_id])
         return Forecast.unpack(msgpack.unpackb(packed))
-
-    async def report(self, request: ReportRequest) -> ReportResponse:
-        """Compute a usage report. Raises Compacted, InvalidRequest or Unavailable."""
-        now_ms = self._clock.now_ms()
-        begin, until = (
-            LogPosition(time_ms=request.from_ms or 1),
-            LogPosition(time_ms=request.until_ms),
-        )
-        until_ms = request.until_ms or max(now_ms, request.from_ms)
-        try:
-            response = await self._states.report(
-                begin, until, until_ms, request.SerializeToString()
-            )
-        except ReaderError as error:
-            raise deserialize_error(error.name, error.detail) from error
-        return ReportResponse.FromString(response)
 
     async def read(
         self,

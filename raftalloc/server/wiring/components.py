@@ -47,11 +47,14 @@ from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
 from raftalloc.service.reads.estimates import LiveEstimator
 from raftalloc.service.reads.history import HistoryQueries
 from raftalloc.service.reads.past_states import PastStates
+from raftalloc.service.rollups.follower import RollupFollower
+from raftalloc.service.rollups.worker import RollupWorker
 from raftalloc.service.watch.streams import WatchHub
 from raftalloc.storage.directory import mark_stopped, open_directory, read_stopped_index
 from raftalloc.storage.key_pipe import KeyedSpawner
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
+from raftalloc.storage.rollups import rekey_rollups
 from raftalloc.system import SystemClock, SystemDisk, SystemNet, SystemRng, SystemSpawn
 from raftalloc.telemetry.logs import get_logger
 
@@ -120,6 +123,7 @@ class Components:
     leadership: Leadership
     clock: ClusterClock
     past_states: PastStates
+    rollups: RollupFollower
     estimates: LiveEstimator
     digests: DivergenceDetector
     gossip: Gossip
@@ -153,6 +157,7 @@ class ComponentBuilder:
         )
         self.exit_stack.callback(directory.close)
         await rekey(directory, self.ports, self.config.raft.segment_bytes)
+        rekey_rollups(directory.path, directory.keyring)
         self.metrics.record_encryption_key(directory.keyring.active_id)
         # Check the Raft log first, because opening the event store modifies its files.
         check_log(
@@ -181,6 +186,7 @@ class ComponentBuilder:
         gossip.digests.voters = lambda: voter_ids(consensus.members) - {self.replica_id}
         event_repair = EventRepair(engine=engine, peers=consensus, clock=self.ports.clock)
         self.exit_stack.push_async_callback(event_repair.close)
+        rollups = self._build_rollups(directory, engine, retention, consensus)
         proposer = self._build_proposer(engine, consensus, cluster_clock)
         ticker = self._build_ticker(engine, consensus, proposer, cluster_clock, verifier)
         watches = self._build_watches(engine, consensus)
@@ -204,6 +210,7 @@ class ComponentBuilder:
             leadership=self._build_leadership(consensus, ticker),
             clock=cluster_clock,
             past_states=past_states,
+            rollups=rollups,
             estimates=self._build_estimates(engine, past_states),
             digests=gossip.digests,
             gossip=gossip,
@@ -415,6 +422,29 @@ class ComponentBuilder:
         )
         self.exit_stack.push_async_callback(past_states.close)
         return past_states
+
+    def _build_rollups(
+        self,
+        directory: DataDirectory,
+        engine: Engine,
+        retention: Retention,
+        consensus: InstrumentedReplica,
+    ) -> RollupFollower:
+        storage = self.config.storage
+        program = (
+            "raftalloc.server.worker.rollups",
+            str(Path(directory.path).absolute()),
+            *map(str, (storage.rollup_days, storage.retention_days, storage.rollup_gb << 30)),
+        )
+        rollups = RollupFollower(
+            engine=engine,
+            worker=RollupWorker(KeyedSpawner(self.ports.spawn, directory.keyring), program),
+            retention=retention,
+            peers=consensus,
+            clock=self.ports.clock,
+        )
+        self.exit_stack.push_async_callback(rollups.close)
+        return rollups
 
     def _build_estimates(self, engine: Engine, past_states: PastStates) -> LiveEstimator:
         estimates = LiveEstimator(

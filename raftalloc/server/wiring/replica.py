@@ -321,7 +321,7 @@ def _build_servicers(
     """Create a servicer for each API service, keyed by service name."""
     engine = components.engine
     writer = Writer(components.proposer, engine, embedded=not config.replicas)
-    rollups = RollupReads()
+    rollups = RollupReads(follower=components.rollups, engine=engine, clock=components.clock)
     owners = OwnerCache(engine=engine, store=components.store)
     return {
         "Allocator": AllocatorServicer(
@@ -336,9 +336,7 @@ def _build_servicers(
         "Access": AccessServicer(
             engine=engine, writer=writer, policy=AccessPolicy(config.roles), clock=components.clock
         ),
-        "Usage": UsageServicer(
-            engine=engine, clock=components.clock, historical=historical, rollups=rollups
-        ),
+        "Usage": UsageServicer(engine=engine, clock=components.clock, rollups=rollups),
         "Analytics": AnalyticsServicer(engine=engine, writer=writer),
         "Reservations": ReservationsServicer(engine=engine, writer=writer),
         "Pools": PoolsServicer(engine=engine, writer=writer, clock=components.clock),
@@ -353,9 +351,7 @@ def _build_servicers(
             engine=engine, writer=writer, historical=historical, defaults=quota_defaults(config)
         ),
         "Queue": QueueServicer(engine=engine, writer=writer, estimates=components.estimates),
-        "Events": EventsServicer(
-            watches=components.watches, queries=components.queries, owners=owners
-        ),
+        "Events": EventsServicer(watches=components.watches, rollups=rollups, owners=owners),
         "Admin": AdminServicer(
             config=config,
             engine=engine,

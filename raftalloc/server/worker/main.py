@@ -19,13 +19,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from raftalloc.api.v1.ledger_pb2 import ReportRequest
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.codec.entries import content_digest
 from raftalloc.server.convert.explain import explain_decision
 from raftalloc.server.convert.placement import DefaultPolicy, parse_default_policy
 from raftalloc.server.rpc import Call
-from raftalloc.server.servicers.usage import ReportBuilder
 from raftalloc.server.worker.read_only import ReadOnlyDispatcher
 from raftalloc.server.worker_errors import serialize_error
 from raftalloc.service.reads.forecast import forecast
@@ -49,7 +47,6 @@ class QueryWorker:
     def __init__(self, snapshots: SnapshotDirectory, *, default_policy: DefaultPolicy) -> None:
         self._replayer = StateCursor(snapshots)
         self._reads = ReadOnlyDispatcher(default_policy=default_policy)
-        self._report: ReportBuilder | None = None
 
     async def handle(self, method: str, arguments: Sequence[Any]) -> tuple[str, object]:
         """Run one request and return (status, result)."""
@@ -64,7 +61,6 @@ class QueryWorker:
     async def _dispatch(self, method: str, *arguments: Any) -> object:
         match method:
             case "rewind":
-                self._report = None  # Discard any abandoned report.
                 return self._replayer.rewind(*arguments)
             case "fold":
                 return self._fold(*arguments)
@@ -79,14 +75,6 @@ class QueryWorker:
                 return explain_decision(state, block, sequence, _build_call(*caller).view(state))
             case "forecast":
                 return msgpack.packb(forecast(self._replayer.state, *arguments).pack())
-            case "report":
-                request = ReportRequest.FromString(*arguments)
-                self._report = ReportBuilder(request, self._replayer.state)
-                return b""
-            case "close_report":
-                report, self._report = self._report, None
-                assert report is not None, "no report is in progress"
-                return report.close(*arguments).SerializeToString()
             case "digest":
                 return content_digest(self._replayer.state).encode()
             case _:
@@ -98,8 +86,6 @@ class QueryWorker:
             self._replayer.fold(blocks, until)
         except MissingBlocks as missing:
             return missing.index
-        if self._report is not None:
-            self._report.add(blocks, until)
         return 0
 
 

@@ -62,12 +62,10 @@ class LogPosition:
 
 @dataclass(frozen=True, slots=True)
 class _Query:
-    """A worker call. `until_index` is the end of a report's range, or -1 for other queries."""
+    """A worker call."""
 
     name: str
     arguments: tuple[object, ...]
-    until_index: int = -1
-    until_ms: int = 0
 
 
 class ReaderError(Exception):
@@ -122,14 +120,6 @@ class PastStates:
         """
         index = await self._resolve_index(at)
         return await self._dispatch(index, _Query(method, arguments))
-
-    async def report(
-        self, begin: LogPosition, until: LogPosition, until_ms: int, request: bytes
-    ) -> bytes:
-        """Compute a report between two log positions. Raises the same errors as `query`."""
-        last = await self._resolve_index(until)
-        first = min(last, await self._resolve_index(begin))
-        return await self._dispatch(first, _Query("report", (request,), last, until_ms))
 
     async def _dispatch(self, index: int, query: _Query) -> bytes:
         worker = await self._acquire(index)
@@ -243,9 +233,6 @@ class PastStates:
             if worker.index != index:
                 await self._rewind(worker, index)
             result: bytes = await worker.call(query.name, *query.arguments)
-            if query.until_index >= 0:
-                await self._advance(worker, index, query.until_index)
-                result = await worker.call("close_report", query.until_ms)
             return result
         except ReaderError as error:
             if error.name not in _CALLER_ERRORS:

@@ -1,0 +1,50 @@
+"""Count the self-contained events: rejections, API calls and holders' use reports."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from raftalloc.analytics.rollups import measures
+from raftalloc.analytics.rollups.facts import Facts
+from raftalloc.analytics.rollups.labels import Labels, supply_labels
+from raftalloc.analytics.rollups.measures import BLOCKER, BUCKET, KIND, POOL, PROVIDER, bucket_bound
+from raftalloc.core.model.blockers import refused_blocker
+from raftalloc.core.model.costs import UseReported
+from raftalloc.core.model.events import Refused
+from raftalloc.core.model.throttle_events import CallThrottled, HoldExpired, RateDrawn
+
+ActivityEvent = Refused | RateDrawn | HoldExpired | CallThrottled | UseReported
+
+
+def count_activity(at_ms: int, event: ActivityEvent, labels: Labels, facts: Facts) -> None:
+    match event:
+        case Refused():
+            if blocker := refused_blocker(event):
+                owner = labels.owner(event.agent_type, event.agent_id, event.workflow_id)
+                facts.add(at_ms, measures.REJECTIONS, {**owner, BLOCKER: blocker}, 1)
+        case RateDrawn() | HoldExpired():
+            agent = event.agent if isinstance(event, RateDrawn) else ""
+            for dimension, amount in event.charged:
+                owner = labels.owner(event.agent_type, agent, event.workflow)
+                used = {**owner, PROVIDER: event.name, KIND: dimension}
+                facts.add(at_ms, measures.API_USAGE, used, amount)
+        case CallThrottled():
+            caller = {**labels.owner(event.agent_type, "", ""), BLOCKER: event.blocker, POOL: ""}
+            facts.add(at_ms, measures.BLOCKED if event.wait_ms else measures.REJECTIONS, caller, 1)
+            facts.add(at_ms, measures.THROTTLED_MS, caller, event.wait_ms)
+        case UseReported():
+            _count_use(at_ms, event, labels, facts)
+        case _:
+            assert_never(event)
+
+
+def _count_use(at_ms: int, event: UseReported, labels: Labels, facts: Facts) -> None:
+    owner = labels.owner(event.agent_type, event.agent_id, event.workflow_id)
+    site = labels.site(event.node_id)
+    for (kind, requested), (_, used), (_, peak) in zip(
+        event.requested, event.used, event.peak, strict=True
+    ):
+        part = {**owner, **supply_labels(site, kind), BUCKET: str(bucket_bound(peak))}
+        facts.add(at_ms, measures.REPORTED_MS, part, event.window_ms)
+        facts.add(at_ms, measures.REPORTED_REQUESTED, part, requested * event.window_ms)
+        facts.add(at_ms, measures.REPORTED_USED, part, used * event.window_ms)

@@ -1,0 +1,334 @@
+"""Fold grants, resizes and ends, a batch of columns at a time.
+
+Events of one allocation always come in that order, so a batch is applied type by type.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import chain
+from operator import itemgetter
+from typing import Final
+
+import numpy as np
+
+from raftalloc.analytics.ledger import DRAWN, MIGRATION, REQUESTED
+from raftalloc.analytics.rollups import measures
+from raftalloc.analytics.rollups.batch import BatchDecoder
+from raftalloc.analytics.rollups.facts import Facts
+from raftalloc.analytics.rollups.frames import (
+    AT,
+    Array,
+    Columns,
+    Frame,
+    Names,
+    Value,
+    concatenate,
+    factorize,
+    multiply,
+    take,
+)
+from raftalloc.analytics.rollups.labels import Labels, Site
+from raftalloc.analytics.rollups.measures import (
+    AGENT,
+    BUCKET,
+    CAUSE,
+    KIND,
+    NODE,
+    NODE_CLASS,
+    PATH,
+    POOL,
+    PRIORITY,
+    SHAPE,
+    WORKFLOW,
+    bucket_bound,
+)
+from raftalloc.analytics.rollups.reservations import Draw, Reservations
+from raftalloc.core.model.events import PREEMPTED, Resized
+
+NUMBERS: Final = ("allocation_id", "index", "granted_ms", "waited_ms", "ends_ms", "reservation_id")
+GRANT_NAMES: Final = ("agent_id", "workflow_id", "agent_type", "node_id")
+"""With `NUMBERS`, `demand`, `suppliers` and `replaces`, the columns that `insert` needs."""
+_CODES: Final = (
+    *GRANT_NAMES, "demand", "sites", "payer", AGENT, WORKFLOW, PATH, CAUSE, POOL, SHAPE,
+)  # fmt: skip
+_IS_CHARGED: Final = "is_charged"
+_POSTED: Final = ("reservation_id", "demand", "sites", AGENT, WORKFLOW, PATH, CAUSE, SHAPE)
+_HISTORY_NUMBERS: Final = ("allocation_id", "index", "granted_ms", "waited_ms")
+_HISTORY: Final = (*_HISTORY_NUMBERS, *GRANT_NAMES, "demand", PATH, POOL)
+HISTORY_NUMERIC: Final = (*_HISTORY_NUMBERS, "ended_ms")
+
+
+class Allocations:
+    """The live allocations, sorted by ID, with the labels under which each is charged.
+
+    `agent` and `workflow` are the admitted forms of `agent_id` and `workflow_id`. `payer` is the
+    agent type, or for a draw the owner of its reservation.
+    """
+
+    def __init__(self, names: Names, labels: Labels, reservations: Reservations) -> None:
+        self._names = names
+        self._labels = labels
+        self._reservations = reservations
+        self._live: Columns = {name: np.zeros(0, np.int64) for name in NUMBERS}
+        self._live |= {name: np.zeros(0, np.int32) for name in _CODES}
+        self._live[_IS_CHARGED] = np.zeros(0, np.bool_)
+        self._postings: list[Columns] = []
+
+    def __len__(self) -> int:
+        return len(self._live["allocation_id"])
+
+    def grant(self, events: BatchDecoder, facts: Facts) -> None:
+        grants = {
+            name: events.numbers(name)
+            for name in ("allocation_id", "waited_ms", "ends_ms", "reservation_id", "replaces")
+        }
+        grants |= {name: events.strings(name) for name in GRANT_NAMES}
+        grants |= {"index": events.indices, "granted_ms": events.times}
+        grants |= {
+            "demand": events.vectors("demand"),
+            "suppliers": events.string_lists("suppliers"),
+        }
+        self.insert(grants, events.times)
+        grants[AT] = events.times
+        grants[PRIORITY] = self._label_numbers(events.numbers("priority"), str)
+        if grants["replaces"].any():
+            grants = take(grants, grants["replaces"] == 0)
+        waits = grants["waited_ms"]
+        grants[BUCKET] = self._label_numbers(waits, lambda wait_ms: str(bucket_bound(wait_ms)))
+        facts.add_columns(measures.GRANTS, grants, np.ones(len(waits), np.int64))
+        facts.add_columns(measures.WAITED_MS, take(grants, waits > 0), waits[waits > 0])
+        rows, kinds, amounts = self._split_demands(grants["demand"])
+        parts = {name: grants[name][rows] for name in (AT, POOL, PATH)}
+        facts.add_columns(measures.GRANTED, {**parts, KIND: kinds}, amounts)
+
+    def insert(self, grants: Columns, at_ms: Array | int) -> None:
+        """Label new allocations, in place, and charge them from `at_ms` on."""
+        names, admissions = self._names, self._labels.admissions
+        drawn_from = grants["reservation_id"]
+        grants["payer"] = grants["agent_type"]
+        if drawn_from.any():
+            owners = self._label_numbers(drawn_from, self._reservation_owner)
+            grants["payer"] = np.where(owners == names[""], grants["agent_type"], owners)
+        causes = np.where(drawn_from > 0, names[DRAWN], names[REQUESTED])
+        grants[CAUSE] = np.where(grants["replaces"] > 0, names[MIGRATION], causes)
+        grants[AGENT] = admissions[AGENT].admit_codes(names, grants["agent_id"])
+        grants[WORKFLOW] = admissions[WORKFLOW].admit_codes(names, grants["workflow_id"])
+        grants["sites"] = names.convert(grants["suppliers"], self._labels.locate)
+        grants[_IS_CHARGED] = np.ones(len(drawn_from), np.bool_)
+        self._label(grants)
+        self._post(grants, at_ms, +1)
+        ids = np.concatenate([self._live["allocation_id"], grants["allocation_id"]])
+        order = np.argsort(ids, kind="stable") if (ids[1:] < ids[:-1]).any() else slice(None)
+        for name, column in self._live.items():  # One column at a time, to limit the peak memory.
+            self._live[name] = np.concatenate([column, grants[name].astype(column.dtype)])[order]
+
+    def renew(self, events: BatchDecoder) -> None:
+        """Track end times, and charge again for an allocation that outlived an outage after all."""
+        is_known, rows = self._find(events.numbers("allocation_id"))
+        ends, times = events.numbers("ends_ms")[is_known], events.times[is_known]
+        _, last = np.unique(rows[::-1], return_index=True)
+        self._live["ends_ms"][rows[::-1][last]] = ends[::-1][last]
+        resumed = np.flatnonzero(~self._live[_IS_CHARGED][rows] & ((ends == 0) | (ends > times)))
+        if len(resumed):
+            rows, first = np.unique(rows[resumed], return_index=True)
+            self._live[_IS_CHARGED][rows] = True
+            self._post(take(self._live, rows), times[resumed[first]], +1)
+
+    def resize(self, resizes: Sequence[tuple[int, Resized]]) -> None:
+        """Apply resizes in rounds, each with at most one per allocation."""
+        rounds: dict[int, list[tuple[int, Resized]]] = {}
+        seen: Counter[int] = Counter()
+        for resize in resizes:
+            seen[resize[1].allocation_id] += 1
+            rounds.setdefault(seen[resize[1].allocation_id], []).append(resize)
+        for pairs in rounds.values():
+            times, events = zip(*pairs, strict=True)
+            is_known, rows = self._find(np.array([event.allocation_id for event in events]))
+            changes = {
+                "demand": self._names.encode(event.demand for event in events),
+                "sites": self._names.encode(self._labels.locate(each.suppliers) for each in events),
+            }
+            self._change(rows, take(changes, is_known), np.array(times)[is_known])
+
+    def end(self, events: BatchDecoder, facts: Facts) -> tuple[Columns, Array]:
+        """Remove allocations. Return their history rows, and the times of the ends that had none."""
+        is_known, rows = self._find(events.numbers("allocation_id"))
+        ended = take(self._live, rows)
+        ended[AT], reasons = events.times[is_known], events.strings("reason")[is_known]
+        self._post(ended, ended[AT], -1)
+        self._remove(rows)
+        preempted = take(ended, reasons == self._names[PREEMPTED])
+        if len(preempted[AT]):
+            facts.add_columns(measures.PREEMPTIONS, preempted, np.ones_like(preempted[AT]))
+            parts, amounts = self._split(preempted)
+            lost = multiply(amounts, parts[AT] - parts["granted_ms"])
+            facts.add_columns(measures.LOST_WORK, parts, lost)
+        history = {name: ended[name] for name in _HISTORY}
+        return {**history, "ended_ms": ended[AT], "reason": reasons}, events.times[~is_known]
+
+    def overdue(self, now_ms: int) -> tuple[Array, Array]:
+        """Return the charged rows that should have ended before `now_ms` and their ends, earliest first."""
+        ends = self._live["ends_ms"]
+        rows = np.flatnonzero((ends > 0) & (ends < now_ms) & self._live[_IS_CHARGED])
+        rows = rows[np.argsort(ends[rows], kind="stable")]
+        return rows, ends[rows]
+
+    def stop(self, rows: Array, at_ms: Array | int) -> None:
+        """Stop charging for some rows. They stay live until their end is recorded."""
+        self._post(take(self._live, rows), at_ms, -1)
+        self._live[_IS_CHARGED][rows] = False
+
+    def waits(self) -> dict[int, int]:
+        """Return the time that each allocation waited, if it did. A snapshot does not record this."""
+        waited = take(self._live, self._live["waited_ms"] > 0)
+        return dict(
+            zip(waited["allocation_id"].tolist(), waited["waited_ms"].tolist(), strict=True)
+        )
+
+    def clear(self) -> None:
+        """Forget all allocations, which must have been stopped."""
+        self._remove(np.arange(len(self)))
+
+    def stale_rows(self) -> Array:
+        """Return the rows whose labels no longer match the fleet and the quota tree."""
+        live = self._live
+        paths = self._names.convert(live["payer"], self._labels.payers.path)
+        sites = self._names.convert(live["sites"], self._relocate)
+        return np.flatnonzero((paths != live[PATH]) | (sites != live["sites"]))
+
+    def relabel(self, rows: Array, at_ms: int) -> None:
+        sites = self._names.convert(self._live["sites"][rows], self._relocate)
+        self._change(rows, {"sites": sites}, at_ms)
+
+    def settle(self, facts: Facts) -> None:
+        """Turn the changes since the last call into facts, and into draws from reservations."""
+        if not self._postings:
+            return
+        postings = concatenate(self._postings)
+        self._postings = []
+        facts.add_columns(measures.ALLOCATIONS, postings, postings["sign"])
+        self._pass_draws(postings)
+        parts, amounts = self._split(postings)
+        facts.add_columns(measures.ALLOCATED, parts, amounts * parts["sign"])
+
+    def history(self) -> Frame:
+        """Return the live allocations in the form of the rows that `end` returns."""
+        columns = {name: self._live[name] for name in _HISTORY}
+        for name, value in (("ended_ms", 0), ("reason", self._names[""])):
+            columns[name] = np.broadcast_to(value, len(self))
+        return self._names.frame(columns, HISTORY_NUMERIC)
+
+    def save(self) -> Frame:
+        return self._names.frame(self._live, (*NUMBERS, _IS_CHARGED))
+
+    def load(self, saved: Frame, names: Names) -> None:
+        """Replace the allocations, and use the codes of `names` from now on."""
+        self._names = names
+        for name, column in self._live.items():
+            values = {name: saved.values[name]} if name in saved.values else {}
+            adopted = names.adopt(Frame({name: saved.columns[name]}, values))[name]
+            self._live[name] = adopted.astype(column.dtype)
+
+    def _find(self, allocation_ids: Array) -> tuple[Array, Array]:
+        """Return a mask of the IDs that are live, and their rows."""
+        live = self._live["allocation_id"]
+        rows = np.searchsorted(live, allocation_ids)
+        is_known = rows < len(live)
+        is_known[is_known] = live[rows[is_known]] == allocation_ids[is_known]
+        return is_known, rows[is_known]
+
+    def _remove(self, rows: Array) -> None:
+        is_kept = np.ones(len(self), np.bool_)
+        is_kept[rows] = False
+        kept = np.flatnonzero(is_kept)
+        for name, column in self._live.items():
+            self._live[name] = column[kept]
+
+    def _change(self, rows: Array, changes: Columns, at_ms: Array | int) -> None:
+        old = take(self._live, rows)
+        new = old | changes
+        self._label(new)
+        self._post(old, at_ms, -1)
+        self._post(new, at_ms, +1)
+        for name in (*changes, PATH, POOL, SHAPE):
+            self._live[name][rows] = new[name]
+
+    def _label(self, rows: Columns) -> None:
+        """Set the columns that follow from the payer, the demand and the sites."""
+        names, decoded = self._names, self._names.decoded
+        rows[PATH] = names.convert(rows["payer"], self._labels.payers.path)
+        samples, groups = factorize((rows["node_id"],), len(rows[PATH]))
+        nodes = map(decoded.__getitem__, rows["node_id"][samples].tolist())
+        rows[POOL] = names.encode([self._labels.site(node)[2] for node in nodes])[groups]
+        classes = names.convert(rows["sites"], lambda sites: tuple(map(itemgetter(1), sites)))
+        samples, groups = factorize((rows["demand"], classes), len(classes))
+        shapes = [
+            tuple([(kind, name, amount) for (kind, amount), name in zip(*pair, strict=True)])
+            for pair in zip(
+                map(decoded.__getitem__, rows["demand"][samples].tolist()),
+                map(decoded.__getitem__, classes[samples].tolist()),
+                strict=True,
+            )
+        ]
+        rows[SHAPE] = self._labels.admissions[SHAPE].admit_codes(
+            names, names.encode(shapes)[groups]
+        )
+
+    def _post(self, rows: Columns, at_ms: Array | int, sign: int) -> None:
+        is_charged = rows[_IS_CHARGED]
+        posting = {name: rows[name] for name in _POSTED}
+        posting[AT] = np.broadcast_to(at_ms, len(is_charged))
+        posting["sign"] = np.full(len(is_charged), sign)
+        self._postings.append(posting if is_charged.all() else take(posting, is_charged))
+
+    def _pass_draws(self, postings: Columns) -> None:
+        drawn = take(postings, postings["reservation_id"] > 0)
+        keys = [drawn[name] for name in (AT, "reservation_id", "demand", "sign")]
+        samples, groups = factorize(keys, len(keys[0]))
+        columns = [key[samples].tolist() for key in keys]
+        for at_ms, reservation_id, demand, sign, count in zip(
+            *columns, np.bincount(groups).tolist(), strict=True
+        ):
+            draw = Draw(reservation_id, self._names.decoded[demand], sign * count)
+            self._reservations.add(at_ms, draw)
+
+    def _split(self, rows: Columns) -> tuple[Columns, Array]:
+        """Return a row for each kind of each allocation, with its supply labels, and the amounts."""
+        origins, kinds, amounts = self._split_demands(rows["demand"])
+        wanted = (AT, "granted_ms", "sign", AGENT, WORKFLOW, PATH, CAUSE)
+        parts = {name: rows[name][origins] for name in wanted if name in rows}
+        _, positions, sites = _flatten(self._names, rows["sites"])
+        for field, name in enumerate((NODE, NODE_CLASS, POOL)):
+            parts[name] = self._names.encode(map(itemgetter(field), sites))[positions]
+        return {**parts, KIND: kinds}, amounts
+
+    def _split_demands(self, demands: Array) -> tuple[Array, Array, Array]:
+        """Return the row, kind and amount of each part of each demand."""
+        origins, positions, parts = _flatten(self._names, demands)
+        kinds = self._names.encode(map(itemgetter(0), parts))
+        amounts = np.fromiter(map(itemgetter(1), parts), np.int64, len(parts))
+        return origins, kinds[positions], amounts[positions]
+
+    def _label_numbers(self, numbers: Array, label: Callable[[int], Value]) -> Array:
+        samples, groups = factorize((numbers,), len(numbers))
+        codes: Array = self._names.encode(map(label, numbers[samples].tolist()))[groups]
+        return codes
+
+    def _reservation_owner(self, reservation_id: int) -> str:
+        booking = self._reservations.bookings.get(reservation_id)
+        return booking.agent_type if booking else ""
+
+    def _relocate(self, sites: Sequence[Site]) -> tuple[Site, ...]:
+        return self._labels.locate(map(itemgetter(0), sites))
+
+
+def _flatten(names: Names, codes: Array) -> tuple[Array, Array, list[Value]]:
+    """Flatten a column of tuples. Return each item's row, its index into a list, and that list."""
+    tuples, inverse = names.distinct(codes)
+    sizes = np.fromiter(map(len, tuples), np.int64, len(tuples))
+    lengths = sizes[inverse]
+    origins = np.repeat(np.arange(len(codes)), lengths)
+    shifts = (sizes.cumsum() - sizes)[inverse] - (lengths.cumsum() - lengths)
+    return origins, np.arange(len(origins)) + shifts[origins], list(chain.from_iterable(tuples))

@@ -1,0 +1,294 @@
+"""Fold event blocks into rollups.
+
+Rare events are applied one by one as they arrive. Grants, renewals and ends are set aside and applied as columns
+when the minute ends, the batch is full, a label changes or a query needs them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby
+from typing import Any, Final, get_args
+
+import numpy as np
+
+from raftalloc.analytics.rollups.activity import ActivityEvent, count_activity
+from raftalloc.analytics.rollups.allocations import Allocations
+from raftalloc.analytics.rollups.batch import EventBatch
+from raftalloc.analytics.rollups.chunks import ChunkStore
+from raftalloc.analytics.rollups.demand import Demand
+from raftalloc.analytics.rollups.facts import Facts
+from raftalloc.analytics.rollups.frames import Array, Frame, Names, pack, unpack
+from raftalloc.analytics.rollups.labels import Labels, registered_site
+from raftalloc.analytics.rollups.measures import HOUR_MS, MINUTE_MS
+from raftalloc.analytics.rollups.reservations import ReservationEvent, Reservations
+from raftalloc.analytics.rollups.supply import Supply, SupplyEvent
+from raftalloc.analytics.rollups.writer import Limits, Writer
+from raftalloc.core.codec import entries
+from raftalloc.core.encoding.results import EVENTS
+from raftalloc.core.model.events import (
+    Ended,
+    Event,
+    Granted,
+    LeaderTook,
+    NodeMeasured,
+    NodeRegistered,
+    Queued,
+    QuotaDeleted,
+    QuotaSet,
+    Renewed,
+    Resized,
+    Withdrawn,
+)
+
+BATCH_EVENTS_MAX: Final = 30_000
+_BATCH_BLOCKS_MAX: Final = 5_000
+_SPARE_NAMES: Final = 100_000
+"""Growth of the dictionary at which the values that are no longer used are removed."""
+_BATCHED: Final = (Granted, Renewed, Ended)
+_SINGLE: Final = (
+    *get_args(SupplyEvent | ReservationEvent | ActivityEvent),
+    *(Queued, Withdrawn, Resized, QuotaSet, QuotaDeleted, LeaderTook),
+)
+_SINGLE_TYPE_IDS: Final = dict.fromkeys(EVENTS.type_ids[each] for each in _SINGLE)
+
+
+class Fold:
+    """The rollups' position in the log, and everything needed to continue from there.
+
+    Attributes:
+        index: The last block added.
+        chain: The hash chain at `index`.
+        now_ms: The time of that block.
+        complete_from_ms: The time from which no event was missed.
+        guessing_until: The last index folded from an estimated opening state (see `seeding`).
+        events: The number of events added since this object was created.
+    """
+
+    def __init__(self, store: ChunkStore, limits: Limits, checkpoint: bytes = b"") -> None:
+        """Start before the first entry, or from the result of `save`."""
+        self.index = self.now_ms = self.complete_from_ms = self.guessing_until = self.events = 0
+        self.chain: bytes = entries.CHAIN_START
+        self.names = Names()
+        self.labels = Labels()
+        self.supply = Supply()
+        self.demand = Demand(self.labels)
+        self.reservations = Reservations(self.labels)
+        self.allocations = Allocations(self.names, self.labels, self.reservations)
+        self.writer = Writer(store, limits, self.names)
+        self.facts = Facts(self.names)
+        self._batches = [EventBatch(each) for each in _BATCHED]
+        self._resizes: list[tuple[int, Resized]] = []
+        self._batch_events = self._batch_blocks = 0
+        self._names_limit = _SPARE_NAMES
+        if checkpoint:
+            self._load(unpack(checkpoint))
+
+    def follows(self, block: entries.Block) -> bool:
+        """Return whether a block is the next one, with none missing before it."""
+        return block.chain == entries.next_chain(self.chain, block.index, block.entry, block.events)
+
+    def add(self, block: entries.Block) -> None:
+        """Add the next block."""
+        strings, type_ids, tables = entries.unpack_events(block.events)
+        events = _decode_single_events(strings, type_ids, tables)
+        if any(type(event) is LeaderTook for event in events):
+            self._stop_overdue(block.at_ms)
+        self.advance(block.at_ms)
+        if events:
+            self.apply(events)
+        for batch in self._batches:
+            if table := tables.get(batch.type_id):
+                batch.add(block.index, self.now_ms, table, strings)
+        self.index, self.chain = block.index, block.chain
+        self.events += len(type_ids)
+        self._batch_events += len(type_ids)
+        self._batch_blocks += 1
+        if self._batch_events >= BATCH_EVENTS_MAX or self._batch_blocks >= _BATCH_BLOCKS_MAX:
+            self.flush()
+
+    def advance(self, at_ms: int) -> None:
+        """Move the time forward. Facts are written before their minute is left."""
+        at_ms = max(at_ms, self.now_ms)
+        if at_ms // MINUTE_MS != self.now_ms // MINUTE_MS or self.writer.first_ms is None:
+            self.flush()
+            self.writer.advance(at_ms)
+            if at_ms // HOUR_MS != self.now_ms // HOUR_MS:
+                self.labels.begin_hour()
+                self.demand.forget_unused_forms()
+                self.labels.sites = {
+                    name: each.site for name, each in self.supply.suppliers.items()
+                }
+        self.now_ms = at_ms
+
+    def apply(self, events: Sequence[Event]) -> None:
+        """Apply the rare events of one entry."""
+        changes_labels = any(map(self._changes_labels, events))
+        if changes_labels:
+            self.flush()
+        for event in events:
+            self._apply_event(event)
+        if changes_labels:
+            self.reservations.relabel(self.now_ms, self.facts)
+            for rows in self.in_batches(self.allocations.stale_rows()):
+                self.allocations.relabel(rows, self.now_ms)
+
+    def in_batches(self, rows: Array) -> Iterator[Array]:
+        """Yield rows in parts of bounded size, and flush after each."""
+        for start in range(0, len(rows), BATCH_EVENTS_MAX):
+            yield rows[start : start + BATCH_EVENTS_MAX]
+            self.flush()
+
+    def flush(self) -> None:
+        """Apply the batched events and pass all facts to the writer, where queries see them."""
+        if self._batch_events:
+            self._apply_batches()
+        self._batch_events = self._batch_blocks = 0
+        facts = self.facts
+        self.allocations.settle(facts)
+        self.reservations.settle(facts)
+        if not facts.count:
+            return
+        self.supply.derive(facts)
+        self.writer.append(facts)
+        if len(self.names) > self._names_limit:
+            self.writer.close_slice()
+            self._rename(self.allocations.save())
+        self.facts = Facts(self.names)
+
+    def save(self) -> bytes:
+        """Write the open slice and return a checkpoint, which must be stored with the chunks."""
+        self.flush()
+        return pack(
+            {
+                "position": (self.index, self.chain, self.now_ms),
+                "complete_from_ms": self.complete_from_ms,
+                "allocations": self.allocations.save().pack(),
+                **{name: part.save() for name, part in self._parts().items()},
+            }
+        )
+
+    def _load(self, saved: dict[str, Any]) -> None:
+        self.index, self.chain, self.now_ms = saved["position"]
+        self.complete_from_ms = saved["complete_from_ms"]
+        self._rename(Frame.unpack(saved["allocations"]))
+        for name, part in self._parts().items():
+            part.load(saved[name])
+
+    def _parts(self) -> dict[str, Any]:
+        names = ("labels", "supply", "demand", "reservations", "writer")
+        return {name: getattr(self, name) for name in names}
+
+    def _rename(self, allocations: Frame) -> None:
+        """Start a new dictionary with only the values that these live allocations use."""
+        self.names = Names()
+        self.allocations.load(allocations, self.names)
+        self.facts, self.writer.facts = Facts(self.names), Facts(self.names)
+        self._names_limit = len(self.names) * 3 // 2 + _SPARE_NAMES
+
+    def _apply_batches(self) -> None:
+        grants, renewals, ends = self._batches
+        self._batches = [EventBatch(each) for each in _BATCHED]
+        if grants.count:
+            events = grants.decoder(self.names)
+            self.allocations.grant(events, self.facts)
+            ids = events.numbers("request_id"), events.numbers("allocation_id")
+            self.demand.start(events.times, *ids, self.facts)
+            if self.guessing_until:
+                queued_ms = events.times - events.numbers("waited_ms")
+                self._note_missed(events.times[queued_ms < self.complete_from_ms])
+        if renewals.count:
+            self.allocations.renew(renewals.decoder(self.names))
+        self.allocations.resize(self._resizes)
+        self._resizes = []
+        if ends.count:
+            ended, unknown_ms = self.allocations.end(ends.decoder(self.names), self.facts)
+            self.writer.ended.append(ended)
+            self._note_missed(unknown_ms)
+
+    def _note_missed(self, times: Array) -> None:
+        """Record events that show that something before them was not counted."""
+        self.complete_from_ms = int(times.max(initial=self.complete_from_ms))
+
+    def _changes_labels(self, event: Event) -> bool:
+        """Return whether an event can change the labels of live allocations or reservations."""
+        if type(event) is NodeRegistered:
+            site = registered_site(event)
+            return self.labels.sites.get(event.node_id, site) != site
+        if type(event) is QuotaSet:
+            payers = self.labels.payers
+            if event.name in payers.parents:
+                return payers.parents[event.name] != event.parent
+            is_placed = payers.path(event.name)[-2] == event.parent
+            return not is_placed or self.reservations.is_owner(event.parent)
+        return type(event) is QuotaDeleted
+
+    def _apply_event(self, event: Event) -> None:
+        at_ms, facts = self.now_ms, self.facts
+        if self.guessing_until and self._reveals_past(event):
+            self.complete_from_ms = at_ms
+        match event:
+            case _ if isinstance(event, ActivityEvent):
+                count_activity(at_ms, event, self.labels, facts)
+            case Queued():
+                self.demand.queue(at_ms, event, facts)
+            case Withdrawn():
+                self.demand.withdraw(at_ms, event, facts)
+            case Resized():
+                self._resizes.append((at_ms, event))
+            case QuotaSet():
+                self.labels.payers.set_parent(event.name, event.parent)
+            case QuotaDeleted():
+                self.labels.payers.remove(event.name)
+            case _ if isinstance(event, ReservationEvent):
+                self.reservations.add(at_ms, event)
+            case _ if isinstance(event, SupplyEvent):
+                if type(event) is NodeRegistered:
+                    self.labels.sites[event.node_id] = registered_site(event)
+                self.supply.apply(at_ms, event, facts)
+            case _:
+                pass
+
+    def _reveals_past(self, event: Event) -> bool:
+        """Return whether an event may show that the estimated opening state was wrong."""
+        if isinstance(event, Withdrawn):
+            return event.request_id not in self.demand.requests
+        if isinstance(event, QuotaSet):
+            return not event.implicit
+        is_harmless = isinstance(event, ActivityEvent | Queued | LeaderTook | NodeMeasured)
+        return not is_harmless
+
+    def _stop_overdue(self, now_ms: int) -> None:
+        """Charge nobody beyond an end that could not be recorded because there was no leader."""
+        self.flush()
+        rows, ends = self.allocations.overdue(now_ms)
+        ends = np.maximum(ends, self.now_ms)
+        windows = sorted(
+            (max(end_ms, self.now_ms), number)
+            for end_ms, number in self.reservations.overdue(now_ms)
+        )
+        by_time = {at_ms: list(group) for at_ms, group in groupby(windows, lambda each: each[0])}
+        # Steps end at minutes and at the ends of reservations, so that facts stay in order.
+        cuts = np.array([*by_time, now_ms], np.int64)
+        steps = np.minimum(
+            ends - ends % MINUTE_MS + MINUTE_MS - 1, cuts[np.searchsorted(cuts, ends)]
+        )
+        for step_ms in np.union1d(steps, cuts[:-1]).tolist():
+            self.advance(step_ms)
+            due = np.arange(*np.searchsorted(steps, (step_ms, step_ms + 1)))
+            for part in self.in_batches(due):
+                self.allocations.stop(rows[part], ends[part])
+            for _, reservation_id in by_time.get(step_ms, ()):
+                self.reservations.stop(step_ms, reservation_id, self.facts)
+
+
+def _decode_single_events(
+    strings: Sequence[str], type_ids: bytes, tables: dict[int, Any]
+) -> list[Event]:
+    """Decode, in order, the events that are applied one by one."""
+    decoded = {
+        type_id: iter(EVENTS.layouts[type_id].unpack(table[1:], strings, table[0]))
+        for type_id, table in tables.items()
+        if type_id in _SINGLE_TYPE_IDS
+    }
+    return [next(decoded[each]) for each in type_ids if each in decoded] if decoded else []

@@ -1,0 +1,123 @@
+"""List the allocations that overlap a period, newest grant first."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from raftalloc.analytics.rollups.chunks import ENDED, HISTORY_ROWS, Chunk, find_chunks
+from raftalloc.analytics.rollups.frames import Frame, unpack
+from raftalloc.analytics.rollups.reader import Reader
+from raftalloc.core.model.quantities import Vector
+
+_NEVER: Final = (1 << 63) - 1
+
+
+class HistoryRow(NamedTuple):
+    """A grant and its end. `ended_ms` is 0 while it is live, and `demand` is the latest size."""
+
+    index: int
+    allocation_id: int
+    agent_id: str
+    agent_type: str
+    workflow_id: str
+    node_id: str
+    demand: Vector
+    granted_ms: int
+    waited_ms: int
+    ended_ms: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryQuery:
+    """Empty IDs match all, a `to_ms` of 0 means now, and `before` is a page's `next_before`."""
+
+    agent_id: str = ""
+    workflow_id: str = ""
+    from_ms: int = 0
+    to_ms: int = 0
+    limit: int = 100
+    before: int = 0
+
+    @property
+    def owners(self) -> dict[str, str]:
+        ids = {"agent_id": self.agent_id, "workflow_id": self.workflow_id}
+        return {name: value for name, value in ids.items() if value}
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryPage:
+    """`next_before` is 0 on the last page. Rows that ended before `complete_from_ms` may be missing."""
+
+    rows: tuple[HistoryRow, ...]
+    next_before: int
+    to_ms: int
+    complete_from_ms: int
+
+
+def read_history(reader: Reader, query: HistoryQuery) -> HistoryPage:
+    """Return a page of rows. The grants of one log entry are never split, so it may exceed the limit."""
+    fold, to_ms = reader.fold, query.to_ms or max(reader.now_ms, query.from_ms)
+    page = _Page(reader, query, to_ms)
+    page.add(fold.allocations.history())
+    page.add(fold.writer.ended_frame())
+    for chunk in _chunks(reader, query, to_ms):
+        if page.has_more and chunk.high_index < page.lowest_index:
+            break
+        reader.check_deadline()
+        store = fold.writer.store
+        owners = query.owners.items()
+        if all(value in unpack(store.get(chunk._replace(name=name))) for name, value in owners):
+            page.add(Frame.unpack(store.get(chunk)))
+    return HistoryPage(
+        tuple(page.rows),
+        page.lowest_index if page.has_more else 0,
+        to_ms,
+        reader.complete_from_ms(query.from_ms, to_ms, ENDED),
+    )
+
+
+def _chunks(reader: Reader, query: HistoryQuery, to_ms: int) -> Iterator[Chunk]:
+    """Yield the chunks that may hold a row of the page, those with the newest grants first."""
+    chunks = find_chunks(reader.fold.writer.store, ENDED, HISTORY_ROWS, query.from_ms, _NEVER)
+    for chunk in sorted(chunks, key=lambda each: -each.high_index):
+        if chunk.first_ms <= to_ms and chunk.low_index < (query.before or _NEVER):
+            yield chunk
+
+
+class _Page:
+    """The newest matching rows seen so far."""
+
+    def __init__(self, reader: Reader, query: HistoryQuery, to_ms: int) -> None:
+        self._reader = reader
+        self._query = query
+        self._to_ms = to_ms
+        self.rows: list[HistoryRow] = []
+        self.lowest_index = 0
+        """Once the page is full, the index of its oldest row."""
+        self.has_more = False
+
+    def add(self, frame: Frame) -> None:
+        if not len(frame):
+            return
+        query, columns = self._query, frame.columns
+        granted, ended = columns["granted_ms"], columns["ended_ms"]
+        overlaps = (ended == 0) | (ended > query.from_ms) | (granted >= query.from_ms)
+        mask = overlaps & (granted <= self._to_ms) & (columns["index"] < (query.before or _NEVER))
+        mask &= self._reader.visibility.mask(frame)
+        for name, wanted in query.owners.items():
+            mask &= frame.where(name, wanted.__eq__)
+        indices = np.concatenate([columns["index"][mask], [row.index for row in self.rows]]).astype(
+            np.int64
+        )
+        if len(indices) >= query.limit:
+            self.lowest_index = int(np.partition(indices, -query.limit)[-query.limit])
+            self.has_more |= bool(indices.min() < self.lowest_index)
+        found = frame.take(mask & (columns["index"] >= self.lowest_index))
+        rows = [row for row in self.rows if row.index >= self.lowest_index]
+        rows += map(HistoryRow._make, zip(*map(found.decode, HistoryRow._fields), strict=True))
+        self.rows = sorted(rows, reverse=True)

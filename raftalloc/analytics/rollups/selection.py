@@ -1,0 +1,126 @@
+"""Filter and group stored rows as a query and its caller's tenancy demand."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import copy
+
+import numpy as np
+
+from raftalloc.analytics.rollups.frames import AMOUNT, AT, MOMENT, Array, Frame, Value
+from raftalloc.analytics.rollups.measures import (
+    AGENT_TYPE,
+    CAPACITY,
+    OTHERS,
+    PATH,
+    POOL,
+    TEAM,
+    WIDE_DIMENSIONS,
+)
+from raftalloc.analytics.rollups.query import Query, Tenancy
+
+Path = tuple[str, ...]
+
+
+class Visibility:
+    """Decides which rows and quota names a tenant sees. Without a tenancy, it sees all."""
+
+    def __init__(self, tenancy: Tenancy | None) -> None:
+        self.is_cluster_wide = tenancy is None
+        tenancy = tenancy or Tenancy()
+        self._roots = tenancy.roots
+        self._pools = tenancy.pools
+        self._is_member = dict.fromkeys(tenancy.outsiders, False)
+        self._is_member.update(dict.fromkeys(tenancy.members, True))
+
+    def mask(self, frame: Frame) -> Array:
+        """Return a mask of the visible rows."""
+        is_visible = np.full(len(frame), self.is_cluster_wide)
+        if not self.is_cluster_wide:
+            if PATH in frame.columns:
+                is_visible |= frame.where(PATH, self._owns)
+            if POOL in frame.columns:
+                is_visible |= frame.where(POOL, self._pools.__contains__)
+        return is_visible
+
+    def team(self, path: Path, level: int) -> str:
+        """Return the quota at a depth, or the first one below it that the tenant may see."""
+        names = path[min(level, len(path) - 1) :]
+        if not self.is_cluster_wide:
+            names = tuple(name for name in names if self._is_member.get(name)) or path[-1:]
+        return names[0] if names else ""
+
+    def _owns(self, path: Path) -> bool:
+        if path and path[-1] in self._is_member:
+            return self._is_member[path[-1]]
+        return any(name in self._roots for name in path)
+
+
+class Selection:
+    """The rows and dimensions of one query.
+
+    Attributes:
+        wide: The wide dimension in use, or "".
+        merged: The dimensions in which a value that the query needs may be hidden in `OTHERS`.
+    """
+
+    def __init__(self, query: Query, visibility: Visibility) -> None:
+        self._query = query
+        self._visibility = visibility
+        self._hidden: tuple[str, ...] = ()
+        self.group_by = query.group_by
+        used = (*query.group_by, *query.filters)
+        self.wide = next((name for name in WIDE_DIMENSIONS if name in used), "")
+        self.merged: dict[str, None] = {}
+
+    def of_supply(self) -> Selection:
+        """Return a selection to which rows have only the dimensions of capacity."""
+        supply = copy(self)
+        supply._hidden = (PATH,)
+        return supply
+
+    def apply(self, frame: Frame) -> Frame:
+        """Return the selected rows, with the numeric columns and those of `group_by`."""
+        query = self._query
+        if self._hidden:
+            kept = (AT, AMOUNT, MOMENT, *CAPACITY.dimensions, *CAPACITY.wide)
+            frame = Frame(
+                {name: frame.columns[name] for name in kept if name in frame.columns}, frame.values
+            )
+        if query.filters or query.under or not self._visibility.is_cluster_wide:
+            frame = frame.take(self._mask(frame))
+        columns = {
+            name: frame.columns[name] for name in (AT, AMOUNT, MOMENT) if name in frame.columns
+        }
+        values = {}
+        for name in self.group_by:
+            values[name], columns[name] = self._dimension(frame, name)
+        return Frame(columns, values)
+
+    def _mask(self, frame: Frame) -> Array:
+        query, mask = self._query, self._visibility.mask(frame)
+        if query.under:
+            has_path = PATH in frame.columns
+            mask &= has_path and frame.where(PATH, lambda path: query.under in path)
+        for name, wanted in query.filters.items():
+            values, inverse = self._dimension(frame, name)
+            if (
+                name == self.wide
+                and OTHERS in values
+                and mask[inverse == values.index(OTHERS)].any()
+            ):
+                self.merged[name] = None
+            mask &= np.fromiter(map(wanted.__contains__, values), np.bool_, len(values))[inverse]
+        return mask
+
+    def _dimension(self, frame: Frame, name: str) -> tuple[list[Value], Array]:
+        """Return a dimension's values, and each row's index into them."""
+        derived: dict[str, Callable[[Path], str]] = {
+            AGENT_TYPE: lambda path: path[-1] if path else "",
+            TEAM: lambda path: self._visibility.team(path, self._query.level),
+        }
+        stored = PATH if name in derived else name
+        if stored not in frame.columns:
+            return [""], np.zeros(len(frame), np.int64)
+        values, inverse = frame.used(stored)
+        return list(map(derived[name], values)) if name in derived else values, inverse

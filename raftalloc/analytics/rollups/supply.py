@@ -1,0 +1,150 @@
+"""Fold the capacity, state and measured load of nodes and providers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from raftalloc.analytics.rollups import measures
+from raftalloc.analytics.rollups.facts import NO_LEVELS, Facts, Level
+from raftalloc.analytics.rollups.frames import (
+    AMOUNT,
+    AT,
+    Columns,
+    Frame,
+    aggregate,
+    concatenate,
+    factorize,
+    take,
+)
+from raftalloc.analytics.rollups.labels import Site, registered_site, supply_labels
+from raftalloc.analytics.rollups.measures import KIND, NODE, NODE_CLASS, POOL, Measure
+from raftalloc.core.model.events import (
+    READY,
+    NodeMeasured,
+    NodeRegistered,
+    NodeRemoved,
+    NodeStateChanged,
+)
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.state.node_load import FULL_UTILIZATION
+
+SupplyEvent = NodeRegistered | NodeStateChanged | NodeRemoved | NodeMeasured
+_CELL: Final = (NODE, NODE_CLASS, POOL, KIND)
+_UNREADY: Final = Measure("unready", is_level=True, dimensions=_CELL, wide=())
+"""The capacity that is not ready. It only serves to derive `out_of_service`, and is not stored."""
+_FREE: Final = "free"
+_BALANCE_TERMS: Final = (
+    (measures.CAPACITY, 1, 0),
+    (measures.ALLOCATED, -1, 0),
+    (measures.RESERVED, -1, 0),
+    (_UNREADY, 0, 1),
+)
+"""Each measure's factor in the free and in the unready amount."""
+
+
+class _Supplier(NamedTuple):
+    site: Site
+    capacity: Vector
+    is_ready: bool = True
+    shares: Vector = ()
+
+
+class Supply:
+    """The nodes and providers, and the free amount of each of their kinds."""
+
+    def __init__(self) -> None:
+        self.suppliers: dict[str, _Supplier] = {}
+        self._balances = Frame({}, {})
+
+    def apply(self, at_ms: int, event: SupplyEvent, facts: Facts) -> None:
+        old = new = self.suppliers.get(event.node_id)
+        if isinstance(event, NodeRegistered):
+            new = _Supplier(registered_site(event), event.capacity, *(old[2:] if old else ()))
+        elif old is None or isinstance(event, NodeRemoved):
+            new = None
+        elif isinstance(event, NodeStateChanged):
+            new = old._replace(is_ready=event.state == READY)
+        else:
+            new = old._replace(shares=event.shares)
+        facts.replace(at_ms, _levels(old), _levels(new))
+        if new is None:
+            self.suppliers.pop(event.node_id, None)
+        else:
+            self.suppliers[event.node_id] = new
+
+    def derive(self, facts: Facts) -> None:
+        """Add the changes of `out_of_service` and `overdrawn` that follow from the other facts.
+
+        Both depend on the sign of a supplier's free amount, so its changes are replayed in order.
+        """
+        changes = _balance_changes(facts)
+        if not changes:
+            return
+        if len(self._balances):
+            opening = facts.names.adopt(self._balances)
+            before_ms = min(int(part[AT].min()) for part in changes) - 1
+            opening[AT] = np.full(len(self._balances), before_ms)
+            changes.append(opening)
+        else:
+            before_ms = -1
+        cells = aggregate(concatenate(changes), (_FREE, _UNREADY.name))
+        self._replay(cells, before_ms, facts)
+
+    def _replay(self, changes: Columns, opening_ms: int, facts: Facts) -> None:
+        """Accumulate changes that are sorted by cell and time, and keep the closing balances."""
+        count = len(changes[AT])
+        _, cells = factorize([changes[name] for name in _CELL], count)
+        is_first = np.diff(cells, prepend=-1) != 0
+        firsts = np.flatnonzero(is_first)
+        for name in (_FREE, _UNREADY.name):
+            # The running sum may wrap around, but the difference within a cell is exact.
+            steps = changes[name].astype(np.int64)
+            running = steps.cumsum()
+            changes[name] = running - (running - steps)[firsts][cells]
+        free, is_unready = changes[_FREE], changes[_UNREADY.name] > 0
+        for measure, level in (
+            (measures.OUT_OF_SERVICE, np.maximum(free, 0) * is_unready),
+            (measures.OVERDRAWN, np.maximum(-free, 0)),
+        ):
+            steps = np.where(is_first, level, np.diff(level, prepend=0))
+            rows = np.flatnonzero((steps != 0) & (changes[AT] != opening_ms))
+            facts.add_columns(measure, take(changes, rows), steps[rows])
+        del changes[AT]
+        closing = take(changes, np.roll(is_first, -1) & ((free != 0) | is_unready))
+        self._balances = facts.names.frame(closing, (_FREE, _UNREADY.name))
+
+    def save(self) -> dict[str, Any]:
+        return {"suppliers": self.suppliers, "balances": self._balances.pack()}
+
+    def load(self, saved: Mapping[str, Any]) -> None:
+        self.suppliers = {name: _Supplier(*each) for name, each in saved["suppliers"].items()}
+        self._balances = Frame.unpack(saved["balances"])
+
+
+def _levels(supplier: _Supplier | None) -> Sequence[Level]:
+    if supplier is None:
+        return NO_LEVELS
+    levels: list[Level] = []
+    shares = dict(supplier.shares)
+    for kind, capacity in supplier.capacity:
+        labels = supply_labels(supplier.site, kind)
+        levels.append((measures.CAPACITY, labels, capacity))
+        if not supplier.is_ready:
+            levels.append((_UNREADY, labels, capacity))
+        if kind in shares:
+            levels.append((measures.MEASURED, labels, capacity * shares[kind] // FULL_UTILIZATION))
+            levels.append((measures.MEASURED_CAPACITY, labels, capacity))
+    return levels
+
+
+def _balance_changes(facts: Facts) -> list[Columns]:
+    changes = []
+    for measure, free, unready in _BALANCE_TERMS:
+        if (columns := facts.columns(measure)) is not None:
+            keys = {name: columns[name] for name in (*_CELL, AT)}
+            amounts = columns[AMOUNT]
+            changes.append({**keys, _FREE: amounts * free, _UNREADY.name: amounts * unready})
+    return changes

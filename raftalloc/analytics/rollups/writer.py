@@ -1,0 +1,266 @@
+"""Sum facts into slices, hours and days, and delete the chunks that exceed the limits."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+
+from raftalloc.analytics.rollups.allocations import HISTORY_NUMERIC
+from raftalloc.analytics.rollups.chunks import (
+    DAY,
+    DETAIL,
+    ENDED,
+    HISTORY_OWNERS,
+    HISTORY_ROWS,
+    HOUR,
+    OPENING,
+    SLICE,
+    TABLES,
+    Chunk,
+    ChunkStore,
+    Table,
+    find_chunks,
+    measure_tables,
+)
+from raftalloc.analytics.rollups.facts import Admission, Facts
+from raftalloc.analytics.rollups.frames import (
+    AMOUNT,
+    AT,
+    MOMENT,
+    Columns,
+    Frame,
+    Names,
+    Sums,
+    aggregate,
+    concatenate,
+    factorize,
+    multiply,
+    pack,
+    take,
+)
+from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MEASURES, MINUTE_MS, Measure
+
+SLICE_FACTS_MAX: Final = 150_000
+"""A slice ends early at this size, which bounds the memory and the cost of an exact period."""
+MINUTES_KEPT_DAYS: Final = 7
+HOURS_KEPT_DAYS: Final = 92
+_GRANULES_MS: Final = {
+    DETAIL: MINUTE_MS,
+    ENDED: MINUTE_MS,
+    SLICE: HOUR_MS,
+    HOUR: DAY_MS,
+    DAY: DAY_MS,
+}
+"""The unit in which each tier is deleted, in the order in which tiers make room."""
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The ages and the size that the store keeps to. 0 means no limit.
+
+    Attributes:
+        days: The age of daily totals.
+        event_days: The retention of events. Single facts and history rows last at least as long.
+        size_bytes: The size of the store.
+    """
+
+    days: int = 0
+    event_days: int = 0
+    size_bytes: int = 0
+
+    def age_ms(self, tier: int) -> int:
+        minimum = {DAY: 0, HOUR: HOURS_KEPT_DAYS}.get(tier, MINUTES_KEPT_DAYS)
+        days = max(minimum, self.event_days) if minimum and self.event_days else 0
+        return min(filter(None, (days, self.days)), default=0) * DAY_MS
+
+
+class Writer:
+    """Writes the facts of one minute after another.
+
+    Attributes:
+        facts: The facts of the open slice.
+        ended: Its history rows.
+        first_ms: The time of the first entry, or None before it.
+        hour_ms: The start of the open hour. Earlier hours and days have their chunks.
+        kept_from_ms: By tier, the time before which chunks may have been deleted.
+    """
+
+    def __init__(self, store: ChunkStore, limits: Limits, names: Names) -> None:
+        self.store = store
+        self._limits = limits
+        self.facts = Facts(names)
+        self.ended: list[Columns] = []
+        self.first_ms: int | None = None
+        self.hour_ms = 0
+        self.kept_from_ms = dict.fromkeys(_GRANULES_MS, 0)
+        self._serial = 0
+
+    @property
+    def day_ms(self) -> int:
+        """The start of the open day."""
+        return self.hour_ms - self.hour_ms % DAY_MS
+
+    def append(self, facts: Facts) -> None:
+        for measure in facts.measures():
+            columns = facts.columns(measure)
+            if columns is not None and measure.name in MEASURES:
+                self.facts.add_columns(measure, columns, columns[AMOUNT])
+        if self.facts.count >= SLICE_FACTS_MAX:
+            self.close_slice()
+
+    def ended_frame(self) -> Frame:
+        """Return the history rows of the open slice."""
+        self.ended = [concatenate(self.ended)] if self.ended else []
+        return self.facts.names.frame(self.ended[0] if self.ended else {}, HISTORY_NUMERIC)
+
+    def close_slice(self) -> None:
+        facts, ended = self.facts, self.ended_frame()
+        if not (facts.count or len(ended)):
+            return
+        self._serial += 1
+        self.facts, self.ended = Facts(facts.names), []
+        for measure in facts.measures():
+            columns = facts.columns(measure)
+            assert columns is not None
+            self._write_slice(measure, columns, facts.names)
+        if len(ended):
+            self._write_history(ended)
+        self._enforce_size()
+
+    def advance(self, now_ms: int) -> None:
+        """Begin the minute of `now_ms`, closing the hour and the days before it."""
+        self.close_slice()
+        hour_ms = now_ms - now_ms % HOUR_MS
+        if self.first_ms is None:
+            self.first_ms, self.hour_ms = now_ms, hour_ms
+        if hour_ms == self.hour_ms:
+            return
+        for table in TABLES:
+            self._close_hour(table)
+        day_ms, self.hour_ms = self.day_ms, hour_ms
+        age_ms = self._limits.age_ms(DAY)
+        while day_ms < self.day_ms:
+            # The days of a long silence that are already too old need no chunks.
+            next_ms = max(day_ms + DAY_MS, self.day_ms - age_ms if age_ms else 0)
+            for table in TABLES:
+                self._close_day(table, day_ms, next_ms)
+            day_ms = next_ms
+        for tier, granule_ms in _GRANULES_MS.items():
+            if age_ms := self._limits.age_ms(tier):
+                self._drop(tier, (hour_ms - age_ms) // granule_ms * granule_ms)
+
+    def _write_slice(self, measure: Measure, facts: Columns, names: Names) -> None:
+        times = facts[AT]
+        span = int(times.min()), int(times.max()), self._serial
+        if span[0] < span[1]:
+            self.store.put(Chunk(DETAIL, measure.name, *span), names.frame(facts).pack())
+        summed = {AMOUNT: facts[AMOUNT]}
+        if measure.is_level:
+            summed[MOMENT] = multiply(facts[AMOUNT], times - span[0])
+        samples, groups = factorize([facts[name] for name in measure.dimensions], len(times))
+        labels = {name: facts[name][samples] for name in measure.dimensions}
+        for table in measure_tables(measure):
+            keys = (
+                {"group": groups, table.wide: facts[table.wide]}
+                if table.wide
+                else {"group": groups}
+            )
+            rows = aggregate(keys | summed, list(summed))
+            rows |= take(labels, rows.pop("group"))
+            self._put(Chunk(SLICE, table.name, *span), names.frame(rows))
+
+    def _write_history(self, ended: Frame) -> None:
+        columns = ended.columns
+        chunk = Chunk(
+            ENDED,
+            HISTORY_ROWS,
+            int(columns["granted_ms"].min()),
+            int(columns["ended_ms"].max()),
+            self._serial,
+            int(columns["index"].min()),
+            int(columns["index"].max()),
+        )
+        self._put(chunk, ended)
+        for name in HISTORY_OWNERS:
+            self.store.put(chunk._replace(name=name), pack(ended.used(name)[0]))
+
+    def _close_hour(self, table: Table) -> None:
+        start_ms, is_level = self.hour_ms, table.measure.is_level
+        sums = Sums((AMOUNT, MOMENT) if is_level else (AMOUNT,))
+        for chunk in find_chunks(self.store, SLICE, table.name, start_ms, start_ms + HOUR_MS):
+            frame = Frame.unpack(self.store.get(chunk))
+            if is_level:
+                delay = multiply(frame.columns[AMOUNT], chunk.first_ms - start_ms)
+                frame.columns[MOMENT] = frame.columns[MOMENT] + delay
+            sums.add(frame)
+        self._put(Chunk(HOUR, table.name, start_ms, start_ms + HOUR_MS - 1), sums.result())
+
+    def _close_day(self, table: Table, start_ms: int, next_ms: int) -> None:
+        """Write a day's totals, and the levels with which the day at `next_ms` opens."""
+        end_ms = start_ms + DAY_MS
+        totals, closing = Sums((AMOUNT,)), Sums((AMOUNT,))
+        for tier in (OPENING, HOUR):
+            for chunk in find_chunks(self.store, tier, table.name, start_ms, end_ms):
+                frame = Frame.unpack(self.store.get(chunk))
+                if table.measure.is_level:
+                    moments = frame.columns.pop(MOMENT, 0)
+                    closing.add(frame)
+                    rest = multiply(frame.columns[AMOUNT], end_ms - chunk.first_ms)
+                    frame.columns[AMOUNT] = rest - moments
+                totals.add(frame)
+        day = totals.result()
+        if table.wide and len(day):
+            totals = Sums((AMOUNT,))
+            totals.add(keep_largest(day, table.wide, Admission()))
+            day = totals.result()
+        self._put(Chunk(DAY, table.name, start_ms, end_ms - 1), day)
+        self._put(Chunk(OPENING, table.name, next_ms, next_ms), closing.result())
+
+    def _put(self, chunk: Chunk, frame: Frame) -> None:
+        if len(frame):
+            self.store.put(chunk, frame.pack())
+
+    def _enforce_size(self) -> None:
+        """Delete the oldest chunks of the finest tier until the store fits. Open periods stay."""
+        open_ms = {SLICE: self.hour_ms, HOUR: self.day_ms, DAY: self.day_ms}
+        for tier, granule_ms in _GRANULES_MS.items():
+            while 0 < self._limits.size_bytes < self.store.size():
+                oldest_ms = self.store.oldest_ms(tier)
+                if oldest_ms is None or oldest_ms >= open_ms.get(tier, oldest_ms + 1):
+                    break
+                self._drop(tier, oldest_ms - oldest_ms % granule_ms + granule_ms)
+
+    def _drop(self, tier: int, before_ms: int) -> None:
+        self.kept_from_ms[tier] = max(self.kept_from_ms[tier], before_ms)
+        self.store.drop(tier, before_ms)
+        if tier == HOUR:
+            self.store.drop(OPENING, before_ms)
+
+    def save(self) -> dict[str, Any]:
+        self.close_slice()
+        return {
+            "first_ms": self.first_ms,
+            "hour_ms": self.hour_ms,
+            "kept_from_ms": self.kept_from_ms,
+            "serial": self._serial,
+        }
+
+    def load(self, saved: Mapping[str, Any]) -> None:
+        self.first_ms, self.hour_ms = saved["first_ms"], saved["hour_ms"]
+        self.kept_from_ms, self._serial = saved["kept_from_ms"], saved["serial"]
+
+
+def keep_largest(totals: Frame, dimension: str, admission: Admission) -> Frame:
+    """Admit the values of a dimension, those with the largest amounts first, and rename the rest."""
+    values, inverse = totals.used(dimension)
+    if admission.has_room(len(values)):
+        order = np.arange(len(values))
+    else:
+        order = inverse[np.argsort(-totals.columns[AMOUNT], kind="stable")]
+    for position in dict.fromkeys(order.tolist()):
+        admission.admit(values[position])
+    admitted = list(map(admission.admit, values))
+    return Frame({**totals.columns, dimension: inverse}, {**totals.values, dimension: admitted})

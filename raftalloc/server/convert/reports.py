@@ -1,0 +1,136 @@
+"""Convert the requests and results of usage reports and allocation history."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE
+from raftalloc.analytics.rates import MODES, PICOS_PER_MICRO, RATE_MAX, SUM, Rates
+from raftalloc.analytics.rollups.history import HistoryQuery
+from raftalloc.api.v1 import events_pb2, ledger_pb2
+from raftalloc.core.columnar.columns import INT64_MAX
+from raftalloc.core.model.quantities import unit_scale
+from raftalloc.core.state.quotas import QUOTA_DEPTH_MAX
+from raftalloc.errors import InvalidRequest
+from raftalloc.server import validation
+from raftalloc.server.convert import requests
+from raftalloc.server.convert.rollups import LEVEL_DEFAULT, check_period, describe_gap
+
+if TYPE_CHECKING:
+    from raftalloc.analytics.rollups.history import HistoryPage
+    from raftalloc.analytics.rollups.report import Report
+
+RATES_MAX: Final = 1_000
+SECOND_MS: Final = 1000
+
+
+def check_report(request: ledger_pb2.ReportRequest) -> None:
+    """Validate a report request and normalize its keywords. Raises InvalidRequest."""
+    requests.reject_unknown_fields(request)
+    request.by = validation.one_of("by", request.by, GROUPINGS)
+    check_period(request.from_ms, request.until_ms)
+    validation.int_in_range("level", request.level, 0, QUOTA_DEPTH_MAX)
+    validation.max_items("rates", request.rates, RATES_MAX)
+    for index, rate in enumerate(request.rates):
+        field = f"rates[{index}]"
+        requests.reject_unknown_fields(rate)
+        validation.vector(f"{field}.kind", {rate.kind: 1}, 1, 1)
+        validation.optional_name(f"{field}.node_class", rate.node_class)
+        validation.int_in_range(f"{field}.micros_per_hour", rate.micros_per_hour, 0, RATE_MAX)
+        validation.int_in_range(
+            f"{field}.picos_per_hour", rate.picos_per_hour, 0, PICOS_PER_MICRO - 1
+        )
+    mode = request.billing = validation.one_of("billing", request.billing or SUM, MODES)
+    if mode != SUM and request.by in (KIND, NODE):
+        problem = f"{mode!r} bills whole allocations and cannot be grouped by {request.by}"
+        raise InvalidRequest("billing", problem, "use 'sum' billing or group by another field")
+
+
+def team_level(request: ledger_pb2.ReportRequest) -> int:
+    return request.level if request.HasField("level") else LEVEL_DEFAULT
+
+
+def parse_rates(request: ledger_pb2.ReportRequest) -> Rates | None:
+    """Return the prices of a checked request, or None if it has none."""
+    picos = {
+        (rate.kind, rate.node_class): rate.micros_per_hour * PICOS_PER_MICRO + rate.picos_per_hour
+        for rate in request.rates
+    }
+    return Rates(picos, request.billing) if picos else None
+
+
+def report_to_proto(report: Report) -> ledger_pb2.ReportResponse:
+    period = report.period
+    response = ledger_pb2.ReportResponse(
+        from_ms=period.from_ms,
+        until_ms=period.until_ms,
+        complete_from_ms=period.complete_from_ms,
+        scoped=report.is_scoped,
+        warnings=[*describe_gap(period.from_ms, period.complete_from_ms), *report.warnings],
+    )
+    for line in report.lines:
+        message = response.lines.add(
+            group=line.group,
+            account=line.account,
+            kind=line.kind,
+            node_class=line.node_class,
+            scale=unit_scale(line.kind),
+        )
+        message.unit_seconds, message.unit_ms, message.exact_unit_ms = _split(line.unit_ms)
+    for (group, account), micros in report.costs.items():
+        exact = str(micros) if micros > INT64_MAX else ""
+        response.costs.add(
+            group=group, account=account, micros=min(micros, INT64_MAX), exact_micros=exact
+        )
+    for kind in sorted({**report.capacity, **report.overdrawn}):
+        total = response.totals.add(kind=kind, scale=unit_scale(kind))
+        total.capacity_unit_seconds, total.capacity_unit_ms, total.exact_capacity_unit_ms = _split(
+            report.capacity.get(kind, 0)
+        )
+        total.overdrawn_unit_seconds, total.overdrawn_unit_ms, total.exact_overdrawn_unit_ms = (
+            _split(report.overdrawn.get(kind, 0))
+        )
+    return response
+
+
+def _split(unit_ms: int) -> tuple[int, int, str]:
+    """Return whole unit-seconds, the remainder, and the exact total if the seconds had to be capped."""
+    seconds, rest = divmod(unit_ms, SECOND_MS)
+    return min(seconds, INT64_MAX), rest, str(unit_ms) if seconds > INT64_MAX else ""
+
+
+def parse_history(request: events_pb2.HistoryRequest) -> HistoryQuery:
+    """Validate a history request. Raises InvalidRequest."""
+    requests.reject_unknown_fields(request)
+    return HistoryQuery(
+        agent_id=validation.optional_name("agent_id", request.agent_id),
+        workflow_id=validation.optional_name("workflow_id", request.workflow_id),
+        from_ms=validation.time_ms("from_ms", request.from_ms),
+        to_ms=validation.time_ms("to_ms", request.to_ms),
+        limit=validation.page_size(request.page_size),
+        before=validation.optional_id("page_before", request.page_before),
+    )
+
+
+def history_to_proto(query: HistoryQuery, page: HistoryPage) -> events_pb2.HistoryResponse:
+    response = events_pb2.HistoryResponse(
+        next_page_before=page.next_before,
+        from_ms=query.from_ms,
+        to_ms=page.to_ms,
+        complete_from_ms=page.complete_from_ms,
+    )
+    for row in page.rows:
+        response.rows.add(
+            allocation_id=row.allocation_id,
+            agent_id=row.agent_id,
+            agent_type=row.agent_type,
+            workflow_id=row.workflow_id,
+            node_id=row.node_id,
+            resources=dict(row.demand),
+            granted_ms=row.granted_ms,
+            ended_ms=row.ended_ms,
+            end_reason=row.reason,
+            index=row.index,
+            waited_ms=row.waited_ms,
+        )
+    return response

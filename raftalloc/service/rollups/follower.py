@@ -1,0 +1,182 @@
+"""Feed the event log to the rollup worker, and hold back retention until it has folded each block.
+
+The event loop only forwards pages of blocks, and the next page waits for the worker, which runs at low priority.
+Under a load that leaves it no CPU, the rollups therefore fall behind and catch up later.
+
+If blocks are missing, the rollups come from another replica. Failing that, they continue from a snapshot, and
+answers say from when they are complete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.errors import RaftallocError, Unavailable
+from raftalloc.service.fsm.event_log import INDEX_MAX
+from raftalloc.service.reads.past_states import ReaderError
+from raftalloc.service.rollups.transfer import RollupTransfer
+from raftalloc.telemetry.logs import get_logger
+
+if TYPE_CHECKING:
+    from raftalloc.ports import Clock, Peers, Timer
+    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.fsm.retention import Retention
+    from raftalloc.service.rollups.worker import RollupWorker
+
+HOLD: Final = "rollups"
+START_SECONDS: Final = 30.0
+"""Delay before the worker starts by itself, so that a short-lived embedded replica needs none."""
+POLL_SECONDS: Final = 2.0
+REPAIR_POLL_SECONDS: Final = 0.5
+IMPROVE_SECONDS: Final = 600.0
+"""Interval at which incomplete rollups look for a more complete copy."""
+PAGE_BLOCKS: Final = 256
+FAILURES_MAX: Final = 20
+"""Failures in a row after which retention stops waiting, so that the log cannot fill the disk."""
+logger = get_logger(__name__)
+
+
+class RollupFollower:
+    """Keeps a replica's rollups up to date."""
+
+    def __init__(
+        self,
+        *,
+        engine: Engine,
+        worker: RollupWorker,
+        retention: Retention,
+        peers: Peers,
+        clock: Clock,
+    ) -> None:
+        """Start following. Do this before Raft starts, since any entry may trigger retention."""
+        self.worker = worker
+        self._engine = engine
+        self._retention = retention
+        self._peers = peers
+        self._clock = clock
+        self._transfer = RollupTransfer(worker=worker, peers=peers, clock=clock)
+        self._wake = asyncio.Event()
+        self._progress = asyncio.Event()
+        self._timer: Timer | None = None
+        self._failures = 0
+        self._failure = ""
+        self._tasks = [asyncio.create_task(self._run(), name="rollups")]
+        retention.hold(HOLD, self._lowest_needed)
+        engine.observe("rollups", lambda _entry: self._schedule())
+        engine.on_snapshot_install(self._wake.set)
+        self._schedule()
+
+    async def reach(self, index: int) -> None:
+        """Wait until the rollups include an entry. Raises `Unavailable` if folding fails."""
+        failures = self._failures
+        while self.worker.position.index < index:
+            self._wake.set()
+            await self._progress.wait()
+            if self._failures > failures:
+                raise Unavailable(f"the rollups cannot be updated: {self._failure}")
+
+    async def close(self) -> None:
+        """Stop following, and stop the worker. Idempotent."""
+        if self._timer is not None:
+            self._timer.cancel()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
+        await self._transfer.close()
+        await self.worker.close()
+        self._failures, self._failure = self._failures + 1, "this replica is stopping"
+        self._progress.set()
+
+    def _schedule(self) -> None:
+        if self._timer is None:
+            seconds = POLL_SECONDS if self.worker.is_running else START_SECONDS
+            self._timer = self._clock.call_later(seconds, self._wake.set)
+
+    def _lowest_needed(self) -> int:
+        asyncio.get_running_loop().call_soon(self._wake_if_holding)
+        return (
+            INDEX_MAX if self._failures >= FAILURES_MAX else self.worker.position.durable_index + 1
+        )
+
+    def _wake_if_holding(self) -> None:
+        if self._retention.held_entries[HOLD]:
+            self._wake.set()
+
+    async def _run(self) -> None:
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+            try:
+                await self._catch_up()
+                self._failures = 0
+            except Exception as error:  # noqa: BLE001 - an observer must not stop the replica
+                self._record_failure(error)
+            self._notify()
+
+    def _record_failure(self, error: Exception) -> None:
+        self._failures += 1
+        self._failure = error.detail[0] if isinstance(error, ReaderError) else str(error)
+        error.add_note(f"in the rollup worker: {self._failure}")
+        self._schedule()
+        if isinstance(error, Unavailable):
+            logger.warning("the rollups were interrupted", why=self._failure)
+            return
+        with suppress(Exception):  # A strict guard stops the replica, and then raises.
+            self._engine.guard.report("rollups", error)
+
+    async def _catch_up(self) -> None:
+        engine, worker = self._engine, self.worker
+        target = engine.index
+        await engine.wait_stored(target)
+        if not worker.is_running:
+            await worker.call("offer")
+        while (after := worker.position.index) < target:
+            page = await engine.history.read(after + 1, PAGE_BLOCKS)
+            if not page or not await worker.call("fold", after, page):
+                await self._bridge_gap()
+            self._notify()
+        if self._retention.held_entries[HOLD]:
+            await worker.call("checkpoint")
+            await self._retention.prune(engine.now_ms)
+        if worker.position.complete_from_ms and len(self._tasks) == 1:
+            self._tasks.append(asyncio.create_task(self._improve(), name="rollup-repair"))
+
+    async def _bridge_gap(self) -> None:
+        """Get past blocks that this replica does not have, or wait until they have been repaired."""
+        worker, is_repairing = self.worker, self._engine.gaps.next_to_repair is not None
+        after = worker.position.index
+        if (not is_repairing or not after) and await self._transfer.fetch(
+            lambda offer: offer.index > after
+        ):
+            return
+        if is_repairing and self._peers.peer_ids:
+            await self._clock.sleep(REPAIR_POLL_SECONDS)
+            return
+        page = await self._engine.history.read(after + 1, 1)
+        if not page or not await worker.call("fold", after, page):
+            await worker.call("seed", page[0][1] if page else b"")
+            logger.warning(
+                "the rollups continue from a snapshot, because earlier events are gone",
+                after=after,
+                index=worker.position.index,
+            )
+
+    async def _improve(self) -> None:
+        """Adopt a more complete copy, in case its replica was unreachable when it was needed."""
+        await self._clock.sleep(START_SECONDS)
+        while True:
+            with suppress(ReaderError, RaftallocError):
+                if self.worker.position.complete_from_ms and await self._transfer.fetch(
+                    lambda offer: offer.complete_from_ms < self.worker.position.complete_from_ms
+                ):
+                    self._wake.set()
+            await self._clock.sleep(IMPROVE_SECONDS)
+
+    def _notify(self) -> None:
+        self._progress.set()
+        self._progress = asyncio.Event()

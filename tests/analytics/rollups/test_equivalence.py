@@ -1,0 +1,163 @@
+"""Rollups give exactly what replaying the events gives, over any period of any log."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE
+from raftalloc.analytics.rates import MAX, MAX_GPU, SUM, Rates
+from raftalloc.analytics.rollups import fold as folds
+from raftalloc.analytics.rollups import writer
+from raftalloc.analytics.rollups.history import HistoryQuery, read_history
+from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MINUTE_MS
+from raftalloc.analytics.rollups.query import Query
+from raftalloc.analytics.rollups.reader import Reader
+from raftalloc.analytics.rollups.report import build_report
+from raftalloc.core import machine
+from raftalloc.core.model.events import PREEMPTED, Ended, Granted, Resized
+from raftalloc.core.state.root import State
+from tests.analytics.rollups.support import folded, replayed, stretched, totals
+from tests.analytics.test_ledger import walked
+from tests.core.support import reservation_walk
+from tests.marks import slow_after_first
+
+PRICES = {("cpu", ""): 3 * 10**12, ("memory", ""): 10**12, ("gpu", ""): 7 * 10**12}
+
+
+def periods(log) -> list[tuple[int, int]]:
+    """Return periods that start and end on entries, between them and beyond the log."""
+    times = sorted(entry.at_ms for entry, _ in log)
+    early, late = times[len(times) // 4], times[3 * len(times) // 4]
+    return [
+        (1, times[-1] + 777),
+        (early, late),
+        (early + 1, late + MINUTE_MS + 3),
+        (late - 1, late + 2),
+    ]
+
+
+def assert_reports_match(log, reader: Reader, spans) -> None:
+    for number, (from_ms, until_ms) in enumerate(spans):
+        for by in GROUPINGS:
+            mode = SUM if by in (KIND, NODE) else (MAX, SUM, MAX_GPU)[number % 3]
+            rates, level = Rates(PRICES, mode), 1 + number % 2
+            expected = replayed(log, by, from_ms, until_ms, level=level, rates=rates)
+            report = build_report(reader, by, from_ms, until_ms, level=level, rates=rates)
+            assert report.lines == expected.lines(), (by, from_ms, until_ms)
+            assert +Counter(report.costs) == +Counter(expected.costs()), (by, mode)
+            assert report.capacity == +expected.capacity
+            assert report.overdrawn == +expected.overdrawn
+
+
+@pytest.mark.parametrize("seed", slow_after_first(range(4)))
+def test_reports_equal_the_ledger(seed: int, monkeypatch):
+    log, _ = walked(seed, 80)
+    if seed % 2:  # Also end slices and batches early, and rebuild the dictionary often.
+        monkeypatch.setattr(writer, "SLICE_FACTS_MAX", 40)
+        monkeypatch.setattr(folds, "BATCH_EVENTS_MAX", 7)
+        monkeypatch.setattr(folds, "_SPARE_NAMES", 5)
+    log = stretched(log, (3 * DAY_MS, 0, 3 * HOUR_MS, 5 * MINUTE_MS)[seed % 4])
+    fold = folded(log, restart_every=17 if seed < 2 else 0)
+    assert_reports_match(log, Reader(fold, fold.now_ms + DAY_MS), periods(log))
+
+
+@pytest.mark.parametrize("seed", slow_after_first(range(3)))
+def test_reports_equal_the_ledger_with_every_kind_of_reservation(seed: int):
+    log = reservation_walk.walk(seed, 80).history
+    fold = folded(log, restart_every=23)
+    assert_reports_match(log, Reader(fold, fold.now_ms + DAY_MS), periods(log)[:3])
+
+
+@pytest.fixture(scope="module")
+def walk():
+    log = stretched(walked(5, 120)[0], 2 * DAY_MS)
+    fold = folded(log, restart_every=41)
+    return log, Reader(fold, fold.now_ms + HOUR_MS)
+
+
+def test_each_step_of_a_series_equals_its_own_total(walk):
+    log, reader = walk
+    from_ms, until_ms = periods(log)[2]
+    measures = ("allocated", "idle", "pending", "grants")
+    for step_ms, checked in ((7 * MINUTE_MS, 3), (5 * HOUR_MS, 20), (DAY_MS, 3)):
+        series = reader.query(Query(measures, from_ms, until_ms, ("kind",), step_ms)).rows
+        whole = reader.query(Query(measures, from_ms, until_ms, ("kind",))).rows
+        for row in whole:
+            parts = [each.values for each in series if each.group == row.group]
+            assert tuple(map(sum, zip(*parts, strict=True))) == row.values
+        for start_ms in sorted({row.start_ms for row in series})[:checked]:
+            assert start_ms % step_ms == 0
+            step = Query(
+                measures, max(from_ms, start_ms), min(until_ms, start_ms + step_ms), ("kind",)
+            )
+            expected = [row[1:] for row in reader.query(step).rows]
+            assert [row[1:] for row in series if row.start_ms == start_ms] == expected
+
+
+def test_pending_demand_equals_the_queue_of_the_state(walk):
+    log, reader = walk
+    state, expected = State.genesis(), Counter()
+    for index, (entry, events) in enumerate(log, 1):
+        span_ms = max(0, entry.at_ms - state.now_ms)
+        for pending in state.queue.requests.values():
+            for kind, amount in pending.queued.demand:
+                expected[pending.queued.agent_id, kind] += pending.remaining * amount * span_ms
+        machine.fold(state, events, index=index, at_ms=entry.at_ms)
+    assert +expected
+    assert totals(reader, "pending", "agent", "kind", until_ms=state.now_ms) == +expected
+
+
+def allocations_of(log) -> dict[int, dict]:
+    rows, now_ms = {}, 0
+    for index, (entry, records) in enumerate(log, 1):
+        now_ms = max(now_ms, entry.at_ms)
+        for event in (record.event for record in records):
+            if isinstance(event, Granted):
+                rows[event.allocation_id] = {
+                    "grant": event, "index": index, "from": now_ms, "to": 0, "demand": event.demand, "reason": "",
+                }  # fmt: skip
+            elif isinstance(event, Resized):
+                rows[event.allocation_id]["demand"] = event.demand
+            elif isinstance(event, Ended):
+                rows[event.allocation_id].update(to=now_ms, reason=event.reason)
+    return rows
+
+
+def test_counts_equal_the_events(walk):
+    log, reader = walk
+    grants, waits, preemptions = Counter(), Counter(), Counter()
+    for row in allocations_of(log).values():
+        grant = row["grant"]
+        grants[grant.workflow_id] += not grant.replaces
+        waits[str(grant.priority)] += grant.waited_ms * (not grant.replaces)
+        preemptions[grant.agent_id] += row["reason"] == PREEMPTED
+    assert +waits
+    assert totals(reader, "grants", "workflow") == +grants
+    assert totals(reader, "waited_ms", "priority") == +waits
+    assert totals(reader, "preemptions", "agent") == +preemptions
+
+
+def test_history_pages_list_every_overlapping_allocation_once(walk):
+    log, reader = walk
+    everything = allocations_of(log)
+    agent = next(iter(everything.values()))["grant"].agent_id
+    for (from_ms, to_ms), agent_id in zip(periods(log), ("", agent, "", ""), strict=True):
+        expected = [
+            (row["index"], number, row["demand"], row["from"], row["to"], row["reason"])
+            for number, row in everything.items()
+            if agent_id in ("", row["grant"].agent_id)
+            and row["from"] <= to_ms
+            and (not row["to"] or row["to"] > from_ms or row["from"] >= from_ms)
+        ]
+        found, before = [], 0
+        while before or not found:
+            page = read_history(reader, HistoryQuery(agent_id, "", from_ms, to_ms, 7, before))
+            assert page.rows
+            assert page.complete_from_ms == from_ms
+            found, before = [*found, *page.rows], page.next_before
+        assert [
+            (row.index, row.allocation_id, row.demand, row.granted_ms, row.ended_ms, row.reason)
+            for row in found
+        ] == sorted(expected, reverse=True)
