@@ -167,7 +167,7 @@ def test_a_malformed_request_is_refused_before_it_is_sent(run: Run, embedded: Ma
             with pytest.raises(InvalidRequest, match="time_range"):
                 await manager.get_allocation_history("a while", agent_id="a")
             with pytest.raises(InvalidRequest, match="agent_id"):
-                await manager.get_allocation_history("1h")
+                await manager.get_allocation_history("1h", agent_id="a\n")
             assert (await manager.get_utilization_metrics()).index == index
 
     run(scene())

@@ -19,6 +19,8 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any
 
+import msgpack
+
 from raftalloc.core import work
 from raftalloc.core.codec.snapshot_reader import decode_state
 from raftalloc.core.codec.snapshot_writer import SnapshotWriter, content_digest, encode_state
@@ -163,7 +165,7 @@ def count_events(data: bytes, event_type: type[Event]) -> int:
 
 def unpack_events(data: bytes) -> tuple[list[str], bytes, dict[int, list[Any]]]:
     """Return the string table, the type of each event, and each type's count and packed columns."""
-    _, strings, (type_ids, tables), *_ = unpack(data, 4, "event block")
+    _, strings, (type_ids, tables), *_ = msgpack.unpackb(data, strict_map_key=False)
     return strings, type_ids, tables
 
 

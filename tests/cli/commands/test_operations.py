@@ -266,8 +266,24 @@ def test_events_tail_looks_behind_entries_that_have_no_events(group, raftalloc):
     assert [json.loads(line)["index"] for line in shown.splitlines()] == [3, 700]
 
 
-def test_history_needs_an_agent_or_a_workflow(group, raftalloc):
-    assert raftalloc("events", "history").exit_code == Exit.USAGE
+def test_history_of_all_agents_states_its_period_and_gaps(group, raftalloc):
+    group.answer("Utilization", usage_pb2.UtilizationResponse(at_ms=4_000_000_000_000))
+    row = events_pb2.HistoryResponse.Row(
+        allocation_id=7, agent_id="=cmd", resources={"cpu": 2000}, granted_ms=1000, index=3
+    )
+    page = events_pb2.HistoryResponse(rows=[row], to_ms=9000, complete_from_ms=5000)
+    group.answer("History", page)
+    shown = raftalloc("events", "history", "--since", "2d", "--until", "1d")
+    [request] = group.requests("History")
+    assert (request.agent_id, request.to_ms - request.from_ms) == ("", 86_400_000)
+    assert raftalloc("events", "history", "--since", "1d", "--until", "2d").exit_code == Exit.USAGE
+    shown = raftalloc("events", "history")
+    assert "ended before 1970-01-01 00:00:05.000Z may be missing" in shown.stderr
+    assert "Complete from 1970-01-01 00:00:05.000Z" in shown.stdout
+    assert raftalloc("events", "history", "--csv").stdout.splitlines()[1] == (
+        "7,'=cmd,,,,cpu=2,0,1970-01-01T00:00:01.000Z,,,3,,"
+        "1970-01-01T00:00:09.000Z,1970-01-01T00:00:05.000Z"
+    )
 
 
 def test_history_goes_back_as_far_as_asked(group, raftalloc):
