@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import Final, NamedTuple
+from dataclasses import dataclass, fields
+from operator import attrgetter
+from typing import Final
 
 import numpy as np
 
@@ -16,7 +17,8 @@ from raftalloc.core.model.quantities import Vector
 _NEVER: Final = (1 << 63) - 1
 
 
-class HistoryRow(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class HistoryRow:
     """A grant and its end. `ended_ms` is 0 while it is live, and `demand` is the latest size."""
 
     index: int
@@ -119,5 +121,5 @@ class _Page:
             self.has_more |= bool(indices.min() < self.lowest_index)
         found = frame.take(mask & (columns["index"] >= self.lowest_index))
         rows = [row for row in self.rows if row.index >= self.lowest_index]
-        rows += map(HistoryRow._make, zip(*map(found.decode, HistoryRow._fields), strict=True))
-        self.rows = sorted(rows, reverse=True)
+        rows += map(HistoryRow, *(found.decode(field.name) for field in fields(HistoryRow)))
+        self.rows = sorted(rows, key=attrgetter("index", "allocation_id"), reverse=True)

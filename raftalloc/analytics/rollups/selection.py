@@ -7,7 +7,7 @@ from copy import copy
 
 import numpy as np
 
-from raftalloc.analytics.rollups.frames import AMOUNT, AT, MOMENT, Array, Frame, Value
+from raftalloc.analytics.rollups.frames import AMOUNT, AT, MOMENT, Array, Columns, Frame, Value
 from raftalloc.analytics.rollups.measures import (
     AGENT_TYPE,
     CAPACITY,
@@ -89,7 +89,7 @@ class Selection:
             )
         if query.filters or query.under or not self._visibility.is_cluster_wide:
             frame = frame.take(self._mask(frame))
-        columns = {
+        columns: Columns = {
             name: frame.columns[name] for name in (AT, AMOUNT, MOMENT) if name in frame.columns
         }
         values = {}

@@ -38,7 +38,7 @@ class RollupReads:
     @property
     def index(self) -> int:
         """The last entry that the rollups include."""
-        return self._follower.worker.position.index
+        return self._follower.worker.position.folded_index
 
     async def query(self, query: Query, call: Call) -> Result:
         """Run a query with few rows. Large results belong in a task, off the event loop."""

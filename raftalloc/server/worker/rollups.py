@@ -67,7 +67,7 @@ class RollupHost:
 
     @property
     def position(self) -> Position:
-        return Position(self._fold.index, self._durable.index, self._fold.complete_from_ms)
+        return Position(self._fold.index, self._durable.folded_index, self._fold.complete_from_ms)
 
     def handle(self, method: str, arguments: Sequence[Any]) -> object:
         methods: dict[str, Callable[..., object]] = {
@@ -75,7 +75,7 @@ class RollupHost:
             "seed": self._seed,
             "checkpoint": self.checkpoint,
             "run": self._run,
-            "offer": lambda: self._durable if self._durable.index else None,
+            "offer": lambda: self._durable if self._durable.folded_index else None,
             "begin_export": self._begin_export,
             "read_export": self._read_export,
             "begin_import": self._begin_import,
@@ -94,7 +94,7 @@ class RollupHost:
     def checkpoint(self) -> None:
         """Commit the fold, unless it still depends on an estimated state."""
         fold = self._fold
-        if fold.index != self._durable.index and not fold.guessing_until:
+        if fold.index != self._durable.folded_index and not fold.guessing_until:
             self._store.commit(fold.save())
             self._mark_durable()
 

@@ -71,7 +71,7 @@ class RollupFollower:
     async def reach(self, index: int) -> None:
         """Wait until the rollups include an entry. Raises `Unavailable` if folding fails."""
         failures = self._failures
-        while self.worker.position.index < index:
+        while self.worker.position.folded_index < index:
             self._wake.set()
             await self._progress.wait()
             if self._failures > failures:
@@ -135,7 +135,7 @@ class RollupFollower:
         await engine.wait_stored(target)
         if not worker.is_running:
             await worker.call("offer")
-        while (after := worker.position.index) < target:
+        while (after := worker.position.folded_index) < target:
             page = await engine.history.read(after + 1, PAGE_BLOCKS)
             if not page or not await worker.call("fold", after, page):
                 await self._bridge_gap()
@@ -149,9 +149,9 @@ class RollupFollower:
     async def _bridge_gap(self) -> None:
         """Get past blocks that this replica does not have, or wait until they have been repaired."""
         worker, is_repairing = self.worker, self._engine.gaps.next_to_repair is not None
-        after = worker.position.index
+        after = worker.position.folded_index
         if (not is_repairing or not after) and await self._transfer.fetch(
-            lambda offer: offer.index > after
+            lambda offer: offer.folded_index > after
         ):
             return
         if is_repairing and self._peers.peer_ids:
@@ -163,7 +163,7 @@ class RollupFollower:
             logger.warning(
                 "the rollups continue from a snapshot, because earlier events are gone",
                 after=after,
-                index=worker.position.index,
+                index=worker.position.folded_index,
             )
 
     async def _improve(self) -> None:

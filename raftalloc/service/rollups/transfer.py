@@ -57,7 +57,7 @@ class RollupTransfer:
             }
             for peer in sorted(offers, key=lambda peer: offers[peer].complete_from_ms):
                 if is_better(offers[peer]) and await self._download(peer):
-                    index = self._worker.position.index
+                    index = self._worker.position.folded_index
                     logger.info("copied the rollups of another replica", replica=peer, index=index)
                     return True
             return False

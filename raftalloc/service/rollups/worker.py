@@ -18,12 +18,12 @@ class Position(NamedTuple):
     """The progress of the rollups, which the worker sends with each reply.
 
     Attributes:
-        index: The last block folded.
+        folded_index: The last block folded.
         durable_index: The last block that a restart would not need again.
         complete_from_ms: The time from which no event was missed; 0 if none ever was.
     """
 
-    index: int = 0
+    folded_index: int = 0
     durable_index: int = 0
     complete_from_ms: int = 0
 
@@ -84,7 +84,7 @@ class RollupWorker:
 
     async def _discard(self) -> None:
         child, self._child = self._child, None
-        self.position = self.position._replace(index=self.position.durable_index)
+        self.position = self.position._replace(folded_index=self.position.durable_index)
         if child is not None:
             await child.kill()
 
