@@ -57,14 +57,16 @@ class ProgressBar:
         self._bar.stop()
         signal.signal(signal.SIGINT, self._previous_handler)
 
-    def show(self, description: str, done: int, total: int, note: str = "") -> None:
+    def show(self, description: str, done: int, total: int | None, note: str = "") -> None:
         """Report progress. Output is rate-limited, so frequent calls are cheap."""
         now = perf_counter()
         if now - self._shown_at < (_REDRAW_INTERVAL_S if self._is_terminal else self._log_seconds):
             return
         self._shown_at = now
         if not self._is_terminal:
-            output.print_line(f"{description}: {done} of {total}", note=note, error=True)
+            output.print_line(
+                f"{description}: {done} of {'?' if total is None else total}", note=note, error=True
+            )
         else:
             self._bar.update(
                 self._task, description=description, completed=done, total=total, note=note

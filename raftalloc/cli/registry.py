@@ -120,6 +120,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "at": CommandSpec("at", "app", "Show the cluster state at a past log index or time."),
         "policy": CommandSpec("policy", "app", "Compare scheduling policies on past requests."),
         "events": CommandSpec("events", "app", "Read and follow the event log."),
+        "audit": CommandSpec("audit.main", "app", "Read, export and verify the audit trail."),
         "admin": CommandSpec(
             "admin",
             "app",

@@ -100,12 +100,15 @@ def _build_config(source: Source, values: Mapping[str, Any]) -> Config:
         **{name: _build_section(name, values.get(name, {})) for name in SECTIONS},
     )
     data_dir = source.directory("storage", "data_dir") / config.storage.data_dir
+    archive_dir = config.storage.archive_dir and str(
+        source.directory("storage", "archive_dir") / config.storage.archive_dir
+    )
     # A TLS directory from the environment is relative to the working directory, not the file.
     is_overridden = env_var_name("tls", "directory") in source.environment
     tls_base = Path.cwd() if is_overridden else source.directory("tls", "directory")
     return replace(
         config,
-        storage=replace(config.storage, data_dir=str(data_dir)),
+        storage=replace(config.storage, data_dir=str(data_dir), archive_dir=archive_dir),
         tls=replace(config.tls, directory=str(tls_base / config.tls.directory)),
         encryption=_resolve_encryption(source, config.encryption),
     )

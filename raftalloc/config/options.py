@@ -62,6 +62,7 @@ class Storage:
     retention_gb: int = option(10, low=0, high=1 << 20)
     rollup_days: int = option(400, low=0, high=36_500)
     rollup_gb: int = option(10, low=0, high=1 << 20)
+    archive_dir: str = option("")
 
 
 _POLICIES: Final = (

@@ -26,6 +26,7 @@ from raftalloc.core import work
 from raftalloc.core.decide import admin, allocations, costs, pools, reservation_templates, scaling
 from raftalloc.core.decide.access import change_access
 from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.audit import record_call
 from raftalloc.core.decide.idempotency import build_answered_event, lookup_outcome
 from raftalloc.core.decide.migration import migrate
 from raftalloc.core.decide.node_load import measure_node
@@ -41,6 +42,7 @@ from raftalloc.core.fastpath import expiry, runner
 from raftalloc.core.fastpath.eligibility import Batch
 from raftalloc.core.model import throttle
 from raftalloc.core.model.access import AccessCommand
+from raftalloc.core.model.audit import RecordCall
 from raftalloc.core.model.commands import (
     Allocate,
     ApplyQuotas,
@@ -87,6 +89,7 @@ from raftalloc.core.model.pools import (
 from raftalloc.core.model.records import DONE, REJECTED, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
+from raftalloc.core.query.previous import previous_value
 from raftalloc.core.quota import delegation
 from raftalloc.core.settle import due_ms, settle
 from raftalloc.core.state.root import State
@@ -228,8 +231,9 @@ def _run_decision(
 
 def _emit(state: State, event: Event, cause: int, log: ResultCollector) -> None:
     work.spend()
+    previous = previous_value(state, event)
     evolve(state, event)
-    log.emit(event, cause)
+    log.emit(event, cause, previous)
 
 
 def _rejection_event(command: Command, rejection: Rejection) -> Refused:
@@ -326,6 +330,8 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return costs.report_use(state, command, origin)
         case _ if isinstance(command, AccessCommand):
             return change_access(state, command)
+        case RecordCall():
+            return record_call(command, origin)
         case TakeLead():
             return _take_lead(command)
         case Tick():

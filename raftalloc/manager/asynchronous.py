@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.access import AccessMixin
 from raftalloc.manager.allocations import AllocationMixin
+from raftalloc.manager.audit import AuditMixin
 from raftalloc.manager.diagnostics import DiagnosticsMixin
 from raftalloc.manager.fleet import FleetMixin
 from raftalloc.manager.pools import PoolMixin
@@ -33,6 +34,7 @@ class ResourceManager(
     SchedulingMixin,
     QuotaMixin,
     RateLimitMixin,
+    AuditMixin,
     UsageMixin,
     DiagnosticsMixin,
     AccessMixin,

@@ -138,6 +138,8 @@ class SyncResourceManager:
     revoke_certificate = _blocking(ResourceManager.revoke_certificate)
     who_am_i = _blocking(ResourceManager.who_am_i)
     can_i = _blocking(ResourceManager.can_i)
+    audit_log = _blocking(ResourceManager.audit_log)
+    export_audit = _blocking(ResourceManager.export_audit)
     raise_rules = _blocking(ResourceManager.raise_rules)
     set_queue = _blocking(ResourceManager.set_queue)
     get_queue = _blocking(ResourceManager.get_queue)

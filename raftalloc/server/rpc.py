@@ -19,6 +19,7 @@ from raftalloc.api.v1 import (
     admin_pb2,
     allocator_pb2,
     analytics_pb2,
+    audit_pb2,
     events_pb2,
     fleet_pb2,
     options_pb2,
@@ -77,6 +78,7 @@ _FILES: Final = (
     throttle_pb2,
     pools_pb2,
     access_pb2,
+    audit_pb2,
 )
 SERVICES: Final[Mapping[str, ServiceDescriptor]] = {
     service.full_name: service

@@ -45,7 +45,7 @@ _LATENCY_SECONDS: Final = (
     0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0,
 )  # fmt: skip
 # Exported as 0 from the start, so that increase() detects the first error.
-_OBSERVERS: Final = ("metrics", "watch", "estimates", "analytics", "gc", "tracing")
+_OBSERVERS: Final = ("metrics", "watch", "estimates", "analytics", "gc", "tracing", "audit")
 _INITIAL_LABELS: Final = {
     events.Refused: rejections.CODES,
     events.Ended: events.END_REASONS,
@@ -472,6 +472,25 @@ class Metrics:
         self._invalid = self._counter(
             "raftalloc_invalid_requests", "Malformed requests rejected before reaching the log."
         )
+        self._denials = self._counter(
+            "raftalloc_denials",
+            "Calls denied by this replica, by reason: unauthenticated, forbidden or ownership.",
+            "reason",
+        )
+        for reason in ("unauthenticated", "forbidden", "ownership"):
+            self._denials.labels(reason)
+        self._archived_index = self._gauge(
+            "raftalloc_audit_archived_index", "Last log index in the archive, or 0 without one."
+        )
+        self._archive_failing = self._gauge(
+            "raftalloc_audit_archive_failing",
+            "1 if the archive cannot be written. Retention then deletes nothing.",
+        )
+        self._retention_held = self._gauge(
+            "raftalloc_retention_held_entries",
+            "Log entries that are due for deletion but wait for a consumer, such as the archive.",
+            "holder",
+        )
         self._fast_path = self._counter(
             "raftalloc_fast_path_commands", "Commands decided by the compiled fast path."
         )
@@ -530,6 +549,22 @@ class Metrics:
     def record_encryption_key(self, key_id: str) -> None:
         """Publish the id of the key that the data directory is under, or "" for none."""
         self._encryption.labels(key_id or "none").set(1)
+
+    @_guarded
+    def record_denials(self, reason: str, count: int = 1) -> None:
+        """Count denied calls."""
+        self._denials.labels(reason).inc(count)
+
+    @_guarded
+    def record_archive_pass(self, archived_index: int, has_failed: bool) -> None:
+        """Record the result of an attempt to archive events."""
+        self._archived_index.set(archived_index)
+        self._archive_failing.set(has_failed)
+
+    @_guarded
+    def record_retention_hold(self, holder: str, entries: int) -> None:
+        """Record the number of entries that a consumer kept from the last retention pass."""
+        self._retention_held.labels(holder).set(entries)
 
     @_guarded
     def record_handshake(self) -> None:

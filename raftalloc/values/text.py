@@ -6,6 +6,7 @@ from typing import Final
 
 _SHOWN_MAX: Final = 60
 _PARSED_MAX: Final = 100
+_FORMULA_STARTS: Final = tuple("=+-@\uff1d\uff0b\uff0d\uff20")
 
 
 def tidy(text: str) -> str:
@@ -28,3 +29,16 @@ def quote(value: object) -> str:
     if not isinstance(value, str):
         return show(value)
     return repr(value[:_SHOWN_MAX] + ("..." if len(value) > _SHOWN_MAX else ""))
+
+
+def escape_invisible(text: str) -> str:
+    """Write control and bidirectional characters as escapes, which a terminal does not obey."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+
+
+def csv_cell(text: str) -> str:
+    """Escape invisible characters, and quote text that a spreadsheet would run as a formula."""
+    text = escape_invisible(text)
+    return f"'{text}" if text.lstrip().startswith(_FORMULA_STARTS) else text

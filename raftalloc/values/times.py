@@ -12,6 +12,7 @@ import time
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
 from fractions import Fraction
+from functools import lru_cache
 from typing import Final
 from zoneinfo import ZoneInfo
 
@@ -207,3 +208,9 @@ def parse_index_or_time(at: int | Timestamp | None, *, field: str) -> tuple[int,
 def to_datetime(ms: int) -> datetime | None:
     """Convert epoch milliseconds to a UTC datetime, or None for 0 (unset)."""
     return _EPOCH + timedelta(milliseconds=ms) if ms else None
+
+
+@lru_cache(maxsize=16)
+def iso_time(at_ms: int) -> str:
+    """Format Unix milliseconds as an ISO 8601 time in UTC."""
+    return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}.{at_ms % 1000:03d}Z"

@@ -24,6 +24,7 @@ PINNED = {
     "AbandonOrder": "22b5b48d226a20f6",
     "ConfirmRemoval": "06ed55671601a3ae",
     "ExtendSeries": "dd4320568679ab43",
+    "RecordCall": "4c8b93c346c297f0",
     "FireTrigger": "8a722657cede4e89",
     "Bind": "be08c0922241981d",
     "Unbind": "7547bda52083700e",

@@ -68,7 +68,7 @@ def test_read_routes_and_historical_reads_are_audited_as_reads():
     reads = [
         rpc for rpc in build_rpcs().values() if rpc.route is Route.READ or rpc.supports_history
     ]
-    assert {rpc.audit for rpc in reads} == {"read"}
+    assert {rpc.audit for rpc in reads} == {"read", "disclosure"}
 
 
 def test_only_status_is_always_available():

@@ -31,7 +31,7 @@ def detail(error: Exception) -> types_pb2.Rejection:
 def test_every_rejection_of_core_and_membership_has_a_status_and_no_other_code_has():
     of_members = {value for name, value in vars(membership).items() if name == value}
     assert "CHANGE_UNDER_WAY" in of_members
-    codes = {*rejections.CODES, *of_members, status.NO_OTHER_REPLICA}
+    codes = {*rejections.CODES, *of_members, status.NO_OTHER_REPLICA, status.AUDIT_CHAIN_BROKEN}
     assert set(status.STATUS_BY_REJECTION) == codes
     assert StatusCode.OK not in status.STATUS_BY_REJECTION.values()
 

@@ -88,6 +88,7 @@ class StatusResponse(_message.Message):
     CA_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_PROBLEM_FIELD_NUMBER: _builtins.int
     ENCRYPTION_KEY_ID_FIELD_NUMBER: _builtins.int
+    ARCHIVE_KEY_IDS_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     cluster_id: _builtins.str
     address: _builtins.str
@@ -161,6 +162,12 @@ class StatusResponse(_message.Message):
     def differing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of other replicas that have diverged from the majority."""
 
+    @_builtins.property
+    def archive_key_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The IDs of the keys that the replica's audit archive needs, with an empty one for unencrypted
+        files. It is `unknown` until the replica has checked its files after starting.
+        """
+
     def __init__(
         self,
         *,
@@ -201,10 +208,11 @@ class StatusResponse(_message.Message):
         ca_expires_ms: _builtins.int = ...,
         certificate_problem: _builtins.str = ...,
         encryption_key_id: _builtins.str = ...,
+        archive_key_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "ca_expires_ms", b"ca_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "grants_total", b"grants_total", "http_address", b"http_address", "invariants", b"invariants", "leader_address", b"leader_address", "leader_id", b"leader_id", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "stored_index", b"stored_index", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "without_seat", b"without_seat"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "archive_key_ids", b"archive_key_ids", "ca_expires_ms", b"ca_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "grants_total", b"grants_total", "http_address", b"http_address", "invariants", b"invariants", "leader_address", b"leader_address", "leader_id", b"leader_id", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "stored_index", b"stored_index", "term", b"term", "uptime_ms", b"uptime_ms", "version", b"version", "without_seat", b"without_seat"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -39,7 +39,7 @@ class AuditFilter(_message.Message):
     """Optional. The name or ID of the changed object."""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Optional. Values of `AuditRecord.kind`. The default is every kind except `routine`."""
+        """Optional. Values of `AuditRecord.kind`, or `all`. The default is every kind except `routine`."""
 
     def __init__(
         self,

@@ -154,11 +154,15 @@ class MethodPolicy(_message.Message):
         AUDIT_WRITE: MethodPolicy._Audit.ValueType  # 2
         """Changes sessions, allocations, reservations or budget delegations."""
         AUDIT_ADMIN: MethodPolicy._Audit.ValueType  # 3
-        """Changes nodes, quotas, queue settings or replicas."""
+        """Changes settings, such as nodes, quotas or roles."""
         AUDIT_HEARTBEAT: MethodPolicy._Audit.ValueType  # 4
         """Reports node liveness and load periodically."""
         AUDIT_DISCLOSURE: MethodPolicy._Audit.ValueType  # 5
         """Changes nothing, but hands out data in bulk. The audit trail records the call."""
+        AUDIT_CLUSTER: MethodPolicy._Audit.ValueType  # 6
+        """Changes the replicas or their leader, outside the state machine. The audit trail records the
+        call before it acts, and its result afterwards.
+        """
 
     class Audit(_Audit, metaclass=_AuditEnumTypeWrapper):
         """The audit class of a method. The server includes it in its log records of a call."""
@@ -170,11 +174,15 @@ class MethodPolicy(_message.Message):
     AUDIT_WRITE: MethodPolicy.Audit.ValueType  # 2
     """Changes sessions, allocations, reservations or budget delegations."""
     AUDIT_ADMIN: MethodPolicy.Audit.ValueType  # 3
-    """Changes nodes, quotas, queue settings or replicas."""
+    """Changes settings, such as nodes, quotas or roles."""
     AUDIT_HEARTBEAT: MethodPolicy.Audit.ValueType  # 4
     """Reports node liveness and load periodically."""
     AUDIT_DISCLOSURE: MethodPolicy.Audit.ValueType  # 5
     """Changes nothing, but hands out data in bulk. The audit trail records the call."""
+    AUDIT_CLUSTER: MethodPolicy.Audit.ValueType  # 6
+    """Changes the replicas or their leader, outside the state machine. The audit trail records the
+    call before it acts, and its result afterwards.
+    """
 
     ROUTE_FIELD_NUMBER: _builtins.int
     PERMISSION_FIELD_NUMBER: _builtins.int

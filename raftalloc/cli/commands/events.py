@@ -11,10 +11,10 @@ import typer
 from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands import limit_events, pool_events
-from raftalloc.cli.commands.event_enums import with_enum_names
 from raftalloc.cli.commands.history import history
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.client.model.adjustments import format_change, format_reasons
+from raftalloc.core.model.event_enums import with_enum_names
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

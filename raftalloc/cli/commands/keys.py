@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from raftalloc.audit.archive import UNKNOWN_KEY, archive_key_ids
 from raftalloc.cli import output
 from raftalloc.cli.commands.status import fetch_statuses
 from raftalloc.cli.connection import Connection, cluster_command, local_command
@@ -23,7 +24,9 @@ app = typer.Typer(no_args_is_help=True, help="Manage the keys for encryption at 
 KeyFile = Annotated[Path, typer.Argument(metavar="FILE", help="The key file.")]
 Paths = Annotated[
     list[Path] | None,
-    typer.Argument(metavar="[PATH]...", help="Backups and data directories to check as well."),
+    typer.Argument(
+        metavar="[PATH]...", help="Backups, data directories and archives to check as well."
+    ),
 ]
 Offline = Annotated[
     bool, typer.Option("--offline", help="Check only the paths, without contacting a cluster.")
@@ -178,7 +181,7 @@ def _require_unused(key: Key, keyring: Keyring, uses: list[KeyUse]) -> None:
 def _find_uses(connection: Connection, paths: list[Path], *, offline: bool) -> list[KeyUse]:
     if offline and not paths:
         raise InvalidRequest("offline", "there is nothing to check", "name at least one path")
-    stored = [_use(str(path), key_ids(path)) for path in paths]
+    stored = [_use(str(path), archive_key_ids(path) or key_ids(path)) for path in paths]
     return stored if offline else [*_replica_uses(connection), *stored]
 
 
@@ -197,7 +200,10 @@ def _replica_uses(connection: Connection) -> list[KeyUse]:
         for replica in response.replicas
     }
     for each in responses:
-        uses[each.replica_id] = _use(each.replica_id, {each.encryption_key_id})
+        name = each.replica_id
+        uses[name] = _use(name, {each.encryption_key_id, *each.archive_key_ids})
+        if UNKNOWN_KEY in each.archive_key_ids:
+            uses[name] = KeyUse(name, error="it has not checked its audit archive yet")
     return [uses[name] for name in sorted(uses)]
 
 

@@ -1,7 +1,7 @@
 """Encode and decode log entries, events and event store blocks (format 0).
 
     entry    commands and their origins, as stored in the Raft log
-    events   the resulting events and the command that caused each
+    events   the resulting events and the command that caused each, then any previous values
     block    index, time, entry, events and chain hash, as stored in the event store
     state    a snapshot (see `snapshot_writer` and `snapshot_reader`)
 
@@ -41,7 +41,7 @@ from raftalloc.core.encoding.layout import (
     pack,
     unpack,
 )
-from raftalloc.core.encoding.results import EVENTS, EventColumns
+from raftalloc.core.encoding.results import EVENTS, EventColumns, build_records, previous_values
 from raftalloc.core.model.commands import CommandEnvelope, Entry
 from raftalloc.core.model.events import Event, EventRecord
 
@@ -61,6 +61,8 @@ __all__ = [
     "encode_entry",
     "encode_events",
     "encode_state",
+    "entry_time_ms",
+    "event_type_ids",
     "next_chain",
     "unpack_events",
 ]
@@ -116,6 +118,18 @@ def decode_entry(data: bytes) -> Entry:
     return Entry(at_ms, proposer, tuple(map(CommandEnvelope, decoded, decoded_origins)))
 
 
+def entry_time_ms(data: bytes) -> int:
+    """Return an encoded entry's time without decoding the rest, or -1 if it is malformed."""
+    head = msgpack.Unpacker(read_size=32)
+    head.feed(data[:32])
+    try:
+        head.read_array_header()
+        head.skip()
+        return int(head.unpack())
+    except (msgpack.UnpackException, ValueError, *DECODE_ERRORS):
+        return -1
+
+
 def encode_events(events: Sequence[EventRecord]) -> bytes:
     """Encode events with the index of the command that caused each."""
     strings = StringTableBuilder()
@@ -124,41 +138,64 @@ def encode_events(events: Sequence[EventRecord]) -> bytes:
     else:
         packed = EVENTS.pack([item.event for item in events], strings)
         causes = pack_numbers([item.cause for item in events])
-    return pack([FORMAT, strings.table, packed, causes])
+    previous = previous_values(events)
+    extra = [[list(previous), EVENTS.pack(list(previous.values()), strings)]] if previous else []
+    return pack([FORMAT, strings.table, packed, causes, *extra])
 
 
 def decode_events(data: bytes) -> tuple[EventRecord, ...]:
     """Decode events. Raise ValueError for corrupt input or an unsupported format."""
-    _, strings, packed, causes = unpack(data, 4, "event block")
+    _, strings, packed, causes, *extra = _unpack_events(data)
     try:
         check_list("texts", strings, str)
         decoded = EVENTS.unpack(packed, strings)
         decoded_causes = unpack_numbers(causes, len(decoded))
+        previous = _decode_previous(extra, strings, len(decoded))
     except DECODE_ERRORS as error:
         raise ValueError(f"corrupt event block: {error!r}") from error
-    return tuple(map(EventRecord, decoded, decoded_causes))
+    return tuple(build_records(decoded, decoded_causes, previous))
+
+
+def _unpack_events(data: bytes) -> list[Any]:
+    return unpack(data, 4, "event block", optional=1)
+
+
+def _decode_previous(extra: Sequence[Any], strings: Sequence[str], count: int) -> dict[int, Event]:
+    if not extra:
+        return {}
+    positions, packed = extra[0]
+    check_list("positions", positions, int)
+    if not all(0 <= position < count for position in positions):
+        raise ValueError("corrupt event block: a previous value has no event")
+    return dict(zip(positions, EVENTS.unpack(packed, strings), strict=True))
 
 
 def decode_events_lazily(data: bytes) -> Sequence[EventRecord]:
     """Decode like `decode_events`, but keep a large block in columns, for cheap filtering."""
     work.spend(100 + len(data) // 100)
-    _, strings, packed, causes = unpack(data, 4, "event block")
+    _, strings, packed, causes, *extra = _unpack_events(data)
     try:
         if len(packed[0]) < _LAZY_EVENTS_MIN:
             return decode_events(data)
         check_list("texts", strings, str)
         rows = MixedRecords.unpack(EVENTS, packed, strings)
         work.spend(200 + len(rows.type_ids) // 8)
-        return EventColumns(rows, unpack_column(causes, len(rows.type_ids)))
+        count = len(rows.type_ids)
+        previous = _decode_previous(extra, strings, count)
+        return EventColumns(rows, unpack_column(causes, count), previous)
     except DECODE_ERRORS as error:
         raise ValueError(f"corrupt event block: {error!r}") from error
 
 
 def count_events(data: bytes, event_type: type[Event]) -> int:
     """Count encoded events of one type without decoding them. Raise ValueError if corrupt."""
-    _, _, packed, _ = unpack(data, 4, "event block")
+    return event_type_ids(data).count(EVENTS.type_ids[event_type])
+
+
+def event_type_ids(data: bytes) -> bytes:
+    """Return the type id of each encoded event, decoding none. Raise ValueError if corrupt."""
     try:
-        return bytes.count(packed[0], EVENTS.type_ids[event_type])
+        return memoryview(_unpack_events(data)[2][0]).tobytes()
     except DECODE_ERRORS as error:
         raise ValueError(f"corrupt event block: {error!r}") from error
 

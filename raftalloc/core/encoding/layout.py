@@ -235,8 +235,8 @@ def pack(value: Any) -> bytes:
     return typing.cast("bytes", msgpack.Packer(buf_size=256).pack(value))
 
 
-def unpack(data: bytes, length: int, label: str) -> list[Any]:
-    """Decode a msgpack list of `length` fields that starts with a format version.
+def unpack(data: bytes, length: int, label: str, *, optional: int = 0) -> list[Any]:
+    """Decode a msgpack list of `length` fields and up to `optional` more. The first is the format.
 
     Raises ValueError for corrupt input or a newer format.
     """
@@ -248,7 +248,7 @@ def unpack(data: bytes, length: int, label: str) -> list[Any]:
         raise ValueError(f"invalid {label}: missing format version")
     if not 0 <= fields[0] <= FORMAT:
         raise ValueError(f"{label} has format {fields[0]}; this build reads up to {FORMAT}")
-    if len(fields) != length:
+    if not length <= len(fields) <= length + optional:
         raise ValueError(f"corrupt {label}: expected {length} fields, got {len(fields)}")
     return fields
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, chain
 from operator import itemgetter
@@ -29,16 +29,38 @@ SETTLED = -1
 
 
 class EventColumns(LazySequence[EventRecord]):
-    """Events in columnar form. `causes` holds each event's command index within the entry."""
+    """Events in columnar form. `causes` holds each event's command index within the entry.
 
-    __slots__ = ("causes", "rows")
+    `previous` maps positions to `EventRecord.previous`, for the few events that have one.
+    """
 
-    def __init__(self, rows: MixedRecords, causes: Column) -> None:
-        super().__init__(
-            len(causes), lambda: list(map(EventRecord, rows.records(), causes.tolist()))
-        )
+    __slots__ = ("causes", "previous", "rows")
+
+    def __init__(
+        self, rows: MixedRecords, causes: Column, previous: Mapping[int, Event] | None = None
+    ) -> None:
+        known = previous or {}
+        super().__init__(len(causes), lambda: build_records(rows.records(), causes.tolist(), known))
         self.rows = rows
         self.causes = causes
+        self.previous = known
+
+
+def build_records(
+    events: Sequence[Event], causes: Sequence[int], previous: Mapping[int, Event]
+) -> list[EventRecord]:
+    """Pair events with their causes and previous values."""
+    records = list(map(EventRecord, events, causes))
+    for position, value in previous.items():
+        records[position] = EventRecord(events[position], causes[position], value)
+    return records
+
+
+def previous_values(events: Sequence[EventRecord]) -> Mapping[int, Event]:
+    """Return the recorded previous values by position, in order."""
+    if isinstance(events, EventColumns):
+        return events.previous
+    return {at: item.previous for at, item in enumerate(events) if item.previous is not None}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -231,13 +253,13 @@ class ResultCollector:
         self._events: list[list[EventRecord] | EventColumns] = []
         self._outcomes: list[list[Outcome] | OutcomeColumns] = []
 
-    def emit(self, event: Event, cause: int) -> None:
+    def emit(self, event: Event, cause: int, previous: Event | None = None) -> None:
         """Append one event, caused by the command at index `cause`."""
         if not self._events or isinstance(self._events[-1], EventColumns):
             self._events.append([])
         last = self._events[-1]
         assert isinstance(last, list), "the last part must be a list"
-        last.append(EventRecord(event, cause))
+        last.append(EventRecord(event, cause, previous))
 
     def add_outcome(self, outcome: Outcome) -> None:
         """Append the outcome of the next command."""
@@ -267,9 +289,15 @@ class ResultCollector:
         batches = [
             part if isinstance(part, EventColumns) else _to_event_columns(part) for part in parts
         ]
+        starts = accumulate(map(len, parts), initial=0)
         return EventColumns(
             MixedRecords.concat([part.rows for part in batches]),
             np.concatenate([part.causes for part in batches]),
+            {
+                start + position: value
+                for start, part in zip(starts, parts, strict=False)
+                for position, value in previous_values(part).items()
+            },
         )
 
     def outcomes(self) -> Sequence[Outcome]:

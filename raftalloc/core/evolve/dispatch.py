@@ -41,6 +41,7 @@ from raftalloc.core.evolve.quotas import (
 from raftalloc.core.evolve.throttle import apply_throttle_event
 from raftalloc.core.model.access import AccessEvent
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
+from raftalloc.core.model.audit import CallRecorded
 from raftalloc.core.model.costs import PricesSet, UseReported
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
@@ -147,7 +148,7 @@ def evolve(state: State, event: Event) -> None:
             state.prices = event
         case UseReported() | CallThrottled():
             """Only analytics read these events."""
-        case Refused() | EntrySkipped() | Terminated() | QuotaPassed():
+        case Refused() | EntrySkipped() | Terminated() | QuotaPassed() | CallRecorded():
             """These events are recorded but do not change the state."""
         case ReservationChecked() | ReservationEnded() if (
             event.reservation_id in state.templates.by_id

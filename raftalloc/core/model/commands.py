@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftalloc.core.model import access, costs, pools, reservation_templates, throttle
+from raftalloc.core.model.audit import RecordCall
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import QuotaNode
@@ -520,6 +521,7 @@ Command = (
     | access.RevokeToken
     | access.RevokeCertificate
     | access.SetPrincipalLimits
+    | RecordCall
 )
 
 

@@ -10,11 +10,12 @@ Storage format: append fields with defaults; never rename, reorder or reuse them
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from raftalloc.core.model import access, costs, pools, reservation_templates, throttle_events
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
+from raftalloc.core.model.audit import CallRecorded
 from raftalloc.core.model.commands import (
     CONSERVATIVE,
     NO_PREEMPTION,
@@ -1156,12 +1157,17 @@ Event = (
     | access.TokenRevoked
     | access.CertificateRevoked
     | access.PrincipalLimitsSet
+    | CallRecorded
 )
 
 
 @dataclass(frozen=True, slots=True)
 class EventRecord:
-    """An event and its cause: the command's position in the entry, or -1 for `settle`."""
+    """An event and its cause: the command's position in the entry, or -1 for `settle`.
+
+    `previous` is the value that the event replaced, if one is recorded (see `query.previous`).
+    """
 
     event: Event
     cause: int
+    previous: Event | None = field(default=None, compare=False, repr=False)

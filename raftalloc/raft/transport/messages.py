@@ -46,6 +46,7 @@ FLAG: Final = Field(bool, 0, 1)
 NAME: Final = Field(str, 0, NAME_CHARACTERS_MAX)
 BLOB: Final = Field(bytes, 0, BLOB_BYTES_MAX)
 INCARNATION: Final = Field(bytes, 0, 16)
+REPORT_ID: Final = Field(bytes, 8, 8)
 CONFIGURATION: Final = Field(bytes, 0, 8 << 10)
 LIST: Final = Field(list, 0, ITEMS_MAX)
 """Scalars, lists and string-keyed dictionaries, nested up to `DEPTH_MAX`."""
@@ -102,6 +103,8 @@ SCHEMAS: Final[Mapping[str, Mapping[str, Field]]] = {
         "offset": COUNT,
         "data": BLOB,
     },
+    "calls_report": {"id": REPORT_ID, "entry": BLOB},
+    "calls_recorded": {"id": REPORT_ID},
     "blocks_wanted": {"after": COUNT, "until": COUNT, "offset": COUNT},
     "blocks": {
         "after": COUNT,

@@ -18,6 +18,8 @@ from raftalloc.server.servicers.members import ReplicasServicer
 from raftalloc.server.status import NO_OTHER_REPLICA
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
     from raftalloc.config import Config
     from raftalloc.ports import Clock, Consensus, EventReader
     from raftalloc.security.inspection import ReplicaCredentials
@@ -47,6 +49,7 @@ class AdminServicer(ReplicasServicer):
         clock: Clock,
         version: str,
         key_id: str,
+        archive_key_ids: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._config = config
         self._engine = engine
@@ -59,6 +62,7 @@ class AdminServicer(ReplicasServicer):
         self._clock = clock
         self._version = version
         self._key_id = key_id
+        self._archive_key_ids = archive_key_ids
         self._started = clock.monotonic()
 
     async def Status(
@@ -104,6 +108,7 @@ class AdminServicer(ReplicasServicer):
             without_seat=not consensus.is_member,
             removed=consensus.is_removed,
             encryption_key_id=self._key_id,
+            archive_key_ids=sorted(self._archive_key_ids()),
             default_role=self._default_role(),
         )
         if (credentials := self._credentials) is not None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import aclosing
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import Message
@@ -28,6 +29,7 @@ from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.batch_request import normalize_and_count
 from raftalloc.server.rpc import HOP, READ, STREAM, Call, Route, Rpc, parse_message
 from raftalloc.server.status import LEADER
+from raftalloc.server.transport.call_audit import RECORDED_CLASSES, CallAuditor
 from raftalloc.server.transport.streams import InFlightWindow, map_ordered
 
 if TYPE_CHECKING:
@@ -71,6 +73,7 @@ class Dispatcher:
         forwarder: Forwarder,
         historical: HistoricalReads,
         authorizer: Authorizer,
+        auditor: CallAuditor,
         closed_reason: Callable[[], str] = str,
     ) -> None:
         """Serve `rpcs`, keyed by path, for as long as `closed_reason` returns ""."""
@@ -81,6 +84,7 @@ class Dispatcher:
         self._forwarder = forwarder
         self._historical = historical
         self._authorizer = authorizer
+        self._auditor = auditor
         self._closed_reason = closed_reason
         self._closing = False
 
@@ -217,12 +221,11 @@ class Dispatcher:
     async def _serve(self, rpc: Rpc, request: Message, call: Call, is_historical: bool) -> Message:
         """Authorize a call, run its handler and redact the result. Runs inside the gate."""
         await self._admit(rpc, call)
+        handler = partial(self._historical.handle, rpc) if is_historical else rpc.handler
+        if rpc.audit in RECORDED_CLASSES:
+            handler = partial(self._auditor.serve, rpc, handler)
         try:
-            response: Message = await (
-                self._historical.handle(rpc, request, call)
-                if is_historical
-                else rpc.handler(request, call)
-            )
+            response: Message = await handler(request, call)
         except Rejected as error:
             raise self._authorizer.redact_error(call, error) from None
         self._authorizer.redact(call, response)
@@ -275,7 +278,7 @@ class Dispatcher:
 
 def _rank_call(rpc: Rpc, request: bytes | Message) -> int:
     """Rank a call for shedding. Status checks are essential; other reads count as MEDIUM."""
-    if rpc.audit == "read":
+    if rpc.audit in ("read", "disclosure"):
         return ESSENTIAL if rpc.always_available else MEDIUM
     if isinstance(request, bytes):
         request = parse_message(rpc.request_type, request)

@@ -12,7 +12,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.api.ranks import CRITICAL, ESSENTIAL, HIGH, LOW, MEDIUM
-from raftalloc.errors import InvalidRequest, Overloaded, RaftallocError
+from raftalloc.errors import Forbidden, InvalidRequest, Overloaded, RaftallocError, Unauthenticated
 from raftalloc.server.rpc import REQUEST_ID
 from raftalloc.server.status import PassedOn, error_status_code
 from raftalloc.server.validation import optional_name
@@ -45,6 +45,8 @@ class CallInterceptor:
         self, *, metrics: Metrics, clock: Clock, rng: Rng, calls_max: int, call_seconds_max: float
     ) -> None:
         """Shed each rank at its share of `calls_max`; cap unary calls at `call_seconds_max`."""
+        self.on_denial: Callable[[Rpc, Call, Exception], None] = lambda *_: None
+        """Called for each call that this replica denies, as opposed to a forwarded one."""
         self._metrics = metrics
         self._clock = clock
         self._calls_max = calls_max
@@ -79,7 +81,7 @@ class CallInterceptor:
             code = "OK"
             return response
         except Exception as error:
-            code = self._record_failure(rpc, error)
+            code = self._record_failure(rpc, call, error)
             raise
         finally:
             self._finish(rpc, code, started)
@@ -98,7 +100,7 @@ class CallInterceptor:
                     yield response
             code = "OK"
         except Exception as error:
-            code = self._record_failure(rpc, error)
+            code = self._record_failure(rpc, call, error)
             raise
         finally:
             self._streams -= 1
@@ -139,11 +141,13 @@ class CallInterceptor:
         self._metrics.rpc_started()
         return self._clock.monotonic()
 
-    def _record_failure(self, rpc: Rpc, error: Exception) -> str:
+    def _record_failure(self, rpc: Rpc, call: Call, error: Exception) -> str:
         """Log a failed call and return the name of its status code."""
         code = error.status.code if isinstance(error, PassedOn) else error_status_code(error)
         if isinstance(error, InvalidRequest):
             self._metrics.record_invalid_request()
+        elif isinstance(error, Forbidden | Unauthenticated):
+            self.on_denial(rpc, call, error)
         if isinstance(error, _EXPECTED_ERRORS):
             log.debug(
                 "call rejected", method=rpc.name, audit=rpc.audit, code=code.name, why=str(error)

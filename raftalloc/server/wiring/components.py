@@ -24,6 +24,7 @@ from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import check_log
 from raftalloc.raft.wal.segments import Identity
 from raftalloc.server.leadership import Leadership
+from raftalloc.server.wiring.audit import Audit, open_audit
 from raftalloc.server.wiring.bootstrap import initial_commands, initial_members
 from raftalloc.server.wiring.instrumented import (
     InstrumentedLogDisk,
@@ -130,6 +131,7 @@ class Components:
     quarantine: Quarantine
     credentials: ReplicaCredentials | None
     keyring: Keyring
+    audit: Audit
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +195,9 @@ class ComponentBuilder:
         for close in (ticker.close, proposer.close, consensus.stop, watches.close):
             quarantine.add_cleanup(close)
         consensus.on_leader_ready = ticker.wake
+        audit = open_audit(
+            self, engine, store, retention, directory.keyring, consensus, proposer, cluster_clock
+        )
         if engine.expects_batches:
             await KERNEL_LOADER.wait(self.ports.clock)
         await consensus.start()
@@ -217,6 +222,7 @@ class ComponentBuilder:
             quarantine=quarantine,
             credentials=self.credentials,
             keyring=directory.keyring,
+            audit=audit,
         )
 
     async def _open_store(self, directory: DataDirectory) -> PrunableStore:

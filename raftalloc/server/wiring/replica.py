@@ -26,6 +26,7 @@ from raftalloc.server.servicers.access import AccessServicer
 from raftalloc.server.servicers.admin import AdminServicer
 from raftalloc.server.servicers.allocator import AllocatorServicer
 from raftalloc.server.servicers.analytics import AnalyticsServicer
+from raftalloc.server.servicers.audit import AuditServicer
 from raftalloc.server.servicers.events import EventsServicer
 from raftalloc.server.servicers.fleet import FleetServicer
 from raftalloc.server.servicers.historical import HistoricalReads
@@ -292,6 +293,7 @@ def _build_dispatcher(
         calls_max=config.limits.concurrent_calls,
         call_seconds_max=config.timeouts.call_ms / 1000,
     )
+    interceptor.on_denial = components.audit.auditor.record_denial
     tls = components.credentials
     forwarder = TracedForwarder(tracer, tls) if tracer else Forwarder(tls)
     exit_stack.push_async_callback(forwarder.close)
@@ -304,6 +306,7 @@ def _build_dispatcher(
         interceptor=interceptor,
         leadership=components.leadership,
         forwarder=forwarder,
+        auditor=components.audit.auditor,
         closed_reason=lambda: quarantine.reason or (REMOVED if consensus.is_removed else ""),
         historical=historical,
         authorizer=Authorizer(
@@ -352,6 +355,7 @@ def _build_servicers(
         ),
         "Queue": QueueServicer(engine=engine, writer=writer, estimates=components.estimates),
         "Events": EventsServicer(watches=components.watches, rollups=rollups, owners=owners),
+        "Audit": AuditServicer(trail=components.audit.trail, cluster_id=config.cluster_id),
         "Admin": AdminServicer(
             config=config,
             engine=engine,
@@ -364,6 +368,7 @@ def _build_servicers(
             clock=ports.clock,
             version=installed_version(),
             key_id=components.keyring.active_id,
+            archive_key_ids=components.audit.archive_key_ids,
         ),
         "Throttle": ThrottleServicer(
             engine=engine,

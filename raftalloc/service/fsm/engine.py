@@ -181,6 +181,11 @@ class Engine:
         return self._state.now_ms
 
     @property
+    def rules_version(self) -> int:
+        """The rules version as of the latest entry, which may be unfinished. Safe outside the gate."""
+        return self._state.rules_version
+
+    @property
     def index(self) -> int:
         """Last applied index. Raft's index may be higher because it includes internal entries."""
         if self._index_before_entry is not None and self.gate.is_paused:

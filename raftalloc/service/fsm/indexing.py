@@ -1,7 +1,8 @@
 """Secondary index keys for event blocks.
 
 Blocks are indexed under `agent/<id>`, `workflow/<id>`, `allocation/<id>` and, for node events,
-`node/<id>`.
+`node/<id>`. Those with an infrequent kind of audit record are under `audit`, and a switch of rules is
+under `rules`.
 
 Allocation ids increase, so those in a batch are close together. A block that mentions many ids
 within one `SPAN` gets a single `allocations/<first>` key for them, at the cost of a few false
@@ -17,10 +18,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
 import numpy as np
 
+from raftalloc.audit import catalog
 from raftalloc.core import work
 from raftalloc.core.columnar.unique import distinct, distinct_values
 from raftalloc.core.encoding.fields import select_strings
-from raftalloc.core.encoding.results import EventColumns
+from raftalloc.core.encoding.results import EventColumns, count_types
 from raftalloc.core.model.events import (
     Event,
     NodeContactChanged,
@@ -33,17 +35,19 @@ from raftalloc.core.model.events import (
     ReservationDefined,
     ReservationMade,
     Resized,
+    RulesSwitched,
 )
 from raftalloc.core.model.pools import NodeMoved, PoolNodeChanged
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Sequence
 
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.encoding.blocks import MixedRecords
     from raftalloc.core.model.events import EventRecord
     from raftalloc.ports import EventReader
 
+RULES_KEY: Final = "rules"
 SPAN: Final = 256
 SPAN_IDS_MIN: Final = 16
 """Minimum ids from one span in a block to use a span key. Fewer ids get individual keys."""
@@ -117,8 +121,16 @@ def node_key(node_id: str) -> str:
     return f"node/{node_id}"
 
 
-def build_index_keys(events: Iterable[EventRecord]) -> list[str]:
+def build_index_keys(events: Sequence[EventRecord]) -> list[str]:
     """Return the sorted, unique index keys for a block's events."""
+    keys = _build_subject_keys(events)
+    if not catalog.needs_index(events):
+        return keys
+    has_switch = RulesSwitched in count_types(events)
+    return sorted([*keys, catalog.INDEX_KEY, *[RULES_KEY] * has_switch])
+
+
+def _build_subject_keys(events: Sequence[EventRecord]) -> list[str]:
     if isinstance(events, EventColumns):
         return sorted(_build_column_keys(events.rows))
     keys: set[str] = set()

@@ -30,6 +30,8 @@ class Retention:
         self._holds: dict[str, Callable[[], int]] = {}
         self.held_entries: dict[str, int] = {}
         """For each hold, the number of log indices that it kept from the last pass."""
+        self.on_hold: Callable[[str, int], None] = lambda _name, _entries: None
+        """Called at each pass with each item of `held_entries`."""
 
     def hold(self, name: str, lowest_needed: Callable[[], int]) -> None:
         """Never prune the blocks from index `lowest_needed()` on. 0 keeps every block.
@@ -71,6 +73,7 @@ class Retention:
         for name, lowest_needed in self._holds.items():
             needed = max(lowest, lowest_needed())
             self.held_entries[name] = max(0, wanted - needed)
+            self.on_hold(name, self.held_entries[name])
             if needed < wanted:
                 logger.warning("retention is held back", by=name, index=needed, wanted=wanted)
                 cutoff = min(cutoff, needed)

@@ -20,11 +20,13 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import CommandColumns, concat_commands
 from raftalloc.core.encoding.results import Outcomes
+from raftalloc.core.model.audit import CONFIG_PRINCIPAL
 from raftalloc.core.model.commands import (
     CRITICAL,
     LOW,
     CommandEnvelope,
     Entry,
+    Origin,
     SwitchRules,
     TakeLead,
 )
@@ -62,6 +64,7 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
 
+_CONFIG_ORIGIN: Final = Origin(CONFIG_PRINCIPAL)
 logger = get_logger(__name__)
 
 BATCH_COMMANDS_MAX: Final = 10_000
@@ -138,7 +141,7 @@ class Proposer:
         self._batch_commands = batch_commands
         self._batch_bytes = batch_bytes
         self._queue_commands = queue_commands
-        self._initial = tuple(CommandEnvelope(command) for command in initial)
+        self._initial = tuple(CommandEnvelope(command, _CONFIG_ORIGIN) for command in initial)
         self._initial_rules = initial_rules
         self._on_shed = on_shed
         self._overloaded_until_ms = 0
@@ -347,7 +350,7 @@ class Proposer:
         if state.index:  # Repeating the other commands would undo an operator's later changes.
             settings = [each for each in settings if getattr(each.command, "initial", False)]
         if not state.index and state.rules_version < self._initial_rules:
-            return [CommandEnvelope(SwitchRules(self._initial_rules)), *settings]
+            return [CommandEnvelope(SwitchRules(self._initial_rules), _CONFIG_ORIGIN), *settings]
         return [self._drop_newer_settings(each.command) for each in settings]
 
     def _drop_newer_settings(self, command: Command) -> CommandEnvelope:
@@ -359,7 +362,7 @@ class Proposer:
                 "then `raftalloc queue set`",
                 settings=", ".join(dropped),
             )
-        return CommandEnvelope(command)
+        return CommandEnvelope(command, _CONFIG_ORIGIN)
 
     async def _propose_batch(self) -> None:
         proposals, data = self._build_batch()

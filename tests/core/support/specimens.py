@@ -16,6 +16,7 @@ from raftalloc.core.model.adjustments import (
     QuotaAdjusted,
     Reason,
 )
+from raftalloc.core.model.audit import CallRecorded, RecordCall
 from raftalloc.core.model.commands import (
     Command,
     CommandEnvelope,
@@ -187,6 +188,10 @@ COMMANDS: tuple[Command, ...] = (
     access.RevokeToken(7),
     access.RevokeCertificate("1f", "lost"),
     access.SetPrincipalLimits("alice", 1, 2, 3, 4, 5),
+    RecordCall(
+        "cluster", "Admin/AddReplica", "ok", "n1", 1_700_000_000_000, "why", 3, "n4",
+        (("n4", "learner"),), (("n1", "leader"),),
+    ),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -321,6 +326,10 @@ EVENTS: tuple[Event, ...] = (
     access.TokenRevoked(7, "alice"),
     access.CertificateRevoked("1f", "lost"),
     access.PrincipalLimitsSet("alice", 1, 2, 3, 4, 5),
+    CallRecorded(
+        "alice", "cluster", "Admin/AddReplica", "ok", "n1", 1_700_000_000_000, "why", 3, "n4",
+        (("n4", "learner"),), (("n1", "leader"),),
+    ),
 )  # fmt: skip
 
 
@@ -332,8 +341,12 @@ def entry() -> Entry:
 
 
 def happened() -> tuple[EventRecord, ...]:
-    """A block with every event."""
-    return tuple(EventRecord(event, place - 1) for place, event in enumerate(EVENTS))
+    """A block with every event. One has a previous value."""
+    previous = {events.QuotaSet: events.QuotaDeleted("agent")}
+    return tuple(
+        EventRecord(event, place - 1, previous.get(type(event)))
+        for place, event in enumerate(EVENTS)
+    )
 
 
 def block() -> Block:

@@ -52,7 +52,8 @@ def test_an_allocation_is_found_by_its_ids_its_agent_and_its_workflow():
 
 
 def test_a_node_is_found_by_its_own_changes_and_not_by_every_grant_on_it():
-    assert build_index_keys([EventRecord(NodeStateChanged("n", events.LOST), 0)]) == ["node/n"]
+    keys = build_index_keys([EventRecord(NodeStateChanged("n", events.LOST), 0)])
+    assert keys == ["audit", "node/n"]
 
 
 def test_each_key_is_there_once():

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 _NAMES: Final[Mapping[str, Mapping[int, str]]] = {
     "priority": commands.PRIORITY_NAMES,
+    "max_priority": commands.PRIORITY_NAMES,
     "policy": commands.POLICY_NAMES,
     "period": periods.PERIOD_NAMES,
     "reset": {0: "none", **calendars.PERIOD_NAMES},
@@ -45,6 +46,11 @@ _NAMES: Final[Mapping[str, Mapping[int, str]]] = {
 """Names by number. A key is a field of any event, or `Event.field`."""
 
 
+def enum_names(event_type: str, field: str) -> Mapping[int, str]:
+    """Return the names of a field's numbers, which are empty unless it is an enum."""
+    return _NAMES.get(f"{event_type}.{field}") or _NAMES.get(field, {})
+
+
 def with_enum_names(event_type: str, detail: Any) -> Any:
     """Add `FIELD_name` beside each enum field, at any depth. Existing programs read the numbers."""
     if isinstance(detail, list):
@@ -54,7 +60,7 @@ def with_enum_names(event_type: str, detail: Any) -> Any:
     named = {}
     for key, value in detail.items():
         named[key] = with_enum_names(event_type, value)
-        names = _NAMES.get(f"{event_type}.{key}") or _NAMES.get(key, {})
+        names = enum_names(event_type, key)
         if isinstance(value, int) and value in names:
             named[f"{key}_name"] = names[value].upper()
     return named

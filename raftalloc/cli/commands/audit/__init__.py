@@ -1,0 +1,1 @@
+"""`raftalloc audit`: read, export and verify the audit trail."""

@@ -1,0 +1,112 @@
+"""Put the calls that cause no command of their own in the audit trail."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from google.protobuf import text_format
+
+from raftalloc.audit.catalog import DENIAL_CODES
+from raftalloc.core.encoding.results import filter_by_field
+from raftalloc.core.model import audit
+from raftalloc.core.model.audit import RecordCall
+from raftalloc.core.model.events import Refused
+from raftalloc.errors import RaftallocError, Unauthenticated
+from raftalloc.values.text import escape_invisible
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from google.protobuf.message import Message
+
+    from raftalloc.ports import Consensus
+    from raftalloc.server.rpc import Call, Rpc
+    from raftalloc.service.fsm.clock import ClusterClock
+    from raftalloc.service.fsm.engine import AppliedEntry
+    from raftalloc.service.leader.call_log import CallLog
+    from raftalloc.telemetry.metrics import Metrics
+
+    Handler = Callable[[Message, Call], Awaitable[Message]]
+
+RECORDED_CLASSES: Final = (audit.CLUSTER, audit.DISCLOSURE)
+"""The audit classes of the RPCs that `CallAuditor.serve` records."""
+_TEXT_MAX: Final = 256
+
+
+class CallAuditor:
+    """Records one replica's denials, disclosures and changes to the replicas."""
+
+    def __init__(
+        self,
+        *,
+        replica_id: str,
+        log: CallLog,
+        consensus: Consensus,
+        clock: ClusterClock,
+        metrics: Metrics,
+    ) -> None:
+        self._replica_id, self._log, self._consensus = replica_id, log, consensus
+        self._clock, self._metrics = clock, metrics
+
+    def record_denial(self, rpc: Rpc, call: Call, error: Exception) -> None:
+        """Record a call that failed with Forbidden or Unauthenticated."""
+        is_unknown = isinstance(error, Unauthenticated)
+        self._metrics.record_denials("unauthenticated" if is_unknown else "forbidden")
+        command = self._command(audit.DENIAL, rpc, audit.DENIED, detail=_clean(str(error)))
+        self._log.add(_clean(call.principal), command)
+
+    def count_ownership_denials(self, entry: AppliedEntry) -> None:
+        """Count the state machine's denials, which are in the log already, on their proposer."""
+        if entry.proposer == self._replica_id and (
+            denied := filter_by_field(entry.events, Refused, "code", DENIAL_CODES)
+        ):
+            self._metrics.record_denials("ownership", len(denied))
+
+    async def serve(self, rpc: Rpc, handler: Handler, request: Message, call: Call) -> Message:
+        """Run and record a call of one of the `RECORDED_CLASSES`."""
+        if rpc.audit == audit.CLUSTER:
+            return await self._change_cluster(rpc, handler, request, call)
+        response = await handler(request, call)
+        # A backup must work without a quorum, so the record follows the call.
+        detail = _clean(text_format.MessageToString(request, as_one_line=True))
+        self._log.add(call.principal, self._command(audit.DISCLOSURE, rpc, audit.OK, detail=detail))
+        return response
+
+    async def _change_cluster(
+        self, rpc: Rpc, handler: Handler, request: Message, call: Call
+    ) -> Message:
+        """Record the call before it acts, since this replica may not be able to afterwards."""
+        target = _clean(getattr(request, "replica_id", "") or getattr(request, "to_replica_id", ""))
+        detail = _clean(text_format.MessageToString(request, as_one_line=True))
+        before = self._membership(self._replica_id)
+
+        def describe(outcome: str, detail: str, **roles: tuple[tuple[str, str], ...]) -> RecordCall:
+            return self._command(audit.CLUSTER, rpc, outcome, detail=detail, target=target, **roles)
+
+        await self._log.add_now(call.principal, describe(audit.STARTED, detail, membership=before))
+        try:
+            response = await handler(request, call)
+        except RaftallocError as error:
+            self._log.add(call.principal, describe(audit.FAILED, _clean(str(error))))
+            raise
+        after = self._membership(getattr(response, "leader_id", self._consensus.leader_id))
+        done = describe(audit.OK, detail, membership=after, previous_membership=before)
+        self._log.add(call.principal, done)
+        return response
+
+    def _command(self, category: str, rpc: Rpc, outcome: str, **fields: Any) -> RecordCall:
+        now_ms = self._clock.now_ms()
+        return RecordCall(category, rpc.name, outcome, self._replica_id, now_ms, **fields)
+
+    def _membership(self, leader_id: str) -> tuple[tuple[str, str], ...]:
+        roles = {
+            member.replica_id: "voter" if member.is_voter else "learner"
+            for member in self._consensus.members
+        }
+        return tuple(
+            (name, "leader" if name == leader_id else role) for name, role in roles.items()
+        )
+
+
+def _clean(text: str) -> str:
+    return escape_invisible(text[:_TEXT_MAX])[:_TEXT_MAX]

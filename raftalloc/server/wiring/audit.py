@@ -1,0 +1,102 @@
+"""Build the parts of a replica that keep the audit trail."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftalloc.audit.archive import Archive, owner_name
+from raftalloc.audit.checkpoints import Issuer
+from raftalloc.server.transport.call_audit import CallAuditor
+from raftalloc.service.fsm.archiver import Archiver
+from raftalloc.service.leader.call_log import CallLog
+from raftalloc.service.reads.audit import AuditTrail
+from raftalloc.service.reads.audit_blocks import BlockSource
+from raftalloc.system import SystemClock
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from raftalloc.audit.checkpoints import SigningKey
+    from raftalloc.ports import EventReader
+    from raftalloc.security.keyring import Keyring
+    from raftalloc.server.wiring.components import ComponentBuilder
+    from raftalloc.server.wiring.instrumented import InstrumentedReplica
+    from raftalloc.service.fsm.clock import ClusterClock
+    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.fsm.retention import Retention
+    from raftalloc.service.leader.proposer import Proposer
+
+
+@dataclass(frozen=True, slots=True)
+class Audit:
+    """The reader and the writers of the audit trail. `archiver` is None without an archive."""
+
+    trail: AuditTrail
+    auditor: CallAuditor
+    archiver: Archiver | None
+
+    def archive_key_ids(self) -> Collection[str]:
+        """See `archive_key_ids` in admin.proto."""
+        return self.archiver.key_ids if self.archiver else ()
+
+
+def open_audit(
+    builder: ComponentBuilder,
+    engine: Engine,
+    store: EventReader,
+    retention: Retention,
+    keyring: Keyring,
+    consensus: InstrumentedReplica,
+    proposer: Proposer,
+    cluster_clock: ClusterClock,
+) -> Audit:
+    """Start the audit components. Call this before Raft starts."""
+    config, clock, metrics = builder.config, builder.ports.clock, builder.metrics
+    retention.on_hold = metrics.record_retention_hold
+    issuer, archive, archiver = _build_issuer(builder), None, None
+    if config.storage.archive_dir:
+        archive = Archive(config.storage.archive_dir, keyring)
+        archiver = Archiver(
+            archive=archive,
+            issuer=issuer,
+            engine=engine,
+            store=store,
+            retention=retention,
+            clock=clock,
+            on_pass=metrics.record_archive_pass,
+        )
+        builder.exit_stack.push_async_callback(archiver.close)
+        archiver.start()
+    log = CallLog(
+        engine=engine,
+        proposer=proposer,
+        peers=consensus,
+        clock=clock,
+        rng=builder.ports.rng,
+        batch_commands=config.limits.batch_commands,
+    )
+    builder.exit_stack.push_async_callback(log.close)
+    auditor = CallAuditor(
+        replica_id=builder.replica_id,
+        log=log,
+        consensus=consensus,
+        clock=cluster_clock,
+        metrics=metrics,
+    )
+    engine.observe("audit", auditor.count_ownership_denials)
+    source = BlockSource(engine.history, archive, owner_name(config.cluster_id, builder.replica_id))
+    trail = AuditTrail(engine=engine, source=source, issuer=issuer, clock=clock)
+    return Audit(trail, auditor, archiver)
+
+
+def _build_issuer(builder: ComponentBuilder) -> Issuer:
+    def load_key() -> SigningKey | None:
+        if builder.credentials is None:
+            return None
+        from raftalloc.security import signatures  # `cryptography` is slow to import.
+
+        return signatures.load_key(builder.credentials.pem)
+
+    # Certificates are valid by the system clock, whatever the cluster's time is.
+    return Issuer(builder.config.cluster_id, builder.replica_id, load_key, SystemClock().wall_ms)

@@ -1,0 +1,190 @@
+"""Copy event blocks to the archive, and hold back retention until they are durable there.
+
+Retention only deletes blocks that a snapshot covers, so the archiver runs after each snapshot. Each
+pass compares the directory with the store, and so archives again whatever has gone missing. File I/O
+runs in a thread, because the directory may be on a slow or stalled mount.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.audit.archive import UNKNOWN_KEY, Blocks, Segment, owner_name
+from raftalloc.audit.chain import ChainHead
+from raftalloc.core.codec import entries
+from raftalloc.errors import DataDirectoryError, RaftallocError
+from raftalloc.telemetry.logs import get_logger
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftalloc.audit.archive import Archive
+    from raftalloc.audit.checkpoints import Issuer
+    from raftalloc.ports import Clock, EventReader
+    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.fsm.retention import Retention
+
+SEGMENT_BYTES: Final = 4 << 20
+"""A file ends with the page of blocks that reaches this size."""
+POLL_SECONDS: Final = 0.25
+RETRY_SECONDS: Final = 5.0
+_PAGE_BLOCKS: Final = 1024
+logger = get_logger(__name__)
+
+
+class Archiver:
+    """One replica's archive writer."""
+
+    def __init__(
+        self,
+        *,
+        archive: Archive,
+        issuer: Issuer,
+        engine: Engine,
+        store: EventReader,
+        retention: Retention,
+        clock: Clock,
+        on_pass: Callable[[int, bool], None],
+    ) -> None:
+        """`store` includes the blocks below a gap. `on_pass` receives (index, has failed)."""
+        self._archive, self._issuer = archive, issuer
+        self._owner = owner_name(issuer.cluster_id, issuer.replica_id)
+        self._engine, self._store, self._retention = engine, store, retention
+        self._clock, self._on_pass = clock, on_pass
+        self.key_ids = {UNKNOWN_KEY}
+        """The ids of the keys that this replica's files need."""
+        self._archived_index = 0
+        self._problem = ""
+        self._confirmed: set[Segment] = set()
+        self._task: asyncio.Task[None] | None = None
+        # The last archived block stays, so that the archive and the store always overlap.
+        retention.hold("archive", lambda: 0 if self._problem else self._archived_index)
+
+    def start(self) -> None:
+        """Start archiving. The engine must have recovered."""
+        self._task = asyncio.create_task(self._run(), name="archiver")
+
+    async def close(self) -> None:
+        """Stop archiving. Idempotent."""
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _run(self) -> None:
+        covered, is_resealed = -1, False
+        while True:
+            target = self._engine.snapshot_index
+            # The blocks that are being fetched must be archived before the ones after them.
+            if target != covered and self._engine.gaps.next_to_repair is None:
+                if await self._try_pass(target):
+                    covered = target
+                    is_resealed = is_resealed or await self._reseal()
+                else:
+                    await self._clock.sleep(RETRY_SECONDS)
+            await self._clock.sleep(POLL_SECONDS)
+
+    async def _try_pass(self, target: int) -> bool:
+        try:
+            self._archived_index = await self._archive_through(target)
+            if self._problem:
+                logger.info("archiving has resumed", directory=str(self._archive.path))
+            self._problem = ""
+            if self._retention.held_entries["archive"]:
+                await self._retention.prune(self._engine.now_ms)
+        except Exception as error:  # noqa: BLE001 - the archive must not stop the replica
+            if not isinstance(error, OSError | RaftallocError):
+                self._engine.guard.report("audit", error)
+            if self._problem != (problem := getattr(error, "strerror", None) or repr(error)):
+                logger.warning(
+                    "cannot archive events, so retention deletes nothing; "
+                    "check that the directory exists, is writable and has free space",
+                    directory=str(self._archive.path),
+                    why=str(error),
+                )
+            self._problem = problem
+        self._on_pass(self._archived_index, bool(self._problem))
+        return not self._problem
+
+    async def _archive_through(self, target: int) -> int:
+        """Archive the stored blocks up to `target`, and return the last index that is safe."""
+        segments = await asyncio.to_thread(self._archive.segments, self._owner)
+        head = ChainHead(0, b"")
+        while first := await self._store.read(head.index + 1, 1):
+            index = first[0][0]
+            if index > target or self._engine.gaps.next_to_repair is not None:
+                break
+            following = next((each for each in segments if each.last >= index), None)
+            if following is not None and following.after < index:
+                if following.last > self._engine.stored_index:
+                    break  # This replica is catching up with its own archive.
+                head = await self._confirm(following)
+                continue
+            if not head.chain or self._engine.gaps.is_missing_after(head.index):
+                head = _head_before(*first[0])
+            end = min(target, following.after) if following else target
+            blocks = await self._read_blocks(index, end)
+            written = await asyncio.to_thread(self._archive.write, self._issuer, head, blocks)
+            self._confirmed.add(written)
+            head = ChainHead(written.last, entries.decode_block(blocks[-1][1]).chain)
+        return head.index
+
+    async def _confirm(self, segment: Segment) -> ChainHead:
+        """Check that a file is an intact copy of this log, and return the chain at its end."""
+        stored = await self._store.read(segment.last, 1)
+        if self._engine.gaps.is_missing_after(segment.last - 1):
+            head = ChainHead(segment.last, b"")
+        elif stored and stored[0][0] == segment.last:
+            head = ChainHead(segment.last, entries.decode_block(stored[0][1]).chain)
+        else:
+            head = None
+        if head is None or (head.chain and not head.chain.hex().startswith(segment.chain_prefix)):
+            raise DataDirectoryError(
+                f"{segment.name} belongs to another log with the same cluster id; "
+                "move that cluster's files elsewhere"
+            )
+        if segment not in self._confirmed:
+            await asyncio.to_thread(self._archive.read, segment)
+            self._confirmed.add(segment)
+        return head
+
+    async def _read_blocks(self, first: int, end: int) -> Blocks:
+        """Read consecutive blocks for one file, stopping at a gap."""
+        blocks: Blocks = []
+        size, gaps = 0, self._engine.gaps
+        while size < SEGMENT_BYTES and (page := await self._store.read(first, _PAGE_BLOCKS)):
+            for index, data in page:
+                if index > end or (blocks and gaps.is_missing_after(blocks[-1][0])):
+                    return blocks
+                blocks.append((index, data))
+                size += len(data)
+            first = page[-1][0] + 1
+            await self._clock.sleep(0)
+        return blocks
+
+    async def _reseal(self) -> bool:
+        """Bring older files under the active key. A failure does not hold back retention."""
+        problems, key_ids = [], set[str]()
+        try:
+            for segment in await asyncio.to_thread(self._archive.segments, self._owner):
+                try:
+                    await asyncio.to_thread(self._archive.reseal, segment)
+                except (OSError, RaftallocError) as error:
+                    problems.append(str(error))
+                key_ids.add(await asyncio.to_thread(self._archive.key_id, segment))
+        except OSError:
+            return False
+        self.key_ids = key_ids
+        if problems:
+            logger.warning(
+                "archive files keep their old encryption key", files=len(problems), why=problems[0]
+            )
+        return True
+
+
+def _head_before(index: int, data: bytes) -> ChainHead:
+    """Return the start of the log for its first block. Otherwise the predecessor is unknown."""
+    block = entries.decode_block(data)
+    first_chain = entries.next_chain(entries.CHAIN_START, index, block.entry, block.events)
+    return ChainHead() if block.chain == first_chain else ChainHead(index - 1, b"")

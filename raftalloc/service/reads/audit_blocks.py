@@ -1,0 +1,164 @@
+"""Read the blocks of the audit trail in either direction, from the archive and the event store."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.audit.catalog import INDEX_KEY
+from raftalloc.core.codec import entries
+from raftalloc.errors import Unavailable
+from raftalloc.service.fsm.event_log import INDEX_MAX
+from raftalloc.service.fsm.retention import first_index_since
+from raftalloc.service.watch.streams import is_first_block
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from raftalloc.audit.archive import Archive, Blocks, Segment
+    from raftalloc.ports import EventReader
+
+_FIRST_PAGE_BLOCKS: Final = 4
+"""Blocks can be large, and one may fill a response. So pages start small and double."""
+_PAGE_BLOCKS_MAX: Final = 1024
+_FIND_BLOCKS: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class Coverage:
+    """The blocks that a replica can read without a gap.
+
+    Attributes:
+        stored_from: The lowest index in the event store.
+        segments: The archive files that lead up to it, in order.
+        first_index, first_ms: The oldest block, or 0 if it is the first of the log.
+        problem: The reason that the archive could not be listed, or "".
+    """
+
+    stored_from: int
+    segments: tuple[Segment, ...] = ()
+    first_index: int = 0
+    first_ms: int = 0
+    problem: str = ""
+
+
+class BlockSource:
+    """The event store, extended into the past by this replica's archive."""
+
+    def __init__(self, store: EventReader, archive: Archive | None, owner: str) -> None:
+        self._store, self._archive, self._owner = store, archive, owner
+        self._loaded: tuple[Segment, Blocks] | None = None
+        self._oldest: tuple[Segment, int] | None = None
+
+    async def coverage(self, head_index: int, now_ms: int) -> Coverage:
+        """Find out how far back the trail is complete."""
+        lowest = await self._store.read(0, 1)
+        if not lowest:
+            return Coverage(
+                head_index + 1, (), head_index and head_index + 1, head_index and now_ms
+            )
+        stored_from, data = lowest[0]
+        if is_first_block(data):
+            return Coverage(0)
+        stored_ms = entries.decode_block(data).at_ms
+        try:
+            segments = await self._segments_before(stored_from)
+        except OSError as error:
+            return Coverage(stored_from, (), stored_from, stored_ms, error.strerror or str(error))
+        if not segments:
+            return Coverage(stored_from, (), stored_from, stored_ms)
+        if not segments[0].after:
+            return Coverage(stored_from, segments)
+        if self._oldest is None or self._oldest[0] != segments[0]:
+            oldest = entries.decode_block((await self._load(segments[0]))[0][1])
+            self._oldest = segments[0], oldest.at_ms
+        return Coverage(stored_from, segments, segments[0].after + 1, self._oldest[1])
+
+    async def check_unchanged(self, coverage: Coverage, lowest_read: int) -> None:
+        """Raise Unavailable if retention deleted stored blocks while they were being read."""
+        lowest, _ = await self._store.bounds()
+        if lowest > max(lowest_read, coverage.stored_from):
+            oldest = await self._store.read(0, 1)
+            if not oldest or not is_first_block(oldest[0][1]):
+                raise Unavailable("retention ran during the read; try again")
+
+    async def bracket(self, coverage: Coverage, at_ms: int) -> tuple[int, int]:
+        """Return a range of indexes that holds the first block at or after a time."""
+        for segment in coverage.segments:
+            if segment.last_ms >= at_ms:
+                return segment.after + 1, segment.last
+        index = await first_index_since(self._store, at_ms)
+        return index, index
+
+    async def forward(
+        self, coverage: Coverage, low: int, high: int, indexed_from: int = INDEX_MAX
+    ) -> AsyncGenerator[Blocks, None]:
+        """Yield pages of the blocks in [low, high], from `indexed_from` on only the indexed ones."""
+        for segment in coverage.segments:
+            end = min(high, segment.last, coverage.stored_from - 1)
+            if low <= end:
+                yield _within(await self._load(segment), low, end)
+                low = end + 1
+        limit = _FIRST_PAGE_BLOCKS
+        while low <= min(high, indexed_from - 1):
+            page = await self._store.read(low, limit)
+            yield _within(page, low, high)
+            low, limit = page[-1][0] + 1 if page else high + 1, min(2 * limit, _PAGE_BLOCKS_MAX)
+        span = _PAGE_BLOCKS_MAX
+        while low <= high:
+            # The index is only searched backwards, so narrow a window until one search covers it.
+            end = min(high, low + span - 1)
+            page = await self._store.find(INDEX_KEY, end + 1, _FIND_BLOCKS)
+            if len(page) == _FIND_BLOCKS and page[-1][0] > low:
+                span = max(_FIND_BLOCKS, (end - low) // 4)
+                continue
+            yield _within(page[::-1], low, end)
+            low, span = end + 1, 2 * span
+
+    async def backward(
+        self, coverage: Coverage, high: int, indexed_from: int = INDEX_MAX
+    ) -> AsyncGenerator[Blocks, None]:
+        """Yield pages like `forward`, from `high` down to the oldest block."""
+        floor = max(1, coverage.stored_from)
+        while high >= (low := max(floor, indexed_from)):
+            page = await self._store.find(INDEX_KEY, high + 1, _FIND_BLOCKS)
+            yield _within(page, low, high)
+            high = max(low, page[-1][0] if len(page) == _FIND_BLOCKS else low) - 1
+        width = _FIRST_PAGE_BLOCKS
+        while high >= floor:
+            low = max(floor, high - width + 1)
+            window = [each async for page in self.forward(coverage, low, high) for each in page]
+            yield window[::-1]
+            is_small = sum(len(data) for _, data in window) < 1 << 20
+            high, width = low - 1, min(2 * width, _PAGE_BLOCKS_MAX // 4) if is_small else width
+        for segment in reversed(coverage.segments):
+            if segment.after < high:
+                yield _within(await self._load(segment), 0, high)[::-1]
+                high = segment.after
+
+    async def _segments_before(self, index: int) -> tuple[Segment, ...]:
+        """Return the unbroken run of files whose last one holds the block at `index`."""
+        if self._archive is None:
+            return ()
+        run: list[Segment] = []
+        for segment in reversed(await asyncio.to_thread(self._archive.segments, self._owner)):
+            if segment.after < index <= segment.last:
+                run.append(segment)
+                index = segment.after
+        return tuple(reversed(run))
+
+    async def _load(self, segment: Segment) -> Blocks:
+        assert self._archive is not None, "only an archive has segments"
+        if self._loaded is not None and self._loaded[0] == segment:
+            return self._loaded[1]
+        try:
+            blocks = await asyncio.to_thread(self._archive.read, segment)
+        except OSError as error:
+            raise Unavailable(f"cannot read {segment.name}: {error.strerror}") from error
+        self._loaded = segment, blocks
+        return blocks
+
+
+def _within(blocks: Blocks, low: int, high: int) -> Blocks:
+    return [block for block in blocks if low <= block[0] <= high]

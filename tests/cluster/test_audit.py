@@ -1,0 +1,139 @@
+"""The audit trail of three real replicas with TLS."""
+
+import asyncio
+import json
+import shlex
+
+import pytest
+from typer.testing import CliRunner
+
+from raftalloc import ResourceManager
+from raftalloc.api.v1 import admin_pb2, events_pb2
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.cli.main import app
+from raftalloc.client.rpc.transport import GrpcTransport
+from raftalloc.errors import Forbidden
+from tests.cluster.test_tls import files_of
+from tests.random_api.test_random_api import scrape
+from tests.waiting import PATIENCE_S
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture(scope="module")
+def group(tmp_path_factory):
+    made = LocalCluster.create(tmp_path_factory.mktemp("audit"), any_ports=True)
+
+    async def start():
+        made.start()
+        await made.wait_responsive()
+        await made.wait_leader()
+        await made.close()
+
+    try:
+        asyncio.run(start())
+        yield made
+    finally:
+        asyncio.run(made.stop())
+
+
+@pytest.fixture
+def cli(group, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAFTALLOC_ENDPOINTS", ",".join(group.endpoints))
+    monkeypatch.setenv("RAFTALLOC_TLS_DIRECTORY", group.config.tls.directory)
+
+    def run(line, exit_code=0):
+        result = CliRunner().invoke(app, shlex.split(line), catch_exceptions=False)
+        assert result.exit_code == exit_code, result.output
+        return result.stdout
+
+    return run
+
+
+async def wait_for_records(group, is_enough, **conditions):
+    async with ResourceManager(endpoints=group.endpoints, tls=group.tls) as manager:
+        async with asyncio.timeout(PATIENCE_S):
+            while True:
+                if is_enough(records := (await manager.audit_log(**conditions)).records):
+                    return records
+                await asyncio.sleep(0.1)
+
+
+def calls(records):
+    return sum(1 + record.value["suppressed"] for record in records)
+
+
+def test_denials_on_every_replica_are_recorded_and_counted(group, cli, run):
+    cli("auth bind mallory --role agent")
+    cli("auth bind eve --role node")
+
+    async def deny(replica_id):
+        agent = GrpcTransport(group.endpoint(replica_id), files_of(group, "mallory"))
+        node = GrpcTransport(group.endpoint(replica_id), files_of(group, "eve"))
+        path, request = "/raftalloc.api.v1.Admin/Snapshot", admin_pb2.SnapshotRequest()
+        attempts = [
+            agent.unary(path, request, admin_pb2.SnapshotResponse, timeout=30) for _ in range(50)
+        ]
+        errors = await asyncio.gather(*attempts, return_exceptions=True)
+        assert {type(error) for error in errors} == {Forbidden}
+        watch = events_pb2.WatchRequest(), events_pb2.WatchResponse
+        with pytest.raises(Forbidden):
+            await anext(node.stream("/raftalloc.api.v1.Events/Watch", *watch))
+        await agent.close()
+        await node.close()
+
+    async def scene():
+        for replica_id in group.replica_ids:
+            await deny(replica_id)
+        records = await wait_for_records(group, lambda found: calls(found) == 153, kinds="denial")
+        assert len(records) < 30
+        assert {(r.principal, r.action, r.outcome, r.value["replica_id"]) for r in records} == {
+            (*call, "denied", replica_id)
+            for call in (("mallory", "Admin/Snapshot"), ("eve", "Events/Watch"))
+            for replica_id in group.replica_ids
+        }
+        for replica in group.config.replicas:
+            metrics = await scrape(replica.http.port)
+            assert metrics['raftalloc_denials_total{reason="forbidden"}'] == 51
+
+    run(scene())
+
+
+def test_replica_changes_and_backups_name_their_principal(group, cli, run, monkeypatch, free_ports):
+    cli("auth bind olga --role admin")
+    olga = files_of(group, "olga")
+    monkeypatch.setenv("RAFTALLOC_TLS_CERTIFICATE", olga.certificate)
+    monkeypatch.setenv("RAFTALLOC_TLS_KEY", olga.key)
+    cli("admin transfer")
+    cli("replica remove n9", 1)
+    raft, grpc, http = (f"127.0.0.1:{port}" for port in free_ports(3))
+    cli(f"replica add n4 --raft {raft} --grpc {grpc} --http {http} --wait 0")
+    cli("replica remove n4")
+    cli("backup state.backup")
+    records = run(wait_for_records(group, lambda found: len(found) >= 10, principal="olga"))
+    changes = {(each.action, each.name, each.outcome): each for each in records}
+    assert set(changes) >= {
+        ("Admin/TransferLeadership", "", "started"),
+        ("Admin/RemoveReplica", "n9", "failed"),
+        ("Admin/ReadState", "", "ok"),
+        ("Events/ReadBlocks", "", "ok"),
+    }
+    assert "membership.n4: (unset) -> learner" in changes["Admin/AddReplica", "n4", "ok"].summary
+    assert "membership.n4: learner -> (unset)" in changes["Admin/RemoveReplica", "n4", "ok"].summary
+    assert "leader -> voter" in changes["Admin/TransferLeadership", "", "ok"].summary
+
+
+def test_export_is_signed_and_verifies_without_the_cluster(group, cli, tmp_path, monkeypatch):
+    cli("quota set research cpu=4")
+    cli("quota set research cpu=8")
+    assert json.loads(cli("audit export all.jsonl --json"))["signed"]
+    assert "the running cluster has the same history" in cli("audit verify all.jsonl --live")
+    monkeypatch.delenv("RAFTALLOC_ENDPOINTS")
+    monkeypatch.delenv("RAFTALLOC_TLS_DIRECTORY")
+    assert "pass --ca FILE" in cli("audit verify all.jsonl", 1)
+    verify = f"audit verify all.jsonl --ca {group.tls.ca}"
+    assert "signed by replica n" in cli(verify)
+    path = tmp_path / "all.jsonl"
+    path.write_text(path.read_text().replace("limits.cpu: 4 -> 8", "limits.cpu: 4 -> 5"))
+    assert json.loads(cli(f"{verify} --json", 1))["problem"] == "altered"
