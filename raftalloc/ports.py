@@ -192,7 +192,7 @@ class Net(Protocol):
         """Accept connections and return a function that stops listening.
 
         Args:
-            host: IP address to bind.
+            host: IP address to bind, or a name for one of this machine's addresses.
             port: Port to bind.
             admit: Takes the remote address and returns a handler, or None to close the connection.
             on_error: Receives accept errors, such as descriptor exhaustion. The listener retries.
@@ -202,7 +202,7 @@ class Net(Protocol):
         """
 
     def connect(self, host: str, port: int, handler: StreamHandler) -> Callable[[], None]:
-        """Start connecting and return a function that cancels the pending attempt."""
+        """Start resolving and connecting, and return a function that cancels the pending attempt."""
 
     def can_bind(self, host: str, port: int) -> bool:
         """Return whether the address is free."""

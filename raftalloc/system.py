@@ -6,19 +6,22 @@ import asyncio
 import contextlib
 import errno
 import fcntl
-import ipaddress
 import os
 import shutil
 import socket
 import struct
 import sys
 import tempfile
+import threading
 import time
+from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError
 from raftalloc.ports import UNSYNCED_BYTES_MAX
+from raftalloc.security.names import is_ip_address
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -34,6 +37,14 @@ ACCEPT_BATCH_MAX: Final = 32
 OPEN_RETRIES: Final = 1_000
 _OPEN_RETRY_SECONDS: Final = 0.01
 ACCEPT_PAUSE_SECONDS: Final = 0.2
+NEXT_ADDRESS_SECONDS: Final = 1.5
+"""Time to wait for one address of a host that has further ones."""
+_BIND_PROBLEMS: Final[dict[int | None, str]] = {
+    errno.EADDRINUSE: "is in use; check whether this replica is already running, or choose another port",
+    errno.EACCES: "needs privileges; choose a port above 1023",
+    errno.EADDRNOTAVAIL: "is not an address of this machine; correct it, or set a listen address",
+    errno.EAFNOSUPPORT: "needs IPv6, which this machine lacks; use an IPv4 address",
+}
 _LINGER_RESET: Final = struct.pack("ii", 1, 0)
 FRAME_BYTES_MAX: Final = (1 << 32) - 1
 CHILD_STOP_SECONDS: Final = 30.0
@@ -282,6 +293,7 @@ class SystemNet:
 
     def __init__(self) -> None:
         self._buffer = memoryview(bytearray(READ_BUFFER_BYTES))
+        self._resolver = _Resolver()
         self._connect_tasks: set[asyncio.Task[None]] = set()
 
     def listen(
@@ -294,14 +306,11 @@ class SystemNet:
         return _Listener(host, port, admit, on_error, self._buffer).close
 
     def connect(self, host: str, port: int, handler: StreamHandler) -> Callable[[], None]:
-        ipaddress.ip_address(host)  # Reject hostnames, which asyncio would resolve.
         loop = asyncio.get_running_loop()
 
         async def dial() -> None:
             try:
-                await loop.create_connection(
-                    lambda: SystemStream(handler, self._buffer), host, port
-                )
+                await self._open(host, port, handler)
             except OSError as error:
                 handler.on_close(str(error))
 
@@ -315,17 +324,80 @@ class SystemNet:
         return cancel
 
     def can_bind(self, host: str, port: int) -> bool:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind((host, port))
-                probe.listen(1)
-            except OSError as error:
-                if error.errno in (errno.EADDRINUSE, errno.EACCES, errno.EADDRNOTAVAIL):
-                    return False
+        return not explain_bind_failure(host, port)
+
+    async def _open(self, host: str, port: int, handler: StreamHandler) -> None:
+        """Connect to the first of the host's current addresses that accepts. Raises `OSError`."""
+        loop = asyncio.get_running_loop()
+        *others, last = [host] if is_ip_address(host) else await self._resolver.resolve(host)
+        connect = partial(loop.create_connection, lambda: SystemStream(handler, self._buffer))
+        for address in others:
+            with contextlib.suppress(OSError):  # Includes TimeoutError.
+                async with asyncio.timeout(NEXT_ADDRESS_SECONDS):
+                    await connect(address, port)
+                return
+        await connect(last, port)
+
+
+class _Resolver:
+    """Resolves host names off the event loop, without caching.
+
+    A lookup cannot be cancelled, so each host has at most one, on a thread that does not delay exit.
+    """
+
+    def __init__(self) -> None:
+        self._lookups: dict[str, Future[list[str]]] = {}
+
+    async def resolve(self, host: str) -> list[str]:
+        """Return the host's addresses. Raises `OSError`."""
+        lookup = self._lookups.get(host)
+        if lookup is None or lookup.done():
+            lookup = self._lookups[host] = Future()
+            lookup.set_running_or_notify_cancel()
+            threading.Thread(target=_look_up, args=(host, lookup), name="dns", daemon=True).start()
+        return await asyncio.wrap_future(lookup)
+
+
+def _look_up(host: str, result: Future[list[str]]) -> None:
+    try:
+        result.set_result(_resolve_blocking(host))
+    except OSError as error:
+        result.set_exception(error)
+
+
+def _resolve_blocking(host: str) -> list[str]:
+    found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    return list(dict.fromkeys(str(address[0]) for *_, address in found))
+
+
+def _bind(host: str, port: int) -> socket.socket:
+    """Listen on the first of the host's addresses that this machine has. Raises `OSError`."""
+    *others, last = [host] if is_ip_address(host) else _resolve_blocking(host)
+    for address in others:
+        try:
+            return _bind(address, port)
+        except OSError as error:
+            if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                 raise
-        return True
+    return socket.create_server(
+        (last, port),
+        family=socket.AF_INET6 if ":" in last else socket.AF_INET,
+        backlog=LISTEN_BACKLOG,
+        dualstack_ipv6=last == "::" and socket.has_dualstack_ipv6(),
+    )
+
+
+def explain_bind_failure(host: str, port: int) -> str:
+    """Return why a server cannot listen on the address, with a remedy, or "" if it can."""
+    try:
+        _bind(host, port).close()
+    except socket.gaierror as error:
+        return f"cannot be resolved ({error.strerror}); correct the name, or set a listen address"
+    except OSError as error:
+        if error.errno not in _BIND_PROBLEMS:
+            raise
+        return _BIND_PROBLEMS[error.errno]
+    return ""
 
 
 class _Listener:
@@ -344,16 +416,8 @@ class _Listener:
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[object]] = set()
         self._resume_timer: asyncio.TimerHandle | None = None
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._socket = socket.socket(family, socket.SOCK_STREAM)
-        try:
-            self._socket.setblocking(False)
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            self._socket.bind((host, port))
-            self._socket.listen(LISTEN_BACKLOG)
-        except OSError:
-            self._socket.close()
-            raise
+        self._socket = _bind(host, port)
+        self._socket.setblocking(False)
         self._start_accepting()
 
     def close(self) -> None:

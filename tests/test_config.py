@@ -179,8 +179,20 @@ def test_variables_of_others_with_our_prefix_are_left_alone(tmp_path: Path):
             "FILE:4: replicas.client: the name client is reserved",
         ),
         (
-            ONE.replace("127.0.0.1:1002", "localhost:1002"),
-            "FILE:6: replicas.n1.raft: host 'localhost' is not an IP address",
+            ONE.replace("127.0.0.1:1002", "10.0.0.256:1002"),
+            "FILE:6: replicas.n1.raft: host '10.0.0.256' is not an IP address or DNS name",
+        ),
+        (
+            ONE.replace("127.0.0.1:1002", "n1.test:1002") + '[tls]\nmode = "off"\n',
+            "FILE:6: replicas.n1.raft: n1.test is not a loopback address, and TLS is off",
+        ),
+        (
+            ONE + 'raft_listen = "0.0.0.0:1002"\n[tls]\nmode = "off"\n',
+            "FILE:8: replicas.n1.raft_listen: 0.0.0.0 is not a loopback address, and TLS is off",
+        ),
+        (
+            ONE + 'grpc_listen = "127.0.0.1:1002"\n',
+            "FILE:8: replicas.n1.grpc_listen: 127.0.0.1:1002 is already the raft address of n1",
         ),
         (ONE.replace(":1002", ":0"), "FILE:6: replicas.n1.raft: port 0 is out of range"),
         (ONE.replace(":1002", ""), "FILE:6: replicas.n1.raft: '127.0.0.1' is not a valid address"),
@@ -268,6 +280,25 @@ def test_with_tls_replicas_may_be_anywhere_and_http_where_it_is_allowed(tmp_path
     config = load_config(tmp_path / "c.toml", {})
     assert config.replica("n1").raft == Address("fd00::1", 2)
     assert config.tls_addresses() == {"n1": ("10.0.0.1", "fd00::1")}
+
+
+def two_replicas(first: str, second: str, extra: str = "") -> str:
+    """Give two replicas the same HTTP address. `first` and `second` lack the port's last digit."""
+    return '[cluster]\nid = "c"\n' + "".join(
+        f'[replicas.{name}]\ngrpc = "{at}1"\nraft = "{at}2"\nhttp = "127.0.0.1:7201"\n{extra}'
+        for name, at in (("n1", first), ("n2", second))
+    )
+
+
+def test_only_different_machines_or_containers_may_bind_the_same_address(tmp_path: Path):
+    listen = 'grpc_listen = "0.0.0.0:7001"\nraft_listen = "0.0.0.0:7101"\n'
+    config = load_config(written(tmp_path, two_replicas("nat.test:10", "nat.test:20", listen)), {})
+    assert config.endpoints() == ("nat.test:101", "nat.test:201")
+    assert config.replica("n2").listen_addresses()["raft"] == Address("0.0.0.0", 7101)
+    load_config(written(tmp_path, two_replicas("10.0.0.1:10", "ra-1.ra.test:10")), {})
+    assert "already the http address" in refusal(tmp_path, two_replicas("a.test:10", "a.test:20"))
+    same = two_replicas("a.test:10", "a.test:10", listen)
+    assert "already the grpc address" in refusal(tmp_path, same)
 
 
 def test_certificates_are_looked_for_beside_the_file_by_the_replicas_name(tmp_path: Path):

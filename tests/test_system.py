@@ -21,6 +21,7 @@ from raftalloc.system import (
     SystemNet,
     SystemRng,
     SystemSpawn,
+    explain_bind_failure,
 )
 from tests.waiting import until
 
@@ -167,9 +168,42 @@ def test_who_is_not_admitted_is_closed_on(run: Run, free_ports: Ports):
     run(story())
 
 
-def test_names_are_never_looked_up():
-    with pytest.raises(ValueError, match="localhost"):
-        SystemNet().connect("localhost", 7001, Owner())
+def test_a_name_is_resolved_for_each_connection(
+    run: Run, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
+):
+    (port,) = free_ports(1)
+    records: list[str] = []
+
+    def getaddrinfo(host: str, *_: object, **__: object) -> list[tuple]:
+        if not records:
+            raise socket.gaierror(socket.EAI_NONAME, f"{host} is unknown")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (each, 0)) for each in records]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+
+    async def story() -> None:
+        net, unknown = SystemNet(), Owner()
+        assert "cannot be resolved" in explain_bind_failure("peer.test", port)
+        net.connect("peer.test", port, unknown)
+        await until(lambda: unknown.problems)
+        assert "peer.test is unknown" in unknown.problems[0]
+        for listening, *stale in (["127.0.0.2"], ["127.0.0.3", "127.0.0.2"]):
+            records[:] = [listening]
+            server, client = Owner(), Owner()
+            close = net.listen("peer.test", port, lambda _, server=server: server, lambda _: None)
+            records[:] = [*stale, listening]
+            net.connect("peer.test", port, client)
+            await until(lambda server=server, client=client: server.stream and client.stream)
+            assert client.stream is not None
+            client.stream.abort()
+            await until(lambda server=server: server.problems)
+            close()
+
+    run(story())
+
+
+def test_an_address_that_this_machine_lacks_is_not_reported_as_in_use():
+    assert "not an address of this machine" in explain_bind_failure("192.0.2.1", 7001)
 
 
 def test_a_process_without_descriptors_goes_on_listening(run: Run, free_ports: Ports):

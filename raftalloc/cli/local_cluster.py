@@ -349,12 +349,8 @@ class LocalCluster:
         remedy = "pick free ports with --any-ports" if self.is_fresh else "choose another port"
         for replica_id in replica_ids:
             replica = self.config.replica(replica_id)
-            for name, address in (
-                ("grpc", replica.grpc),
-                ("raft", replica.raft),
-                ("http", replica.http),
-            ):
-                if address is not None and not is_port_free(address.host, address.port):
+            for name, address in replica.listen_addresses().items():
+                if not is_port_free(address.host, address.port):
                     raise GroupError(
                         f"{self.config.path}: {address}, the {name} address of {replica_id}, is in use;"
                         f" stop the process using it, or {remedy}"

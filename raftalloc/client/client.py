@@ -178,13 +178,21 @@ class Client:
 
 
 def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) -> Router:
+    transports: dict[str, GrpcTransport] = {}
+
     def connect(address: str) -> Transport:
-        return traced(GrpcTransport(address, tls, token), address)
+        transports[address] = GrpcTransport(address, tls, token)
+        return traced(transports[address], address)
 
     if tls is not None and not tls.certificate:
         # Leader hints name the ports that need a certificate, so rely on forwarding instead.
         return Router(addresses, connect, loop_time, follows_hints=False)
     probe = LivenessProbe(connect, loop_time)
-    router = Router(addresses, probe.connect, loop_time)
+    router = Router(
+        addresses,
+        probe.connect,
+        loop_time,
+        is_connected=lambda each: transports[each].is_connected(),
+    )
     probe.attach(router)
     return router

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import os
 from dataclasses import fields, replace
 from pathlib import Path
@@ -13,13 +12,15 @@ from raftalloc.config.document import Document
 from raftalloc.config.options import SECTIONS, Address, Config, Encryption, Replica
 from raftalloc.config.quotas import parse_limits
 from raftalloc.config.source import Section, Source, env_var_name
+from raftalloc.security.names import is_dialable, is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 REPLICA_COUNTS: Final = range(1, 8)
 _EMBEDDED_ID: Final = "embedded"
-_ADDRESSES: Final = ("grpc", "raft", "http", "token_grpc")
+_ADDRESSES: Final = ("grpc", "raft", "http", "token_grpc", "grpc_listen", "raft_listen")
+_ADVERTISED: Final = ("grpc", "raft")
 
 
 def load_config(
@@ -137,7 +138,7 @@ def _check_replicas(source: Source, config: Config) -> None:
     if len(config.replicas) not in REPLICA_COUNTS:
         remedy = "configure 1 to 7, preferably 1, 3 or 5 (an even count adds no fault tolerance)"
         raise source.error(("replicas",), f"has {len(config.replicas)} replicas", remedy)
-    used: dict[Address, str] = {}
+    used: dict[tuple[str, Address], str] = {}
     for replica in config.replicas:
         name = replica.replica_id
         if is_reserved_replica_id(name):
@@ -149,10 +150,21 @@ def _check_replicas(source: Source, config: Config) -> None:
                 continue
             if fault := _check_exposure(config, key, address):
                 raise source.error(path, *fault)
-            if address in used:
-                problem = f"{address} is already the {used[address]}"
-                raise source.error(path, problem, "use a different port")
-            used[address] = f"{key} address of {name}"
+            for scope in _scopes(replica, key):
+                if (scope, address) in used:
+                    problem = f"{address} is already the {used[scope, address]}"
+                    raise source.error(path, problem, "use a different port")
+                used[scope, address] = f"{key} address of {name}"
+
+
+def _scopes(replica: Replica, key: str) -> list[str]:
+    """Return where an address must be unique: "" for the cluster, or the machine that binds it."""
+    machine = "localhost" if is_loopback(replica.raft.host) else replica.raft.host
+    if replica.grpc_listen or replica.raft_listen:
+        machine = f"replica {replica.replica_id}"  # Containers can share an advertised host.
+    if key not in _ADVERTISED:
+        return [machine]
+    return [""] if getattr(replica, f"{key}_listen") else ["", machine]
 
 
 def _check_exposure(config: Config, key: str, address: Address) -> tuple[str, str] | None:
@@ -162,8 +174,8 @@ def _check_exposure(config: Config, key: str, address: Address) -> tuple[str, st
             "needs TLS",
             'remove it, since the grpc port accepts tokens, or set [tls] mode = "mutual"',
         )
-    host = ipaddress.ip_address(address.host)
-    if host.is_loopback:
+    host = address.host
+    if is_loopback(host):
         return None
     problem, remedy = f"{host} is not a loopback address", f'use "127.0.0.1:{address.port}"'
     if key == "http" and config.http.beyond_loopback != "allow":
@@ -173,7 +185,7 @@ def _check_exposure(config: Config, key: str, address: Address) -> tuple[str, st
         )
     if key != "http" and config.tls.mode == "off":
         return f"{problem}, and TLS is off", f'{remedy}, or set [tls] mode = "mutual"'
-    if key != "http" and (host.is_unspecified or host.is_multicast):
-        remedy = "use an address that the other replicas can reach"
+    if key in _ADVERTISED and not is_dialable(host):
+        remedy = f"use an address that others can reach, and put this one in {key}_listen"
         return f"{host} is a wildcard or multicast address", remedy
     return None

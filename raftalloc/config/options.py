@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import TlsFiles
+from raftalloc.security.names import is_dialable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -220,7 +221,7 @@ SECTIONS: Final[Mapping[str, type]] = {
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """An IP address and port."""
+    """An IP address or DNS name, and a port."""
 
     host: str
     port: int
@@ -240,13 +241,33 @@ class Address:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A replica's addresses: gRPC API, Raft (peers only) and HTTP (metrics and health)."""
+    """A replica's addresses: gRPC API, Raft (peers only) and HTTP (metrics and health).
+
+    Others connect to `grpc` and `raft`. The replica binds them too, unless `grpc_listen` or
+    `raft_listen` is set.
+    """
 
     replica_id: str
     grpc: Address
     raft: Address
     http: Address
     token_grpc: Address | None = None
+    grpc_listen: Address | None = None
+    raft_listen: Address | None = None
+
+    def dialled_hosts(self) -> tuple[str, ...]:
+        """Return the hosts that clients and peers connect to, sorted."""
+        hosts = {each.host for each in (self.grpc, self.raft, self.token_grpc) if each is not None}
+        return tuple(sorted(filter(is_dialable, hosts)))
+
+    def listen_addresses(self) -> dict[str, Address]:
+        """Return the addresses to bind, keyed by option name, such as "grpc"."""
+        return {
+            "grpc": self.grpc_listen or self.grpc,
+            "raft": self.raft_listen or self.raft,
+            "http": self.http,
+            **({"token_grpc": self.token_grpc} if self.token_grpc else {}),
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,11 +334,8 @@ class Config:
         return Encryption(*sources).load()
 
     def tls_addresses(self) -> dict[str, tuple[str, ...]]:
-        """Map each replica id to the IP addresses that its certificate must cover."""
-        return {
-            replica.replica_id: tuple(sorted({replica.grpc.host, replica.raft.host}))
-            for replica in self.replicas
-        }
+        """Map each replica id to the hosts for which its certificate is issued."""
+        return {replica.replica_id: replica.dialled_hosts() for replica in self.replicas}
 
     def endpoints(self) -> tuple[str, ...]:
         """Return the cluster's gRPC addresses in file order."""

@@ -7,7 +7,6 @@ later, by the parsers that the API uses.
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Callable, Mapping
 from dataclasses import fields
 from functools import partial
@@ -30,6 +29,7 @@ from pydantic import (
 from raftalloc.config.document import flatten, suggest
 from raftalloc.config.options import NAME_PATTERN, ORDERS, SECTIONS, WEIGHT_MAX, Address
 from raftalloc.errors import InvalidRequest
+from raftalloc.security.names import is_host_name, is_ip_address
 from raftalloc.values.keywords import find_keyword
 from raftalloc.values.rates import PER, parse_rate
 
@@ -114,11 +114,9 @@ def _address(value: object) -> str:
     except ValueError:
         problem = f"{value!r:.60} is not a valid address"
         raise _Invalid(problem, 'use the form "127.0.0.1:PORT"') from None
-    try:
-        ipaddress.ip_address(address.host)
-    except ValueError:
-        problem = f"host {address.host!r:.60} is not an IP address"
-        raise _Invalid(problem, f'use an address such as "127.0.0.1:{address.port}"') from None
+    if not (is_ip_address(address.host) or is_host_name(address.host)):
+        problem = f"host {address.host!r:.60} is not an IP address or DNS name"
+        raise _Invalid(problem, f'use an address such as "127.0.0.1:{address.port}"')
     if not 1 <= address.port <= 65_535:
         raise _Invalid(f"port {address.port} is out of range", "use 1 to 65535")
     return str(address)
@@ -187,6 +185,8 @@ class Replica(Table):
     raft: HostPort
     http: HostPort
     token_grpc: HostPort | None = None
+    grpc_listen: HostPort | None = None
+    raft_listen: HostPort | None = None
 
 
 class Provider(Table):

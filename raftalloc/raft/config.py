@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ipaddress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import ConfigError
+from raftalloc.security.names import is_dialable, is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -55,21 +55,14 @@ def check_timing(timing: Timing) -> None:
 
 
 def check_addresses(peers: Mapping[str, tuple[str, int]], *, has_tls: bool) -> None:
-    """Require distinct unicast IP addresses, loopback unless TLS is on, or raise `ConfigError`."""
+    """Require distinct names or unicast addresses, loopback unless TLS is on, or raise `ConfigError`."""
     for replica_id, (host, port) in peers.items():
-        try:
-            address = ipaddress.ip_address(host)
-        except ValueError as error:
+        if not is_dialable(host):
             raise ConfigError(
-                f"replica {replica_id}: Raft host {host!r} is not an IP address; "
-                "use a numeric address such as 127.0.0.1"
-            ) from error
-        if address.is_unspecified or address.is_multicast:
-            raise ConfigError(
-                f"replica {replica_id}: Raft host {host} is a wildcard or multicast address; "
+                f"replica {replica_id}: Raft host {host!r} is invalid, wildcard or multicast; "
                 "use an address that the other replicas can connect to"
             )
-        if not address.is_loopback and not has_tls:
+        if not is_loopback(host) and not has_tls:
             raise ConfigError(
                 f"replica {replica_id}: Raft host {host} is not a loopback address, "
                 'so TLS is required; set [tls] mode = "mutual"'

@@ -90,7 +90,7 @@ def parse_address(text: str) -> tuple[str, int]:
         raise InvalidRequest(
             "raft_address", f"{text!r} is not host:port", "specify both a host and a port"
         )
-    return host, int(port)
+    return host.strip("[]"), int(port)
 
 
 def from_addresses(peers: Mapping[str, tuple[str, int]]) -> Configuration:
@@ -119,10 +119,13 @@ def add_learner(members: Configuration, new_member: RaftMember) -> Configuration
             field="replica_id",
             remedy="remove a replica first",
         )
+    host = parse_address(new_member.raft)[0]
     address_owners = {
         address: member.replica_id
         for member in members
+        # The HTTP address is only bound, so other machines can use the same one.
         for address in (member.raft, member.grpc, member.http)
+        if address != member.http or parse_address(member.raft)[0] == host
     }
     for name in ("raft", "grpc", "http"):
         address = getattr(new_member, name)
@@ -199,7 +202,7 @@ class Peer(str):
     address: tuple[str, int]
 
     def __new__(cls, replica_id: str, address: tuple[str, int] = ("", 0)) -> Self:
-        """Create a peer with the given Raft (IP address, port)."""
+        """Create a peer with the given Raft (host, port)."""
         peer = super().__new__(cls, replica_id)
         peer.id, peer.address = replica_id, address
         return peer

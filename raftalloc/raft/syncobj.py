@@ -22,7 +22,7 @@ from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.version import VERSION
 
 from raftalloc.errors import ConfigError, DataDirectoryError, OutcomeUnknown, Overloaded
-from raftalloc.raft.membership import MEMBERSHIP, Peer
+from raftalloc.raft.membership import MEMBERSHIP, Peer, parse_address
 from raftalloc.raft.node.member import RaftNode
 from raftalloc.raft.protocol import version_check
 from raftalloc.raft.protocol.conf_change import RESPONSE_TYPES
@@ -80,7 +80,7 @@ class Replica(RaftNode):
             transport.open(core.annotate_outgoing, self.driver.schedule_tick, self.fail)
         except OSError as error:
             journal.close(discard_pending=True)
-            host, port = self.peers[self.replica_id]
+            host, port = self.listen
             raise ConfigError(
                 f"replica {self.replica_id}: cannot listen on {host}:{port}: {error}"
             ) from error
@@ -95,7 +95,7 @@ class Replica(RaftNode):
         return TcpTransport(
             cluster_id=self.cluster_id,
             replica_id=self.replica_id,
-            address=self.peers[self.replica_id],
+            address=self.listen,
             nodes=nodes,
             net=self.net,
             clock=self.clock,
@@ -267,9 +267,7 @@ class _SyncObjCore(TickMixin, SyncObj):
 
     def register_peer(self, member: RaftMember) -> Peer:
         """Register a member with the transport, preferring its address in `cluster.toml`."""
-        host, _, port = member.raft.rpartition(":")
-        address = (host, int(port)) if port else ("", 0)
-        address = self._owner.peers.get(member.replica_id, address)
+        address = self._owner.peers.get(member.replica_id) or parse_address(member.raft)
         node = Peer(member.replica_id, address)
         self._SyncObj__transport.addNode(node)
         return node
@@ -471,6 +469,8 @@ def _build_conf(timing: Timing) -> SyncObjConf:
         appendEntriesPeriod=timing.heartbeat_ms / 1000,
         raftMinTimeout=timing.election_min_ms / 1000,
         raftMaxTimeout=timing.election_max_ms / 1000,
+        # Only pysyncobj's own transport uses it, but it must cover the election timeout.
+        connectionTimeout=timing.election_max_ms / 1000,
         # In pysyncobj, an entry larger than a batch stalls the follower.
         appendEntriesBatchSizeBytes=timing.entry_bytes_max + 2,
         appendEntriesUseBatch=True,

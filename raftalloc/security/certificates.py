@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, PublicKeyAlgorithmOID
 
 from raftalloc.errors import ConfigError
-from raftalloc.security.names import REPLICA, Identity, is_ip_address, parse_identity
+from raftalloc.security.names import REPLICA, Identity, is_ip_address, is_loopback, parse_identity
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -230,7 +230,7 @@ def _replica_hosts(name: str, addresses: Sequence[str], extra_hosts: Sequence[st
     The id separates the two groups, so that a renewal can keep the extra hosts.
     """
     hosts = [host for host in addresses if host != name]
-    if any(is_ip_address(host) and ipaddress.ip_address(host).is_loopback for host in hosts):
+    if any(map(is_loopback, hosts)):
         hosts.append("localhost")
     return list(dict.fromkeys([*hosts, name, *extra_hosts]))
 

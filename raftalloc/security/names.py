@@ -57,6 +57,19 @@ def is_ip_address(text: str) -> bool:
     return True
 
 
+def is_loopback(host: str) -> bool:
+    """Return whether `host` is a loopback address or `localhost`. Other names can point anywhere."""
+    return ipaddress.ip_address(host).is_loopback if is_ip_address(host) else host == "localhost"
+
+
+def is_dialable(host: str) -> bool:
+    """Return whether `host` is a DNS name or a unicast IP address."""
+    if not is_ip_address(host):
+        return is_host_name(host)
+    address = ipaddress.ip_address(host)
+    return not (address.is_unspecified or address.is_multicast)
+
+
 def is_host_name(text: str) -> bool:
     """Return whether `text` is a valid DNS name."""
     return len(text) <= HOST_NAME_MAX and _HOST_NAME.fullmatch(text) is not None

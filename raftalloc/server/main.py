@@ -28,14 +28,13 @@ from raftalloc.server.wiring.components import system_ports
 from raftalloc.server.wiring.credentials import load_credentials, watch_credentials
 from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.replica import installed_version, open_replica
+from raftalloc.system import explain_bind_failure
 from raftalloc.telemetry.logs import configure, get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.config import Config, Replica
-    from raftalloc.ports import Net
-    from raftalloc.raft.transport.memory import LocalNetwork
     from raftalloc.server.wiring.components import Ports
     from raftalloc.server.wiring.replica import RunningReplica
 
@@ -100,7 +99,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
     """Serve until SIGTERM or SIGINT. Raises ConfigError or DataDirectoryError."""
     stop = asyncio.Event()
     _install_signal_handlers(stop)
-    check_ports(ports.net, config, replica)
+    check_ports(config, replica)
     connections_max = raise_descriptor_limit()
     KERNEL_LOADER.start()  # Overlaps with event store startup.
     running = await open_replica(
@@ -120,7 +119,10 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         health=running.unhealthy_reason,
         ready=running.not_ready_reason,
     )
-    watcher = asyncio.create_task(watch_credentials(running.credentials, ports.clock))
+    watchers = [
+        asyncio.create_task(watch_credentials(running.credentials, ports.clock)),
+        asyncio.create_task(running.leader_probe.run(ports.clock)),
+    ]
     try:
         await _listen(config, replica, grpc_server, http_server)
         # Startup objects are long-lived, so exclude them from garbage collection.
@@ -130,18 +132,17 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         log.info("replica is up", grpc=str(replica.grpc), http=str(replica.http), data=directory)
         await _publish_readiness(stop, running, grpc_server)
     finally:
-        watcher.cancel()
+        for watcher in watchers:
+            watcher.cancel()
         await _shut_down(config, running, grpc_server, http_server)
 
 
-def check_ports(net: Net | LocalNetwork, config: Config, replica: Replica) -> None:
-    """Raise ConfigError if any of the replica's ports is in use."""
-    for name in ("grpc", "raft", "http"):
-        address = getattr(replica, name)
-        if not net.can_bind(address.host, address.port):
+def check_ports(config: Config, replica: Replica) -> None:
+    """Raise ConfigError if the replica cannot listen on one of its addresses."""
+    for name, address in replica.listen_addresses().items():
+        if problem := explain_bind_failure(address.host, address.port):
             raise ConfigError(
-                f"{config.path}: {address}, the {name} address of {replica.replica_id}, is in use; "
-                "check whether this replica is already running, or choose another port"
+                f"{config.path}: {address}, the {name} address of {replica.replica_id}, {problem}"
             )
 
 
@@ -149,12 +150,13 @@ async def _listen(
     config: Config, replica: Replica, grpc_server: GrpcServer, http_server: HttpServer
 ) -> None:
     """Bind the HTTP and gRPC ports, which may have been taken since `check_ports`."""
+    grpc_address = replica.listen_addresses()["grpc"]
     try:
         await http_server.start(replica.http.host, replica.http.port)
-        await grpc_server.start(replica.grpc, replica.token_grpc)
+        await grpc_server.start(grpc_address, replica.token_grpc)
     except (OSError, RuntimeError) as error:
         raise ConfigError(
-            f"{config.path}: cannot listen on {replica.grpc} or {replica.http}: {error}"
+            f"{config.path}: cannot listen on {grpc_address} or {replica.http}: {error}"
         ) from error
 
 

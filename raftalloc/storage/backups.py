@@ -46,6 +46,7 @@ FORMAT: Final = 1
 TEMP_SUFFIX: Final = ".part"
 FRAME_BYTES_MAX: Final = 1 << 30
 _FRAME_HEADER: Final = struct.Struct(">II")
+_CREATE_NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 _DIGEST_BYTES: Final = 32
 
 
@@ -85,7 +86,7 @@ class BackupWriter:
     def __enter__(self) -> Self:
         """Create the temporary file. Raises `DataDirectoryError` if it exists."""
         try:
-            self._file = self._temp_path.open("xb")
+            self._file = os.fdopen(os.open(self._temp_path, _CREATE_NEW, 0o600), "wb")
         except FileExistsError as error:
             raise DataDirectoryError(
                 f"{self._temp_path} already exists: another backup is running or was interrupted; "

@@ -33,6 +33,8 @@ FORMAT: Final = 2
 _PLAIN_FORMAT: Final = 1
 IDENTITY: Final = "identity.json"
 LOCK: Final = "lock"
+LOST_AND_FOUND: Final = "lost+found"
+"""Present on every new ext4 volume."""
 DIVERGED: Final = "diverged.json"
 STOPPED: Final = "stopped.json"
 JOURNAL: Final = "raft"
@@ -236,7 +238,7 @@ def _check_identity(
         unrelated_files = [
             name
             for name in disk.list(path)
-            if name not in (LOCK, f"{IDENTITY}.tmp")
+            if name not in (LOCK, f"{IDENTITY}.tmp", LOST_AND_FOUND)
             and not (name in SUBDIRECTORIES and not disk.list(f"{path}/{name}"))
         ]
         if unrelated_files:

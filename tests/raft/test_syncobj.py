@@ -346,8 +346,8 @@ def test_a_damaged_journal_is_refused(tmp_path: Path, run: Run):
     [
         ("10.0.0.1", "loopback"),
         ("0.0.0.0", "wildcard or multicast"),
-        ("localhost", "such as 127.0.0.1"),
-        ("example.com", "such as 127.0.0.1"),
+        ("replica.example.com", "TLS is required"),
+        ("not a name", "is invalid"),
     ],
 )
 def test_a_raft_address_beyond_this_machine_is_refused_without_tls(

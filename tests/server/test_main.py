@@ -17,7 +17,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.client.rpc.transport import GrpcTransport
+from raftalloc.config import load_config
 from raftalloc.server.main import EXIT_CONFIG, EXIT_DIRECTORY, main
+from raftalloc.server.wiring.components import system_ports
+from raftalloc.server.wiring.replica import open_replica
 from tests.server.support.calls import allocate_request, ask, register
 
 if TYPE_CHECKING:
@@ -132,6 +135,29 @@ def test_a_second_process_is_told_who_has_the_directory(
             assert second.wait(START_SECONDS) == EXIT_DIRECTORY
         assert f"in use by pid {first.pid}" in (tmp_path / "other" / "log").read_text()
         assert page(ports[2], "readyz")[0] == 200
+
+
+def test_the_longest_election_timeout_starts(
+    tmp_path: Path, free_ports: Callable[[int], list[int]], run: Run
+):
+    config = configured(tmp_path, free_ports(3))
+    timing = "[raft]\nheartbeat_ms = 10000\nelection_min_ms = 60000\nelection_max_ms = 120000\n"
+    config.write_text(config.read_text() + timing + '[storage]\nevent_store = "inline"\n')
+    failures: list[BaseException] = []
+
+    async def start() -> None:
+        replica = await open_replica(
+            load_config(config, {}),
+            "n1",
+            ports=system_ports(),
+            directory=str(tmp_path / "data"),
+            on_fatal=failures.append,
+        )
+        await replica.wait_until_leader()
+        await replica.close()
+
+    run(start())
+    assert failures == []
 
 
 def said(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str]:

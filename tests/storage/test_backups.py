@@ -65,6 +65,12 @@ def test_nothing_is_overwritten_and_nothing_unfinished_is_taken_for_a_backup(tmp
     assert path.read_bytes() == before
 
 
+def test_only_the_owner_can_read_a_backup(tmp_path: Path):
+    with BackupWriter(tmp_path / "backup") as writer:
+        writer.write_header(HEAD)
+    assert (tmp_path / "backup").stat().st_mode & 0o777 == 0o600
+
+
 def test_who_came_first_keeps_the_name(tmp_path: Path):
     path = tmp_path / "b"
     with pytest.raises(DataDirectoryError, match="already exists; choose another"):

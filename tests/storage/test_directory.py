@@ -64,6 +64,12 @@ def test_a_directory_with_other_things_in_it_is_refused_and_left_untouched(tmp_p
     assert contents(tmp_path) == {"thesis.tex": b"mine"}
 
 
+def test_a_new_volume_can_be_used(tmp_path: Path):
+    (tmp_path / "lost+found").mkdir()
+    opened(tmp_path).close()
+    assert (tmp_path / "identity.json").exists()
+
+
 def test_a_second_user_is_told_the_pid_of_the_first(tmp_path: Path):
     first = opened(tmp_path)
     with pytest.raises(DataDirectoryError, match=f"in use by pid {os.getpid()}"):

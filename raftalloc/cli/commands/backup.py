@@ -12,7 +12,7 @@ import typer
 from raftalloc.api.v1 import admin_pb2, events_pb2, rollups_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.status import fetch_statuses
-from raftalloc.cli.connection import Connection, cluster_command, local_command, open_client
+from raftalloc.cli.connection import Connection, cluster_command, local_command
 from raftalloc.cli.key_options import KeyOptions
 from raftalloc.cli.progress import ProgressBar
 from raftalloc.client.rpc.status import UnknownMethod
@@ -48,18 +48,14 @@ def backup(
     """
     keyring = NO_ENCRYPTION if unencrypted else keys.load()
 
-    async def call(client: Client) -> admin_pb2.StatusResponse:
+    async def back_up_leader(client: Client) -> dict[str, output.JsonValue]:
         if not (keyring.is_enabled or unencrypted):
             await _require_unencrypted_cluster(client)
-        return await client.admin.status()
+        leader = (await client.admin.status()).leader_address
+        if not leader:
+            raise Unavailable("the cluster has no leader; try again")
+        return await _write_backup(client, leader, file, keyring)
 
-    async def back_up_leader(_client: Client) -> dict[str, output.JsonValue]:
-        async with open_client((leader,), connection.timeout) as client:
-            return await _write_backup(client, file, keyring)
-
-    leader = connection.call(call).leader_address
-    if not leader:
-        raise Unavailable("the cluster has no leader; try again")
     record = {**connection.call(back_up_leader), "bytes": file.stat().st_size}
     if connection.as_json:
         output.show_json(record)
@@ -80,19 +76,19 @@ async def _require_unencrypted_cluster(client: Client) -> None:
 
 
 async def _write_backup(
-    client: Client, file: Path, keyring: Keyring
+    client: Client, leader: str, file: Path, keyring: Keyring
 ) -> dict[str, output.JsonValue]:
-    rollups = await _begin_rollups(client)  # First, because they must not be ahead of the state.
-    status = await client.admin.status()
-    at_index = status.digest_index
+    # First, because the rollups must not be ahead of the state.
+    rollups = await _begin_rollups(client, leader)
+    status = await client.admin.status(endpoint=leader)
     blocks = 0
     with ProgressBar() as progress, BackupWriter(file, keyring) as writer:
-        index = await _write_state(client, writer, status, at_index)
-        await _write_rollups(client, writer, rollups)
+        index = await _write_state(client, leader, writer, status)
+        await _write_rollups(client, leader, writer, rollups)
         position = 0
         while position <= index:
             request = events_pb2.ReadBlocksRequest(from_index=position, page_size=PAGE_BLOCKS)
-            page = await client.events.read_blocks(request)
+            page = await client.events.read_blocks(request, endpoint=leader)
             page_blocks = [
                 (block.index, block.block) for block in page.blocks if block.index <= index
             ]
@@ -109,10 +105,12 @@ async def _write_backup(
     }
 
 
-async def _begin_rollups(client: Client) -> rollups_pb2.ExportRollupsResponse:
+async def _begin_rollups(client: Client, leader: str) -> rollups_pb2.ExportRollupsResponse:
     """Return the first part of the rollups. A failure there must not prevent a backup of the state."""
     try:
-        return await client.usage.export_rollups(rollups_pb2.ExportRollupsRequest())
+        return await client.usage.export_rollups(
+            rollups_pb2.ExportRollupsRequest(), endpoint=leader
+        )
     except UnknownMethod:  # The replica predates the rollups.
         pass
     except ReplicaFailed as error:
@@ -121,20 +119,21 @@ async def _begin_rollups(client: Client) -> rollups_pb2.ExportRollupsResponse:
 
 
 async def _write_rollups(
-    client: Client, writer: BackupWriter, response: rollups_pb2.ExportRollupsResponse
+    client: Client, leader: str, writer: BackupWriter, response: rollups_pb2.ExportRollupsResponse
 ) -> None:
     request = rollups_pb2.ExportRollupsRequest(export_id=response.export_id)
     while response.part:
         writer.write_rollups(response.part)
         request.offset += len(response.part)
-        response = await client.usage.export_rollups(request)
+        response = await client.usage.export_rollups(request, endpoint=leader)
 
 
 async def _write_state(
-    client: Client, writer: BackupWriter, status: admin_pb2.StatusResponse, at_index: int
+    client: Client, leader: str, writer: BackupWriter, status: admin_pb2.StatusResponse
 ) -> int:
     """Write the backup header and state snapshot, and return the snapshot's log index."""
-    part = await client.admin.read_state(admin_pb2.ReadStateRequest(at_index=at_index))
+    request = admin_pb2.ReadStateRequest(at_index=status.digest_index)
+    part = await client.admin.read_state(request, endpoint=leader)
     index, total = part.index, part.total_bytes
     head = BackupHeader(
         format=FORMAT,
@@ -153,7 +152,7 @@ async def _write_state(
         if written >= total:
             return index
         request = admin_pb2.ReadStateRequest(at_index=index, offset=written)
-        part = await client.admin.read_state(request)
+        part = await client.admin.read_state(request, endpoint=leader)
 
 
 @local_command

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
 
-STATUS_TIMEOUT_SECONDS = 2.0
+STATUS_TIMEOUT_SECONDS = 5.0
 """A replica that does not respond within this time is reported as down."""
 DIGEST_TIMEOUT_SECONDS = 30.0
 DIGEST_LEADS_MS = (300, 1000, 1500)
@@ -47,6 +47,7 @@ class Health:
     Attributes:
         leader: ID of the leader, or empty.
         up: Number of members that responded.
+        voting: Number of those that count towards a quorum and follow the leader.
         total: Number of members.
         learners: Sorted IDs of the non-voting members.
         diverged: Whether replicas have different digests at the same index.
@@ -55,10 +56,16 @@ class Health:
 
     leader: str
     up: int
+    voting: int
     total: int
     learners: tuple[str, ...]
     diverged: bool
     violation: str
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether the cluster tolerates fewer failures than its size allows."""
+        return self.voting < self.total
 
     @property
     def exit_code(self) -> Exit:
@@ -78,6 +85,10 @@ def status(
             help="Also compare state digests across replicas and check resource accounting.",
         ),
     ] = False,
+    strict: Annotated[
+        bool,
+        typer.Option("--strict", help="Also exit with 1 unless every member is up and voting."),
+    ] = False,
 ) -> None:
     """Show the health of the cluster and each replica.
 
@@ -93,6 +104,7 @@ def status(
                 "leader": summary.leader,
                 "replicas_up": summary.up,
                 "replicas_total": summary.total,
+                "degraded": summary.is_degraded,
                 "learners": summary.learners,
                 "digests_differ": summary.diverged,
                 "replicas": {
@@ -107,6 +119,8 @@ def status(
         _print_status(statuses, summary)
     if summary.exit_code is not Exit.OK:
         raise typer.Exit(int(summary.exit_code))
+    if strict and summary.is_degraded:
+        raise typer.Exit(int(Exit.FAILURE))
 
 
 async def fetch_statuses(client: Client, *, with_digest: bool = False) -> Statuses:
@@ -201,8 +215,15 @@ def assess_health(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocErr
             digest = (response.chain_digest, response.content_digest)
             digests.setdefault(response.digest_index, set()).add(digest)
     violations = [each.invariants for each in responses if each.invariants not in ("", "ok")]
+    leader = find_leader(statuses)
+    voting = {
+        each.replica_id
+        for each in responses
+        if leader and each.leader_id == leader and not (each.without_seat or each.divergence)
+    } - set(_learners(latest))
     return Health(
-        leader=find_leader(statuses),
+        leader=leader,
+        voting=len(voting & up if members else voting),
         up=len(up) if members else len(responses),
         total=len(members) or len(statuses),
         learners=_learners(latest),
@@ -360,6 +381,9 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
         )
     elif not summary.leader:
         output.print_line("no leader", note="more than half of the replicas must be up", error=True)
+    elif summary.is_degraded:
+        warning = f"redundancy is reduced: {summary.voting} of {summary.total} replicas can vote"
+        output.print_line(warning, error=True)
     if summary.learners:
         voters = summary.total - len(summary.learners)
         warning = (

@@ -18,6 +18,7 @@ they have already been without a leader for longer than that.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 from dataclasses import dataclass
@@ -28,7 +29,7 @@ from google.protobuf.message import Message
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.rpc.liveness import unmonitored
 from raftalloc.client.rpc.sessions import WINDOW, SequenceRange, SessionPool
-from raftalloc.client.rpc.status import READ, UnknownMethod
+from raftalloc.client.rpc.status import READ, TARGET, UnknownMethod
 from raftalloc.client.rpc.transport import WrongName
 from raftalloc.errors import (
     Forbidden,
@@ -45,7 +46,7 @@ from raftalloc.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from raftalloc.client.rpc.routing import Router
 
@@ -75,6 +76,8 @@ class _RetryState:
     is_write: bool
     is_long: bool = False
     """Whether one attempt may take all the time left, because a retry would start again."""
+    address: str = ""
+    """The only replica to try, if set."""
     attempts: int = 0
     sheds: int = 0
     """Attempts refused before they were proposed. Only those carry a retry delay."""
@@ -133,13 +136,14 @@ class Caller:
         timeout: float | None = None,
         stale: bool = False,
         is_long: bool = False,
+        address: str = "",
     ) -> Response:
         """Send a read or naturally idempotent call. With `stale`, any replica may serve it.
 
-        With `is_long`, the attempt timeout does not apply.
+        With `is_long`, the attempt timeout does not apply. With `address`, only that replica is tried.
         """
         state = self._new_retry_state(method, timeout, is_write=False)
-        state.is_long = is_long
+        state.is_long, state.address = is_long, address
         stale = stale or self._stale
         metadata = ((READ, "any"),) if stale else ()
         return await self._call_with_retries(state, request, response_type, metadata, stale=stale)
@@ -206,16 +210,17 @@ class Caller:
         retries_left = 0 if address else len(self._router.endpoints) - 1
         while True:
             target = address or self._router.pick()
-            transport = unmonitored(self._router.transport(target))
             try:
-                response, trailing = await transport.unary(
-                    method, request, response_type, timeout=max(deadline - loop_time(), 0.001)
+                response, trailing = await self._send_to(
+                    target, method, request, response_type, deadline
                 )
             except (Unavailable, OutcomeUnknown) as error:
                 self.record_failure(target, error)
                 is_unknown = isinstance(error, OutcomeUnknown)
                 if is_unknown and (is_write or loop_time() >= deadline):
                     raise
+                if not address and target not in self._router.endpoints:
+                    continue  # A reported leader was tried in addition to the endpoints.
                 if not retries_left:
                     if is_unknown:
                         raise Unavailable(str(error)) from error
@@ -224,6 +229,31 @@ class Caller:
                 continue
             self._router.record_response(target, trailing)
             return response
+
+    async def _send_to(
+        self,
+        address: str,
+        method: str,
+        request: Message,
+        response_type: type[Response],
+        deadline: float,
+    ) -> tuple[Response, Mapping[str, str | bytes]]:
+        """Call one replica, through an endpoint if it may be unreachable from here."""
+
+        async def send(
+            to: str, *metadata: tuple[str, str]
+        ) -> tuple[Response, Mapping[str, str | bytes]]:
+            seconds = max(deadline - loop_time(), 0.001)
+            return await unmonitored(self._router.transport(to)).unary(
+                method, request, response_type, timeout=seconds, metadata=metadata
+            )
+
+        if not self._router.is_direct(address):
+            with contextlib.suppress(Unavailable):
+                response, trailing = await send(self._router.pick(), (TARGET, address))
+                if trailing.get(TARGET) == address:  # An older replica responds for itself.
+                    return response, trailing
+        return await send(address)
 
     async def _assign_before_deadline(
         self, state: _RetryState, outgoing: Message
@@ -316,18 +346,18 @@ class Caller:
             remaining_s = state.deadline - loop_time()
             if remaining_s <= 0:
                 raise _exhausted_error(state)
-            address = self._router.pick_any() if stale else self._router.pick()
+            address = state.address or (self._router.pick_any() if stale else self._router.pick())
+            seconds = remaining_s if state.is_long else min(remaining_s, self._attempt_timeout)
             state.attempts += 1
             try:
-                response, trailing = await self._router.transport(address).unary(
-                    state.method,
-                    request,
-                    response_type,
-                    timeout=remaining_s
-                    if state.is_long
-                    else min(remaining_s, self._attempt_timeout),
-                    metadata=metadata,
-                )
+                if state.address:
+                    response, trailing = await self._send_to(
+                        address, state.method, request, response_type, loop_time() + seconds
+                    )
+                else:
+                    response, trailing = await self._router.transport(address).unary(
+                        state.method, request, response_type, timeout=seconds, metadata=metadata
+                    )
             except (Unavailable, OutcomeUnknown, ReplicaFailed) as error:
                 await self._handle_failure(state, address, error)
                 continue

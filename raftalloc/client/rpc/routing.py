@@ -2,7 +2,8 @@
 
 Responses name the leader in their trailing metadata, which saves later calls a forwarding hop. A
 failed address is avoided for `AVOID_S` even if reported as leader, because followers keep reporting
-a dead leader until the next election.
+a dead leader until the next election. A leader that is not a configured endpoint is used only once a
+connection to it is open: behind a load balancer, it may be unreachable.
 """
 
 from __future__ import annotations
@@ -32,8 +33,12 @@ class Router:
         now: Callable[[], float],
         *,
         follows_hints: bool = True,
+        is_connected: Callable[[str], bool] = lambda _: True,
     ) -> None:
-        """Take addresses in preference order, a transport factory and a monotonic clock."""
+        """Take addresses in preference order, a transport factory and a monotonic clock.
+
+        `is_connected` tests the transport to an address, and starts connecting if needed.
+        """
         if not endpoints:
             raise InvalidRequest(
                 "endpoints", "is empty", 'specify at least one address, such as "127.0.0.1:7001"'
@@ -42,6 +47,7 @@ class Router:
         self._connect = connect
         self._now = now
         self._follows_hints = follows_hints
+        self._is_connected = is_connected
         self._transports: dict[str, Transport] = {}
         self._avoid_until: dict[str, float] = {}
         self._next = 0
@@ -101,7 +107,16 @@ class Router:
             return
         known = leader in self._transports or leader in self._endpoints
         if known or (len(self._transports) < ADDRESSES_MAX and is_endpoint(leader)):
-            self.leader = leader
+            self.leader = leader if self.is_direct(leader) else ""
+
+    def is_direct(self, address: str) -> bool:
+        """Return whether an address is configured or known to be reachable."""
+        if address in self._endpoints:
+            return True
+        if not self._follows_hints:
+            return False
+        self.transport(address)
+        return self._is_connected(address)
 
     def record_failure(self, address: str) -> None:
         """Temporarily avoid a replica that is unreachable or has no leader."""

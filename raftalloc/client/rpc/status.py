@@ -54,14 +54,11 @@ REJECTION: Final = "raftalloc-rejection-bin"
 RETRY_AFTER: Final = "raftalloc-retry-after-ms"
 LEADERLESS: Final = "raftalloc-leaderless-ms"
 READ: Final = "raftalloc-read"
+TARGET: Final = "raftalloc-target"
 
 # gRPC error text which shows that the request never reached the replica.
-_NEVER_SENT: Final = (
-    "failed to connect",
-    "connection refused",
-    "dns resolution",
-    "name resolution",
-)
+DNS_FAILURES: Final = ("dns resolution", "name resolution", "errors resolving")
+NEVER_SENT: Final = ("failed to connect", "connection refused", *DNS_FAILURES)
 
 # gRPC error text for a message that was rejected unread.
 _TOO_LARGE: Final = "received message larger than max"
@@ -112,7 +109,7 @@ def from_rpc_error(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
     if code is grpc.StatusCode.INVALID_ARGUMENT:
         return InvalidRequest("request", text or "is malformed")
     if code is grpc.StatusCode.UNAVAILABLE:
-        unsent = any(marker in text.lower() for marker in _NEVER_SENT)
+        unsent = any(marker in text.lower() for marker in NEVER_SENT)
         return Unavailable(message) if unsent else OutcomeUnknown(message)
     kind = UnknownMethod if code is grpc.StatusCode.UNIMPLEMENTED else ReplicaFailed
     return kind(f"{message} ({code.name})")

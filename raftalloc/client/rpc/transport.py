@@ -7,6 +7,7 @@ exceptions. Rotated TLS files are picked up on reconnection.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
@@ -16,7 +17,7 @@ import grpc
 from google.protobuf.message import Message
 
 from raftalloc.client.rpc.fork import FORK_GUARD
-from raftalloc.client.rpc.status import from_rpc_error, parse_trailers
+from raftalloc.client.rpc.status import DNS_FAILURES, from_rpc_error, parse_trailers
 from raftalloc.client.rpc.tokens import check_plaintext_allowed, resolve_token
 from raftalloc.errors import ConfigError, Unavailable
 from raftalloc.security.contexts import PemReloader
@@ -33,7 +34,9 @@ Response = TypeVar("Response", bound=Message)
 RECEIVE_BYTES_MAX: Final = 64 << 20
 """The response to a batch of 10,000 can exceed the 4 MiB limit on requests."""
 
-_OPTIONS: Final = (
+DNS_RETRY_S: Final = 1.0
+
+CONNECTION_OPTIONS: Final = (
     # Ignore proxy environment variables, which would also capture local traffic.
     ("grpc.enable_http_proxy", 0),
     # Only the client's own retry loop knows whether a call is idempotent.
@@ -43,7 +46,15 @@ _OPTIONS: Final = (
     ("grpc.max_reconnect_backoff_ms", 1000),
     # Despite its name, this is the timeout for connecting, including the TLS handshake. It is below
     # the attempt timeout, so that a call to an unreachable replica is known not to have been sent.
-    ("grpc.min_reconnect_backoff_ms", 2000),
+    ("grpc.min_reconnect_backoff_ms", 4000),
+    # A restarted replica may have a new address. By default, a name is resolved only every 30 s.
+    ("grpc.dns_min_time_between_resolutions_ms", 100),
+    # Without pings, calls would use a connection to a vanished address for many minutes.
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 10_000),
+)
+_OPTIONS: Final = (
+    *CONNECTION_OPTIONS,
     ("grpc.max_receive_message_length", RECEIVE_BYTES_MAX),
     ("grpc.max_send_message_length", -1),
 )
@@ -180,7 +191,7 @@ class GrpcTransport:
             response: Response = await call
             trailing = parse_trailers(await call.trailing_metadata())
         except grpc.aio.AioRpcError as error:
-            raise self._convert_error(error) from error
+            raise await self._convert_error(error) from error
         return response, trailing
 
     async def stream(
@@ -203,7 +214,7 @@ class GrpcTransport:
             async for response in call:
                 yield response
         except grpc.aio.AioRpcError as error:
-            raise self._convert_error(error) from error
+            raise await self._convert_error(error) from error
         finally:
             call.cancel()
 
@@ -227,7 +238,7 @@ class GrpcTransport:
             async for response in call:
                 yield response
         except grpc.aio.AioRpcError as error:
-            raise self._convert_error(error) from error
+            raise await self._convert_error(error) from error
         finally:
             call.cancel()
 
@@ -237,17 +248,21 @@ class GrpcTransport:
         self._unary.clear()
         await self._channels.close()
 
+    def is_connected(self) -> bool:
+        """Return whether the connection is open, and start opening it otherwise."""
+        return not self._closed and self._channels.is_connected()
+
     def _get_channel(self) -> grpc.aio.Channel:
         """Return the channel, opening it lazily because it binds to the running loop."""
         if self._closed:
             raise RuntimeError(f"the transport to {self.address} is closed")
         return self._channels.current()
 
-    def _convert_error(self, error: grpc.aio.AioRpcError) -> RaftallocError:
+    async def _convert_error(self, error: grpc.aio.AioRpcError) -> RaftallocError:
         """Convert an RPC error. On connection failure, reload or diagnose the TLS setup."""
         converted = from_rpc_error(error, self.address)
         if error.code() is grpc.StatusCode.UNAVAILABLE:
-            if self._channels.reload_if_changed():
+            if await self._channels.reopen_if_needed(error):
                 self._unary.clear()
             elif mismatch := self._channels.diagnose_hostname(error.details() or ""):
                 return mismatch
@@ -291,7 +306,7 @@ class ClientCredentials(PemReloader):
 
 
 class SecureChannels:
-    """The current channel to an address, and those superseded by certificate rotation."""
+    """The current channel to an address, and those superseded by rotation or a failed lookup."""
 
     def __init__(
         self, address: str, tls: TlsFiles | PemReloader | None, options: Sequence[tuple[str, Any]]
@@ -303,6 +318,8 @@ class SecureChannels:
         self._files = tls if isinstance(tls, PemReloader) else None
         self._pem: Pem | None = None
         self._channels: list[grpc.aio.Channel] = []
+        self._unresolved: list[grpc.aio.Channel] = []
+        self._reopened_at = float("-inf")
 
     def current(self) -> grpc.aio.Channel:
         """Return the newest channel, opening it if needed. Bad TLS files raise `ConfigError`."""
@@ -312,7 +329,35 @@ class SecureChannels:
             FORK_GUARD.track(self._channels[0])
         return self._channels[-1]
 
-    def reload_if_changed(self) -> bool:
+    def is_connected(self) -> bool:
+        """Return whether the newest channel is connected, and start connecting otherwise."""
+        return self.current().get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY
+
+    async def reopen_if_needed(self, error: grpc.aio.AioRpcError) -> bool:
+        """Replace the channel if a new one could avoid `error`, and return whether it was."""
+        if error.code() is not grpc.StatusCode.UNAVAILABLE or not self._channels:
+            return False
+        details = (error.details() or "").lower()
+        if any(marker in details for marker in DNS_FAILURES):
+            return await self._resolve_again()
+        return self._reload_if_changed()
+
+    async def _resolve_again(self) -> bool:
+        """Open a new channel, because gRPC retries a failed lookup only after up to two minutes."""
+        now = asyncio.get_running_loop().time()
+        is_failing = self.current().get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        if not is_failing or now - self._reopened_at < DNS_RETRY_S:
+            return False
+        self._reopened_at = now
+        # Closing cancels calls, so a channel is closed a round later, when its calls have failed.
+        finished, self._unresolved = self._unresolved, [self._channels.pop()]
+        self._channels.append(self._open())
+        FORK_GUARD.track(self._channels[-1])
+        for channel in finished:
+            await channel.close()
+        return True
+
+    def _reload_if_changed(self) -> bool:
         """Open a new channel if the TLS files have changed, and return whether they had.
 
         Calls in flight continue on the old channel until `close`.
@@ -372,7 +417,8 @@ class SecureChannels:
 
     async def close(self) -> None:
         """Close every channel and abort calls in flight."""
-        channels, self._channels = self._channels, []
+        channels = [*self._channels, *self._unresolved]
+        self._channels, self._unresolved = [], []
         for channel in channels:
             await channel.close()
 

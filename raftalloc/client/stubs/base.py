@@ -36,11 +36,18 @@ class Service:
         *,
         timeout: float | None = None,
         stale: bool = False,
+        endpoint: str = "",
     ) -> Response:
         """Call a `long_running` method, whose single attempt may need the whole timeout."""
         seconds = max(HISTORICAL_TIMEOUT_S, self._caller.timeout) if timeout is None else timeout
         return await self._caller.read(
-            self._method(name), request, response_type, timeout=seconds, stale=stale, is_long=True
+            self._method(name),
+            request,
+            response_type,
+            timeout=seconds,
+            stale=stale,
+            is_long=True,
+            address=endpoint,
         )
 
     async def _read(
@@ -51,6 +58,7 @@ class Service:
         *,
         timeout: float | None = None,
         stale: bool = False,
+        endpoint: str = "",
     ) -> Response:
         """Read the current state, or a past state, which any replica can serve."""
         method = self._method(name)
@@ -61,5 +69,5 @@ class Service:
             )
         seconds = HISTORICAL_TIMEOUT_S if timeout is None else timeout
         return await self._caller.call_replica(
-            "", method, request, response_type, timeout=seconds, is_write=False
+            endpoint, method, request, response_type, timeout=seconds, is_write=False
         )

@@ -164,11 +164,19 @@ class UsageService(Service):
         )
 
     async def export_rollups(
-        self, request: rollups_pb2.ExportRollupsRequest, *, timeout: float | None = None
+        self,
+        request: rollups_pb2.ExportRollupsRequest,
+        *,
+        endpoint: str = "",
+        timeout: float | None = None,
     ) -> rollups_pb2.ExportRollupsResponse:
-        """Return a part of one replica's rollups. Use a client with that replica as its only endpoint."""
+        """Return a part of one replica's rollups. Pass the same `endpoint` for every part."""
         return await self._read_long(
-            "ExportRollups", request, rollups_pb2.ExportRollupsResponse, timeout=timeout
+            "ExportRollups",
+            request,
+            rollups_pb2.ExportRollupsResponse,
+            timeout=timeout,
+            endpoint=endpoint,
         )
 
 
@@ -532,14 +540,20 @@ class AdminService(MembershipCalls):
         )
 
     async def read_state(
-        self, request: admin_pb2.ReadStateRequest, *, timeout: float | None = None
+        self,
+        request: admin_pb2.ReadStateRequest,
+        *,
+        endpoint: str = "",
+        timeout: float | None = None,
     ) -> admin_pb2.ReadStateResponse:
-        """Read one chunk of the serialized state at a point in the log.
+        """Read one chunk of the serialized state at a point in the log, from `endpoint` if given.
 
         Raises:
             Compacted: That state is no longer retained.
         """
-        return await self._read("ReadState", request, admin_pb2.ReadStateResponse, timeout=timeout)
+        return await self._read(
+            "ReadState", request, admin_pb2.ReadStateResponse, timeout=timeout, endpoint=endpoint
+        )
 
     async def snapshot(
         self,
@@ -641,15 +655,23 @@ class EventsService(Service):
         )
 
     async def read_blocks(
-        self, request: events_pb2.ReadBlocksRequest, *, timeout: float | None = None
+        self,
+        request: events_pb2.ReadBlocksRequest,
+        *,
+        endpoint: str = "",
+        timeout: float | None = None,
     ) -> events_pb2.ReadBlocksResponse:
-        """Return one page of event blocks in their storage encoding.
+        """Return one page of event blocks in their storage encoding, from `endpoint` if given.
 
         Raises:
             Compacted: The requested index is no longer retained.
         """
         return await self._caller.read(
-            self._method("ReadBlocks"), request, events_pb2.ReadBlocksResponse, timeout=timeout
+            self._method("ReadBlocks"),
+            request,
+            events_pb2.ReadBlocksResponse,
+            timeout=timeout,
+            address=endpoint,
         )
 
     async def history(

@@ -40,7 +40,7 @@ class JitLoop(Generic[Params, Result]):
         self.function = function
         self.run = self.fallback = fallback or function
 
-    def compile(self, numba: Any) -> None:
+    def compile(self, numba: Any, *, cache: bool) -> None:
         """Compile the function, or load it from numba's disk cache."""
         types = {
             "int": numba.int64,
@@ -53,4 +53,4 @@ class JitLoop(Generic[Params, Result]):
         }
         hints = self.function.__annotations__
         signature = tuple(types[hint] for name, hint in hints.items() if name != "return")
-        self.run = numba.njit([signature], cache=True, boundscheck=True, _nrt=False)(self.function)
+        self.run = numba.njit([signature], cache=cache, boundscheck=True, _nrt=False)(self.function)

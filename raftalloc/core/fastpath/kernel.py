@@ -440,11 +440,11 @@ class Kernel:
     def __init__(self) -> None:
         self.run: KernelFunction | None = None
 
-    def load(self) -> bool:
+    def load(self, *, cache: bool = True) -> bool:
         """Compile the kernel or load it from the disk cache. Return False without numba.
 
         Loading changes no decisions. It costs about half a second and 60 MB, so only processes that
-        apply commands should do it.
+        apply commands should do it. With `cache`, it raises if the cache is unusable.
         """
         if self.run is None:
             try:
@@ -508,10 +508,10 @@ class Kernel:
             options: dict[str, Any] = {"_nrt": False, "forceinline": True}
             for part in functions:
                 register_jitable(**options)(part)
-            compiled = numba.njit(cache=True, **options)(_with_version(hash_code(functions)))
+            compiled = numba.njit(cache=cache, **options)(_with_version(hash_code(functions)))
             _warm_up(compiled)  # Compile now, not during the first batch.
             for loop in LOOPS:
-                loop.compile(numba)
+                loop.compile(numba, cache=cache)
             self.run = compiled
         return True
 

@@ -73,12 +73,13 @@ class RaftNode:
         count: Callable[[str, str], None] = lambda kind, reason: None,  # noqa: ARG005
         initial_members: Configuration = (),
         keyring: Keyring = NO_ENCRYPTION,
+        listen: tuple[str, int] | None = None,
     ) -> None:
         """Validate the settings. Nothing is opened until `start`.
 
         Args:
             replica_id: This node's id.
-            peers: Raft (IP address, port) by replica id, including this node. Non-loopback
+            peers: Raft (host, port) by replica id, including this node. Non-loopback
                 addresses require `security`. A `LocalNetwork` ignores the addresses.
             cluster_id: Cluster that the WAL and all peers must belong to.
             directory: Existing directory for the WAL.
@@ -99,6 +100,7 @@ class RaftNode:
             count: Counts connection failures and dropped messages; see `TcpTransport`.
             initial_members: Bootstrap configuration. Defaults to `peers` as voters.
             keyring: Encrypts the WAL and incoming snapshots on disk.
+            listen: The address to bind, if it differs from this node's in `peers`.
 
         Raises:
             ConfigError: The addresses or timeouts are invalid.
@@ -110,6 +112,7 @@ class RaftNode:
             check_addresses(peers, has_tls=security is not None)
         self.replica_id = replica_id
         self.peers = dict(peers)
+        self.listen = listen or peers[replica_id]
         self.initial_members = initial_members or membership.from_addresses(peers)
         self.get_cluster_time = get_cluster_time
         self.on_cluster_time = on_cluster_time
@@ -148,7 +151,7 @@ class RaftNode:
         Raises `ConfigError` if the port is in use and `DataDirectoryError` if the WAL is corrupt.
         """
         assert self._core is None, "started twice"
-        host, port = self.peers[self.replica_id]
+        host, port = self.listen
         if not self.net.can_bind(host, port):
             raise ConfigError(
                 f"replica {self.replica_id}: Raft port {port} on {host} is in use; "

@@ -5,7 +5,7 @@ delay the other member dials too, in case only one direction works or its port i
 authenticated connection replaces the previous one, whose remaining messages are discarded.
 
 Replicas of this cluster that are not known members get limited access (`accept_limits`). All other
-connections are closed and counted by reason. Host names are never resolved.
+connections are closed and counted by reason. Host names are resolved on every attempt.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import admin_pb2
@@ -10,14 +12,17 @@ from raftalloc.config.options import NAME_PATTERN
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.ports import RaftMember
 from raftalloc.raft.membership import REPLICA_LEADS
+from raftalloc.security.names import is_dialable, is_ip_address
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
 
 if TYPE_CHECKING:
+    from raftalloc.config import Config
     from raftalloc.ports import Consensus
     from raftalloc.server.rpc import Call
 
 
+_PORT: Final = re.compile("[1-9][0-9]{0,4}")
 REPLICA_ID_CHARACTERS_MAX: Final = 64
 _REPLICA_ID_CHARACTERS: Final = frozenset(
     "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_."
@@ -27,6 +32,7 @@ _REPLICA_ID_CHARACTERS: Final = frozenset(
 class ReplicasServicer:
     """See protos/raftalloc/api/v1/admin.proto."""
 
+    _config: Config
     _consensus: Consensus
 
     async def ListReplicas(
@@ -41,7 +47,7 @@ class ReplicasServicer:
         return admin_pb2.ListReplicasResponse(
             members=[
                 _member_to_proto(
-                    member,
+                    self._with_configured_addresses(member),
                     progress.get(member.replica_id, (last, 0.0)),
                     is_leader=member.replica_id == leader_id,
                     incarnation_mismatch=member.replica_id in mismatched,
@@ -50,6 +56,15 @@ class ReplicasServicer:
             ],
             last_index=last,
         )
+
+    def _with_configured_addresses(self, member: RaftMember) -> RaftMember:
+        """Report the addresses in use: cluster.toml takes precedence over the log."""
+        for each in self._config.replicas:
+            if each.replica_id == member.replica_id:
+                return replace(
+                    member, raft=str(each.raft), grpc=str(each.grpc), http=str(each.http)
+                )
+        return member
 
     async def AddReplica(
         self, request: admin_pb2.AddReplicaRequest, call: Call
@@ -138,7 +153,10 @@ def _parse_replica_id(text: str) -> str:
 def _parse_address(field: str, text: str) -> str:
     """Validate a host:port address. Raises InvalidRequest."""
     host, _, port = text.rpartition(":")
-    if not host or not port.isdecimal() or not 1 <= int(port) <= 65_535 or len(text) > 64:
+    host = host.removeprefix("[").removesuffix("]")
+    is_wildcard_allowed = field == "http_address" and is_ip_address(host)
+    is_port = _PORT.fullmatch(port) and int(port) <= 65_535
+    if not (is_port and (is_wildcard_allowed or is_dialable(host))):
         raise InvalidRequest(
             field, f"{validation.quote(text)} is not a valid address", "use host:port"
         )

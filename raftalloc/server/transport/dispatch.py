@@ -27,7 +27,7 @@ from raftalloc.errors import (
 )
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.batch_request import normalize_and_count
-from raftalloc.server.rpc import HOP, READ, STREAM, Call, Route, Rpc, parse_message
+from raftalloc.server.rpc import HOP, READ, STREAM, TARGET, Call, Route, Rpc, parse_message
 from raftalloc.server.status import LEADER
 from raftalloc.server.transport.call_audit import RECORDED_CLASSES, CallAuditor
 from raftalloc.server.transport.streams import InFlightWindow, map_ordered
@@ -81,7 +81,7 @@ class Dispatcher:
         self._gate = gate
         self._interceptor = interceptor
         self._leadership = leadership
-        self._forwarder = forwarder
+        self.forwarder = forwarder
         self._historical = historical
         self._authorizer = authorizer
         self._auditor = auditor
@@ -183,6 +183,9 @@ class Dispatcher:
     async def _route(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
         """Handle a call locally if allowed; otherwise forward it, at most one hop."""
         self._check_serving(rpc)
+        if TARGET in call.metadata and (target := self._relay_target(rpc, call)):
+            await self._authorizer.check_forwardable(call)
+            return await self.forwarder.unary(target, rpc, data, call)
         request = parse_message(rpc.request_type, data) if rpc.supports_history else None
         is_historical = request is not None and self._historical.is_historical(rpc, request)
         if not is_historical and not self._can_serve_locally(rpc, call):
@@ -195,7 +198,7 @@ class Dispatcher:
                 raise NotLeader(leader)
             await self._authorizer.check_forwardable(call)
             self._interceptor.record_forward(rpc)
-            return await self._forwarder.unary(leader, rpc, data, call)
+            return await self.forwarder.unary(leader, rpc, data, call)
         if request is None:
             request = parse_message(rpc.request_type, data)
         response = await self._handle_locally(rpc, request, call)
@@ -263,6 +266,18 @@ class Dispatcher:
             raise Unavailable("this replica is shutting down; try another replica") from error
         finally:
             await self._gate.run(responses.aclose)
+
+    def _relay_target(self, rpc: Rpc, call: Call) -> str:
+        """Return the other member that the caller addressed, or "" to handle the call as usual."""
+        target = str(call.metadata[TARGET])
+        if rpc.route is not Route.LOCAL:
+            return ""
+        if HOP in call.metadata or target == self._leadership.own_address:
+            call.trailing[TARGET] = target
+            return ""
+        if target not in self._leadership.addresses.values():
+            raise Unavailable(f"{target!r:.80} is not the address of a member")
+        return target
 
     def _check_serving(self, rpc: Rpc) -> None:
         """Raise Unavailable if this replica has stopped serving, so the client tries another."""

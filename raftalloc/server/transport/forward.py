@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 import grpc
 
-from raftalloc.client.rpc.transport import SecureChannels
+from raftalloc.client.rpc.status import NEVER_SENT
+from raftalloc.client.rpc.transport import CONNECTION_OPTIONS, SecureChannels
 from raftalloc.errors import NoLeader, OutcomeUnknown
 from raftalloc.server.rpc import (
     AUTHORIZATION,
@@ -16,6 +17,7 @@ from raftalloc.server.rpc import (
     READ,
     REQUEST_ID,
     STREAM,
+    TARGET,
 )
 from raftalloc.server.status import PassedOn, Status
 from raftalloc.tracing.switch import CONTEXT_KEYS
@@ -25,16 +27,12 @@ if TYPE_CHECKING:
     from raftalloc.server.rpc import Call, Rpc
 
 _OPTIONS: Final = (
-    ("grpc.enable_http_proxy", 0),
-    # The client owns retries and must know about every attempt.
-    ("grpc.enable_retries", 0),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 1000),
+    *CONNECTION_OPTIONS,
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),
 )
-# gRPC error texts which show that the request never reached the leader.
-_NEVER_SENT: Final = ("failed to connect", "connection refused")
+_HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
+_PROBE_SECONDS: Final = 5.0
 
 
 class Forwarder:
@@ -59,7 +57,7 @@ class Forwarder:
         metadata = [(HOP, "1"), (REQUEST_ID, call.request_id), (PRINCIPAL_KEY, call.principal)]
         metadata += [
             (key, str(call.metadata[key]))
-            for key in (AUTHORIZATION, READ, STREAM, *CONTEXT_KEYS)
+            for key in (AUTHORIZATION, READ, STREAM, TARGET, *CONTEXT_KEYS)
             if key in call.metadata
         ]
         metadata += [(CERTIFICATE_KEY, serial) for serial in call.certificates[-1:]]
@@ -67,22 +65,36 @@ class Forwarder:
         try:
             response = await outgoing
         except grpc.aio.AioRpcError as error:
-            if (
-                error.code() is grpc.StatusCode.UNAVAILABLE
-                and self._channels_to(address).reload_if_changed()
-            ):
-                self._calls = {key: stub for key, stub in self._calls.items() if key[0] != address}
+            await self._recover(address, error)
             raise _translate_error(error, address) from error
         for key, value in await outgoing.trailing_metadata() or ():
             if key.startswith("raftalloc-"):
                 call.trailing[key] = value
         return response
 
+    async def can_connect(self, address: str) -> bool:
+        """Return whether a connection to `address` is open, after trying to open one."""
+        channels = self._channels_to(address)
+        if channels.is_connected():
+            return True
+        check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
+        check = channels.current().unary_unary(_HEALTH_CHECK)
+        try:
+            await check(b"", timeout=_PROBE_SECONDS)
+        except grpc.aio.AioRpcError as error:
+            await self._recover(address, error)
+            return False
+        return True
+
     async def close(self) -> None:
         channels, self._channels = list(self._channels.values()), {}
         self._calls.clear()
         for channel in channels:
             await channel.close()
+
+    async def _recover(self, address: str, error: grpc.aio.AioRpcError) -> None:
+        if await self._channels_to(address).reopen_if_needed(error):
+            self._calls = {key: stub for key, stub in self._calls.items() if key[0] != address}
 
     def _channels_to(self, address: str) -> SecureChannels:
         if address not in self._channels:
@@ -101,7 +113,7 @@ def _translate_error(error: grpc.aio.AioRpcError, address: str) -> Exception:
     if trailing:
         return PassedOn(Status(error.code(), text, trailing))
     if error.code() is grpc.StatusCode.UNAVAILABLE:
-        if any(phrase in text.lower() for phrase in _NEVER_SENT):
+        if any(phrase in text.lower() for phrase in NEVER_SENT):
             return NoLeader(f"cannot connect to the leader at {address}")
         return OutcomeUnknown(f"lost the connection to the leader at {address}")
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:

@@ -314,6 +314,7 @@ class ComponentBuilder:
         consensus = InstrumentedReplica(
             replica_id=self.replica_id,
             peers=self._peers(),
+            listen=self._raft_listen(),
             cluster_id=self.config.cluster_id,
             directory=directory.raft_path,
             log_disk=InstrumentedLogDisk(self.ports.log_disk, self.ports.clock, self.metrics),
@@ -470,6 +471,10 @@ class ComponentBuilder:
             replica.replica_id: (replica.raft.host, replica.raft.port)
             for replica in self.config.replicas
         }
+
+    def _raft_listen(self) -> tuple[str, int] | None:
+        address = self.config.replica(self.replica_id).raft_listen if self.config.replicas else None
+        return None if address is None else (address.host, address.port)
 
     def _timing(self) -> Timing:
         """Build the Raft settings. An entry must fit a batch or a single larger message."""

@@ -50,14 +50,23 @@ class KernelLoader:
 KERNEL_LOADER: Final = KernelLoader()
 
 
-def _load() -> None:
+def _load_with_fallback() -> bool:
     try:
-        loaded = KERNEL.load()
-    except (RuntimeError, OSError) as error:
+        return KERNEL.load()
+    except Exception as error:  # noqa: BLE001 - a read-only, full or damaged cache raises many types
         logger.warning(
-            "batches use the slow path; set NUMBA_CACHE_DIR to a writable directory",
+            "compiling the fast path without a cache; "
+            "set NUMBA_CACHE_DIR to an empty, writable directory to speed up later starts",
             error=str(error),
         )
+    return KERNEL.load(cache=False)
+
+
+def _load() -> None:
+    try:
+        loaded = _load_with_fallback()
+    except Exception:
+        logger.exception("the fast path cannot be compiled; batches use the slow path")
         return
     if loaded:
         gc.freeze()  # Compiler objects are permanent and would dominate garbage collection.

@@ -21,6 +21,7 @@ from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.auth.authorizer import Authorizer
 from raftalloc.server.auth.policy import AccessPolicy
 from raftalloc.server.convert.placement import parse_default_policy
+from raftalloc.server.leadership import LEADER_LOST_SECONDS
 from raftalloc.server.rpc import build_rpc_table
 from raftalloc.server.servicers.access import AccessServicer
 from raftalloc.server.servicers.admin import AdminServicer
@@ -42,6 +43,7 @@ from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.transport.dispatch import Dispatcher
 from raftalloc.server.transport.forward import Forwarder
 from raftalloc.server.transport.interceptors import CallInterceptor
+from raftalloc.server.transport.leader_probe import LeaderProbe
 from raftalloc.server.wiring.components import ComponentBuilder
 from raftalloc.server.wiring.credentials import load_credentials
 from raftalloc.server.wiring.gauges import register_state_gauges
@@ -93,6 +95,7 @@ class RunningReplica:
         self.metrics = metrics
         self.failure: BaseException | None = None
         self.credentials = components.credentials
+        self.leader_probe = LeaderProbe(components.leadership, dispatcher.forwarder)
         self.gate = components.engine.gate
         self._engine = components.engine
         self._consensus = components.consensus
@@ -127,7 +130,10 @@ class RunningReplica:
                 "this replica has not joined the cluster; for a new cluster, start all replicas; "
                 f"after data loss, run `raftalloc replica replace {self.replica_id}`"
             )
-        if not self._consensus.leader_id:
+        if (
+            not self._consensus.leader_id
+            or self._consensus.leaderless_seconds > LEADER_LOST_SECONDS
+        ):
             return "no leader is known"
         if self._gossip.skips.blocked_index:
             index = self._gossip.skips.blocked_index
@@ -139,7 +145,7 @@ class RunningReplica:
         lag = self._consensus.commit_index - self._consensus.applied_index
         if lag > APPLY_LAG_MAX:
             return f"{lag} committed entries are not applied yet"
-        return ""
+        return self.leader_probe.problem
 
     async def wait_until_leader(self) -> None:
         """Wait until this replica leads and accepts commands (milliseconds if it is alone)."""

@@ -125,10 +125,7 @@ class Replayer:
             return KERNEL.run is not None or (
                 self._commands > KERNEL_LOAD_COMMANDS and KERNEL.load()
             )
-        except (
-            RuntimeError,
-            OSError,
-        ):  # numba cannot write its cache. Folding gives the same state.
+        except Exception:  # noqa: BLE001 - numba's cache is unusable; folding gives the same state
             self._redecide = False
             return False
 

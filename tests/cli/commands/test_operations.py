@@ -318,6 +318,21 @@ def test_status_shows_the_leader(group, raftalloc):
     assert json.loads(raftalloc("status", "--json").stdout)["leader"] == "n1"
 
 
+@pytest.mark.parametrize(
+    ("third", "is_degraded"),
+    [(status("n3"), False), (status("n3", without_seat=True), True), (Unavailable("x"), True)],
+)
+def test_strict_status_detects_lost_redundancy(group, raftalloc, third, is_degraded):
+    others = [admin_pb2.Replica(replica_id=name, address=f"{name}:1") for name in ("n2", "n3")]
+    answers = iter([status("n1", replicas=others), status("n2"), third] * 2)
+    group.answer("Status", lambda _: next(answers))
+    shown = raftalloc("status")
+    assert (shown.exit_code, "2 of 3 replicas can vote" in shown.stderr) == (Exit.OK, is_degraded)
+    strict = raftalloc("status", "--strict", "--json")
+    assert json.loads(strict.stdout)["degraded"] == is_degraded
+    assert strict.exit_code == (Exit.FAILURE if is_degraded else Exit.OK)
+
+
 def test_status_without_a_leader_is_unavailable(group, raftalloc):
     group.answer("Status", admin_pb2.StatusResponse(replica_id="n1", role="candidate"))
     assert raftalloc("status").exit_code == Exit.UNAVAILABLE

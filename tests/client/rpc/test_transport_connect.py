@@ -14,8 +14,8 @@ from tests.waiting import PATIENCE_S
 if TYPE_CHECKING:
     from tests.conftest import Run
 
-HANDSHAKE_DELAY_S = 0.3
-"""Longer than the first reconnect backoff, like a TLS handshake between two regions."""
+HANDSHAKE_DELAY_S = 2.1
+"""Three round trips of 700 ms, as for a TLS connection over a satellite link."""
 
 
 async def echo(request: bytes, _: object) -> bytes:

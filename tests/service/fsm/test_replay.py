@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
@@ -157,6 +158,24 @@ def test_the_compiled_loop_is_loaded_when_there_are_many_batches(
         assert again.engine.digests() == before
         assert loading.after == [1], "not for the first batch"
         assert watched.decided == [12, 13]
+        await again.close()
+
+    run(story())
+
+
+@pytest.mark.parametrize("error", [RuntimeError("no locator available"), EOFError()])
+def test_recovery_survives_an_unusable_compiler_cache(
+    run: Run, monkeypatch: pytest.MonkeyPatch, error: Exception
+):
+    async def story() -> None:
+        store = MemoryStore()
+        before = await fill(store)
+        load = Mock(side_effect=error)
+        monkeypatch.setattr(KERNEL, "run", None)
+        monkeypatch.setattr(KERNEL, "load", load)
+        monkeypatch.setattr(replay, "KERNEL_LOAD_COMMANDS", 1)
+        again = await Replica(store).open()
+        assert (again.engine.digests(), load.call_count) == (before, 1)
         await again.close()
 
     run(story())
