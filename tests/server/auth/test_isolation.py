@@ -1,0 +1,293 @@
+"""Two tenants compete at random, and no reply to one reveals the other.
+
+Every name of the other tenant contains `SECRET`, and its IDs are recorded as they are issued.
+"""
+
+import asyncio
+import json
+import re
+from contextlib import aclosing
+
+from google.protobuf.json_format import MessageToDict
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import strategies as st
+
+from raftalloc.api.v1 import (
+    allocator_pb2,
+    analytics_pb2,
+    events_pb2,
+    fleet_pb2,
+    options_pb2,
+    pools_pb2,
+    queue_pb2,
+    quotas_pb2,
+    reservations_pb2,
+    rollups_pb2,
+    simulation_pb2,
+    throttle_pb2,
+    types_pb2,
+    usage_pb2,
+)
+from raftalloc.api.v1.ledger_pb2 import ReportRequest
+from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.errors import RaftallocError
+from raftalloc.server.rpc import SERVICES
+from tests.server.auth.support import HOUR_MS, request, run
+from tests.server.support.calls import ask
+
+SECRET = "zq9"
+MINE, THEIRS = "mine", f"{SECRET}team"
+Step = simulation_pb2.WhatIfStep
+ID_FIELDS = re.compile(
+    r"(^|_)(id|ids|subject|preemptor|request|behind|again_of|replacement|replaces)$"
+)
+NAMED_ID = re.compile(r"(?:allocation|request|reservation) (\d+)")
+SCOPED_READS = {
+    f"{service.name}/{method.name}"
+    for service in SERVICES.values()
+    for method in service.methods
+    if (policy := method.GetOptions().Extensions[options_pb2.policy]).scoped
+    and policy.permission == policy.PERMISSION_VIEW
+}
+
+
+class Tenant:
+    """Makes calls as one tenant, and records every reply and every ID that it is given."""
+
+    def __init__(self, transport, name):
+        self.transport, self.name = transport, name
+        self.replies, self.ids, self.held, self.methods = [], set(), [], set()
+
+    async def call(self, method, message, asked_id=0):
+        self.methods.add(method)
+        try:
+            reply = await ask(self.transport, method, message)
+        except RaftallocError as error:
+            self.replies.append((method, asked_id, {"message": str(error), **vars(error)}))
+            return None
+        self.replies.append((method, asked_id, to_dict(reply)))
+        return reply
+
+    async def act(self, action, cpu, priority):
+        names = {"agent_id": f"{self.name}-agent", "workflow_id": f"{self.name}-flow"}
+        fields = {"priority": priority, **names}
+        if action in ("try", "wait", "protected", "batch"):
+            message = request(
+                f"{self.name}-sub",
+                cpu,
+                wait_ms=0 if action == "try" else HOUR_MS,
+                duration_ms=HOUR_MS,
+                non_preemptible=action == "protected",
+                **fields,
+            )
+            batch = allocator_pb2.AllocateBatchRequest(requests=[message] * 2)
+            if action == "batch":
+                replies = (await self.call("Allocator/AllocateBatch", batch)).responses
+            else:
+                replies = [await self.call("Allocator/Allocate", message)]
+            for reply in replies:
+                self.held += reply.granted.allocations
+                self.ids |= {each.id for each in reply.granted.allocations}
+                self.ids |= {reply.queued.request_id} - {0}
+        elif action == "reserve":
+            message = reservations_pb2.ReserveRequest(
+                agent_type=self.name,
+                resources={"cpu": cpu},
+                duration_ms=HOUR_MS,
+                earliest=True,
+                **fields,
+            )
+            if reply := await self.call("Reservations/Reserve", message):
+                self.ids.add(reply.reservation.id)
+        elif self.held:
+            await self.release(self.held.pop(0))
+
+    async def release(self, held):
+        message = allocator_pb2.ReleaseRequest(
+            allocation_id=held.id, fencing_token=held.fencing_token, agent_id=f"{self.name}-agent"
+        )
+        await self.call("Allocator/Release", message, held.id)
+
+
+def to_dict(message):
+    return MessageToDict(message, preserving_proto_field_name=True)
+
+
+def find_ids(value, field=""):
+    """Yield the numbers in ID fields, and the IDs that a message names."""
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield from find_ids(json.loads(item) if key == "detail_json" else item, key)
+    elif isinstance(value, list):
+        for item in value:
+            yield from find_ids(item, field)
+    elif ID_FIELDS.search(field) and str(value).isdecimal():
+        yield int(value)
+    elif isinstance(value, str):
+        yield from map(int, NAMED_ID.findall(value))
+
+
+async def set_up(world, min_run_ms):
+    admin = world.admin
+    await world.add_node("n1")
+    await world.add_quota("org")
+    await admin.queue.set_queue(
+        queue_pb2.SetQueueRequest(
+            preemption=queue_pb2.QueueSettings.PREEMPTION_LOWER_PRIORITY,
+            backfill=queue_pb2.QueueSettings.BACKFILL_EASY,
+            grace_ms=60_000,
+            min_run_ms=min_run_ms,
+        )
+    )
+    await admin.throttle.set_limit(build_set_rate_limit_request("api", requests="9/s"))
+    for name in (MINE, THEIRS):
+        await world.add_quota(name, "org")
+        await world.add_quota(f"{name}-sub", name)
+        await world.bind(f"{name}-user", "operator", quota=name)
+        for scope in ({"quota": name}, {"agent_id": f"{name}-agent"}):
+            limit = build_set_rate_limit_request("api", requests="5/s", **scope)
+            await admin.throttle.set_limit(limit)
+    spec = pools_pb2.PoolSpec(name=f"{SECRET}pool", dedicated_to=[THEIRS])
+    await admin.pools.set_pool(pools_pb2.SetPoolRequest(spec=spec))
+    await world.add_node(f"{SECRET}node", cpu=2_000, pool=spec.name)
+    shared = pools_pb2.PoolSpec(name="both", dedicated_to=[MINE, THEIRS])
+    await admin.pools.set_pool(pools_pb2.SetPoolRequest(spec=shared))
+    return [Tenant(await world.transport(f"{name}-user"), name) for name in (MINE, THEIRS)]
+
+
+async def read_everything(me, them, head):
+    mine = request(f"{MINE}-sub", 8_000, priority=types_pb2.PRIORITY_CRITICAL, wait_ms=HOUR_MS)
+    caller = throttle_pb2.ThrottleCaller(name="api", agent_id="a", agent_type=MINE)
+    for at in ({}, {"at_index": head - 1}):
+        for method, message in (
+            ("Allocator/List", allocator_pb2.ListRequest(**at)),
+            ("Allocator/List", allocator_pb2.ListRequest(in_columns=True, **at)),
+            ("Allocator/List", allocator_pb2.ListRequest(node_id="n1", **at)),
+            ("Allocator/Explain", allocator_pb2.ExplainRequest(request=mine, **at)),
+            ("Fleet/ListNodes", fleet_pb2.ListNodesRequest(**at)),
+            ("Pools/ListPools", pools_pb2.ListPoolsRequest(**at)),
+            ("Pools/GetPool", pools_pb2.GetPoolRequest(name="both", **at)),
+            ("Queue/GetQueue", queue_pb2.GetQueueRequest(**at)),
+            ("Queue/ListQueue", queue_pb2.ListQueueRequest(**at)),
+            ("Quotas/GetQuotaUsage", quotas_pb2.GetQuotaUsageRequest(agent_type=MINE, **at)),
+            ("Quotas/ListQuotas", quotas_pb2.ListQuotasRequest(with_agents=True, **at)),
+            (
+                "Quotas/ListQuotas",
+                quotas_pb2.ListQuotasRequest(under="org", with_agents=True, **at),
+            ),
+            ("Reservations/List", reservations_pb2.ListReservationsRequest(**at)),
+            ("Throttle/GetLimit", throttle_pb2.GetLimitRequest(name="api", **at)),
+            ("Throttle/ListLimits", throttle_pb2.ListLimitsRequest(**at)),
+            ("Throttle/ExplainThrottle", throttle_pb2.ExplainThrottleRequest(caller=caller, **at)),
+            ("Usage/Utilization", usage_pb2.UtilizationRequest(**at)),
+            (
+                "Simulation/WhatIf",
+                simulation_pb2.WhatIfRequest(
+                    steps=[Step(allocate=mine), Step(advance_ms=2 * HOUR_MS)], **at
+                ),
+            ),
+        ):
+            assert await me.call(method, message) is not None, me.replies[-1]
+    await read_history(me)
+    await me.call("Allocator/Get", allocator_pb2.GetRequest(ids=[*me.ids, *them.ids] or [1]))
+    for subject_id in me.ids | them.ids:
+        release = allocator_pb2.ReleaseRequest(allocation_id=subject_id)
+        for method, message in (
+            ("Allocator/Get", allocator_pb2.GetRequest(id=subject_id)),
+            ("Allocator/Explain", allocator_pb2.ExplainRequest(request_id=subject_id)),
+            ("Reservations/Get", reservations_pb2.GetReservationRequest(id=subject_id)),
+            ("Simulation/WhatIf", simulation_pb2.WhatIfRequest(steps=[Step(release=release)])),
+        ):
+            reply = await me.call(method, message, subject_id)
+            is_lookup = method != "Simulation/WhatIf"
+            assert not (is_lookup and reply and subject_id in them.ids), reply
+    for held in them.held:
+        await me.release(held)
+
+
+async def read_history(me):
+    for by in ("agent", "agent_type", "workflow", "quota", "node", "kind"):
+        await me.call("Usage/Report", ReportRequest(by=by))
+    for by in ("agent", "quota", "workflow", "pool"):
+        await me.call("Usage/Rollups", rollups_pb2.RollupsRequest(measures=["allocated"], by=[by]))
+    await me.call("Events/History", events_pb2.HistoryRequest())
+    for name in ("GetPrices", "Trends", "Efficiency", "Bottlenecks", "Forecast", "Cost"):
+        await me.call(f"Analytics/{name}", getattr(analytics_pb2, f"{name}Request")())
+
+
+async def read_events(me, admin):
+    """Return the events that the tenant sees, after checking that all three methods agree."""
+    read = events_pb2.ReadRequest(page_size=1_000)
+    everything = await admin.events.read(read)
+    visible = list((await me.call("Events/Read", read)).events)
+
+    async def subscribe():
+        yield events_pb2.WatchManyRequest(from_index=1, added=[events_pb2.EventFilter()])
+        await asyncio.Event().wait()
+
+    path, transport = "/raftalloc.api.v1.Events/Watch", me.transport
+    for stream in (
+        transport.stream(path, events_pb2.WatchRequest(from_index=1), events_pb2.WatchResponse),
+        transport.duplex(path + "Many", subscribe(), events_pb2.WatchManyResponse),
+    ):
+        streamed = []
+        async with aclosing(stream):
+            async for response in stream:
+                streamed += (getattr(each, "event", each) for each in response.events)
+                if response.index >= everything.head_index:
+                    break
+        assert streamed[: len(visible)] == visible
+    me.methods |= {"Events/Watch", "Events/WatchMany"}
+    for event in everything.events:
+        if event.type in ("Preempting", "Refused"):
+            at = {"event_index": event.index, "event_sequence": event.sequence}
+            await me.call("Allocator/Explain", allocator_pb2.ExplainRequest(**at))
+    own = [(e.index, e.sequence) for e in everything.events if e.agent_id == f"{MINE}-agent"]
+    assert set(own) <= {(each.index, each.sequence) for each in visible}, "an own event is hidden"
+
+
+ACTIONS = st.tuples(
+    st.booleans(),
+    st.sampled_from(["try", "wait", "wait", "batch", "protected", "reserve", "release"]),
+    st.sampled_from([2_000, 4_000, 8_000]),
+    st.integers(types_pb2.PRIORITY_LOW, types_pb2.PRIORITY_CRITICAL),
+)
+PREEMPTED = [(True, "try", 4_000, 1), (False, "try", 4_000, 1), (False, "wait", 8_000, 4)]
+BLOCKED = [(False, "protected", 8_000, 1), (False, "wait", 8_000, 3), (True, "wait", 4_000, 2)]
+HELD = [(False, "try", 4_000, 2), (False, "wait", 8_000, 2), (True, "try", 4_000, 1)]
+
+
+@settings(
+    max_examples=6, phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck)
+)
+@given(
+    st.sampled_from([PREEMPTED, BLOCKED, HELD]),
+    st.lists(ACTIONS, min_size=4, max_size=12),
+    st.sampled_from([0, HOUR_MS]),
+)
+def test_no_reply_reveals_the_other_tenant(opening, actions, min_run_ms):
+    async def scenario(world):
+        me, them = await set_up(world, min_run_ms)
+        for is_mine, *action in (*opening, *actions):
+            await (me if is_mine else them).act(*action)
+        await read_everything(me, them, (await world.admin.usage.utilization()).index)
+        await read_events(me, world.admin)
+        assert me.methods >= SCOPED_READS
+        assert any(f"{MINE}-agent" in str(reply) for reply in me.replies)
+        for method, asked_id, reply in me.replies:
+            assert SECRET not in str(reply), (method, reply)
+            assert not (set(find_ids(reply)) - {asked_id}) & them.ids, (method, reply)
+
+    run(scenario)
+
+
+def test_the_check_finds_the_names_and_ids_that_an_administrator_sees():
+    async def scenario(world):
+        _, them = await set_up(world, 0)
+        await them.act("try", 4_000, 1)
+        admin = Tenant(world.replica.transport, MINE)
+        await admin.call("Allocator/List", allocator_pb2.ListRequest())
+        assert SECRET in str(admin.replies)
+        assert them.ids <= set(find_ids(admin.replies[0][2]))
+
+    run(scenario)
