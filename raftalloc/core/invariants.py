@@ -13,6 +13,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.access.invariants import check_access
 from raftalloc.core.model.events import DRAINING
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, kind_scope
 from raftalloc.core.placement.invariants import check_reservation_caches
@@ -53,6 +54,7 @@ def check(state: State) -> list[str]:
         *_check_migrations(state),
         *_check_drains_and_load(state),
         *check_throttle(state.throttle),
+        *check_access(state),
         *_check_deadlines(state),
         *_check_caches(state),
         *check_reservation_caches(state),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftalloc.api.v1 import types_pb2
-from raftalloc.errors import InvalidRequest, RaftallocError, Rejected, ReplicaFailed
+from raftalloc.errors import Forbidden, InvalidRequest, RaftallocError, Rejected, ReplicaFailed
 from raftalloc.server.status import error_details
 
 
@@ -30,4 +30,6 @@ def deserialize_error(name: str, detail: Any) -> RaftallocError:
         )
     if name == "InvalidRequest":
         return InvalidRequest(rejection.field, rejection.message, rejection.remedy)
+    if name == "Forbidden":
+        return Forbidden(text)
     return ReplicaFailed(f"the query worker failed: {name}: {text}")

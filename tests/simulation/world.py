@@ -12,6 +12,7 @@ from raftalloc.core.model.commands import Cordon, Origin
 from raftalloc.core.model.throttle import HOLD_MS
 from raftalloc.errors import DataDirectoryError, RaftallocError
 from tests.simulation import faults
+from tests.simulation.access_client import AccessAdministrator
 from tests.simulation.clock import CURRENT, ReplicaClock
 from tests.simulation.disk import new_disk
 from tests.simulation.edges import EdgeFailovers
@@ -137,6 +138,9 @@ class World:
             tasks.append(self.loop.create_task(reader.run(), name="reader"))
         tasks.append(self.loop.create_task(self._operator.run(), name="operator"))
         tasks.append(self.loop.create_task(self._rate_workload.run(), name="rates"))
+        if self.seed % 4 == 3:
+            admin = AccessAdministrator(self, Dice(self.seed, "access"), "access", 0.5)
+            tasks.append(self.loop.create_task(admin.run(), name="access"))
         nemeses = [self.loop.create_task(self._nemesis.run(), name="nemesis")]
         if faults.EDGE in mix.names:
             tasks.append(self.loop.create_task(run_pool_clients(self), name="pools"))

@@ -8,7 +8,7 @@ from typing import assert_never
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import access, rejections
-from raftalloc.core.model.access import ADMIN, AccessCommand, RoleBound
+from raftalloc.core.model.access import AccessCommand, RoleBound
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.root import State
@@ -63,15 +63,12 @@ def _unbind(state: State, command: access.Unbind) -> Decision:
     ]
     if not removed:
         return Rejection(rejections.UNKNOWN_BINDING, "principal", command.principal)
-    if any(map(_is_admin, removed)) and sum(map(_is_admin, _all_bindings(state))) == 1:
+    admins = [each for each in _all_bindings(state) if each.is_cluster_admin]
+    if all(each in removed for each in admins):
         return Rejection(rejections.LAST_ADMIN, "principal", command.principal)
     for each in removed:
         yield access.RoleUnbound(each.principal, each.role, each.quota, each.pool)
     return Outcome(DONE, 0, len(removed))
-
-
-def _is_admin(binding: RoleBound) -> bool:
-    return binding.role == ADMIN and not (binding.quota or binding.pool)
 
 
 def _all_bindings(state: State) -> list[RoleBound]:

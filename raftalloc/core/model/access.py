@@ -155,6 +155,10 @@ class RoleBound:
     pool: str
     max_priority: int
 
+    @property
+    def is_cluster_admin(self) -> bool:
+        return self.role == ADMIN and not (self.quota or self.pool)
+
 
 @dataclass(frozen=True, slots=True)
 class RoleUnbound:

@@ -40,7 +40,7 @@ QUERY_SECONDS_MAX: Final = 60.0
 """Time limit per query, after which the worker is killed."""
 IDLE_SECONDS: Final = 60.0
 """Stop a worker after this much idle time, since it holds a full state in memory."""
-_CALLER_ERRORS: Final = ("Rejected", "InvalidRequest")
+_CALLER_ERRORS: Final = ("Rejected", "Forbidden", "InvalidRequest")
 REPLY_OK: Final = "answered"
 """Status of a successful (status, result) reply. A failure is (error name, details)."""
 

@@ -189,7 +189,12 @@ async def read_everything(me, them, head):
         ):
             assert await me.call(method, message) is not None, me.replies[-1]
     await read_history(me)
-    await me.call("Allocator/Get", allocator_pb2.GetRequest(ids=[*me.ids, *them.ids] or [1]))
+    for subject_id in them.ids:
+        found = await me.call(
+            "Allocator/Get", allocator_pb2.GetRequest(ids=[subject_id]), subject_id
+        )
+        assert not any(found.columns.holding)
+        assert not found.columns.others
     for subject_id in me.ids | them.ids:
         release = allocator_pb2.ReleaseRequest(allocation_id=subject_id)
         for method, message in (
@@ -208,8 +213,10 @@ async def read_everything(me, them, head):
 async def read_history(me):
     for by in ("agent", "agent_type", "workflow", "quota", "node", "kind"):
         await me.call("Usage/Report", ReportRequest(by=by))
-    for by in ("agent", "quota", "workflow", "pool"):
-        await me.call("Usage/Rollups", rollups_pb2.RollupsRequest(measures=["allocated"], by=[by]))
+    for by in ("agent", "agent_type", "workflow", "pool", "node"):
+        await me.call(
+            "Usage/Rollups", rollups_pb2.RollupsRequest(measures=["allocated"], group_by=[by])
+        )
     await me.call("Events/History", events_pb2.HistoryRequest())
     for name in ("GetPrices", "Trends", "Efficiency", "Bottlenecks", "Forecast", "Cost"):
         await me.call(f"Analytics/{name}", getattr(analytics_pb2, f"{name}Request")())
