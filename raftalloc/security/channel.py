@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from functools import cached_property
 from typing import Final, Protocol
 
 from raftalloc.security.names import Identity, parse_identity
@@ -32,6 +33,10 @@ class Channel(Protocol):
     def identity(self) -> Identity | None:
         """The peer's identity, or None if it presented no raftalloc certificate."""
 
+    @property
+    def serial(self) -> str:
+        """The serial number of the peer's certificate in hexadecimal, once the channel is open."""
+
     def start_handshake(self) -> bytes:
         """Start the handshake and return any bytes to send."""
 
@@ -53,6 +58,7 @@ class PlainChannel:
 
     is_open = True
     identity: Identity | None = None
+    serial = ""
 
     def start_handshake(self) -> bytes:
         return b""
@@ -79,6 +85,10 @@ class TlsChannel:
     def identity(self) -> Identity | None:
         names = (self._tls.getpeercert() or {}).get("subjectAltName", ())
         return parse_identity(str(pair[1]) for pair in names if pair[0] == "URI")
+
+    @cached_property
+    def serial(self) -> str:
+        return str((self._tls.getpeercert() or {}).get("serialNumber", "")).lower().lstrip("0")
 
     def start_handshake(self) -> bytes:
         self._advance_handshake()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import ssl
 import threading
+from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import ConfigError
@@ -78,7 +79,13 @@ class PemReloader:
 
 
 class TlsContexts(PemReloader):
-    """Factory for TLS channels."""
+    """Factory for TLS channels.
+
+    Attributes:
+        revoked: Returns the serial numbers of the certificates that peers may no longer use.
+    """
+
+    revoked: Callable[[], Container[str]] = tuple
 
     def new_channel(self, *, server: bool) -> TlsChannel:
         """Create a channel that uses the most recent valid certificates."""

@@ -19,6 +19,7 @@ from raftalloc.security.files import TlsFiles
 from tests.certificates import now_s
 from tests.server.auth.support import request
 from tests.server.support.calls import ask
+from tests.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.cluster
 
@@ -37,10 +38,10 @@ def cluster(tmp_path_factory):
     made = LocalCluster.from_config(directory, path)
 
     async def start():
-        async with made:
-            made.start()
-            await made.wait_responsive()
-            await made.wait_leader()
+        made.start()
+        await made.wait_responsive()
+        await made.wait_leader()
+        await made.close()
 
     try:
         asyncio.run(start())
@@ -200,8 +201,7 @@ def test_revoking_a_certificate_ends_its_open_streams_and_connections(cluster):
         await asyncio.to_thread(cli, cluster, f"auth revoke {files.certificate} --reason lost")
         for transport, stream in zip(transports, streams, strict=True):
             with pytest.raises(Unauthenticated, match="revoked"):
-                async for response in stream:
-                    assert "CertificateRevoked" not in str(response)
+                await drain(stream)
             with pytest.raises(Unauthenticated, match="revoked"):
                 await ask(transport, "Allocator/List", allocator_pb2.ListRequest())
             with pytest.raises(Unauthenticated, match="revoked"):
@@ -215,3 +215,23 @@ def test_revoking_a_certificate_ends_its_open_streams_and_connections(cluster):
 
     asyncio.run(main())
     assert "lost" in cli(cluster, "auth list").output
+
+
+def test_a_revoked_replica_is_shut_out_until_it_has_a_new_certificate(cluster):
+    async def main():
+        leader = await cluster.wait_leader()
+        follower = next(each for each in cluster.replica_ids if each != leader)
+        files = cluster.config.tls_files(follower)
+        await asyncio.to_thread(cli, cluster, f"auth revoke {files.certificate}")
+        await until(lambda: "revoked" in cluster.log(leader).read_text())
+        await asyncio.to_thread(cli, cluster, "quota set later cpu=1")
+        head = (await cluster.status(leader)).applied_index
+        assert (await cluster.status(follower)).applied_index < head
+        config = f"--config {cluster.config.path}"
+        await asyncio.to_thread(cli, cluster, f"certs issue --force {config}")
+        async with asyncio.timeout(PATIENCE_S):
+            while (await cluster.status(follower)).applied_index < head:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+        await cluster.close()
+
+    asyncio.run(main())

@@ -195,6 +195,8 @@ class TcpTransport(Transport):
                 return "other_cluster"
             if identity.name != hello["from"]:
                 return "other_name"
+            if self._is_revoked(connection):
+                return "revoked"
         if hello["to"] != self.replica_id or connection.dialled not in ("", hello["from"]):
             return "other_name"
         if hello["from"] not in self._nodes and not self._non_members.can_connect(hello["from"]):
@@ -219,6 +221,9 @@ class TcpTransport(Transport):
     def on_peer_message(self, connection: PeerConnection, message: dict[str, Any]) -> None:
         """Deliver a message to Raft. Pings and repeated hellos only show liveness."""
         kind = message["type"]
+        if self._is_revoked(connection):
+            connection.close("revoked", "the peer's certificate has been revoked")
+            return
         if kind in ("ping", "hello"):
             return
         node = self._nodes.get(connection.peer) or self._non_members.admit_message(
@@ -261,6 +266,9 @@ class TcpTransport(Transport):
             self._dial_later(connection.dialled or peer)
 
     # Connection lifecycle
+
+    def _is_revoked(self, connection: PeerConnection) -> bool:
+        return self._security is not None and connection.channel.serial in self._security.revoked()
 
     def _create_channel(self, *, server: bool) -> Channel:
         return (

@@ -171,6 +171,8 @@ class ComponentBuilder:
         store = await self._open_store(directory)
         retention = self._build_retention(store)
         engine = await self._open_engine(store, retention)
+        if self.credentials is not None:
+            self.credentials.revoked = engine.revoked_certificates
         cluster_clock = ClusterClock(self.ports.clock)
         quarantine = Quarantine(self.ports.disk, directory.path)
         gossip = self._build_gossip(directory, engine, quarantine)

@@ -40,7 +40,7 @@ from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.observers import ObserverGuard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Sequence
 
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
@@ -174,6 +174,10 @@ class Engine:
                 "the state was read outside the gate while an entry is being applied"
             )
         return self._state
+
+    def revoked_certificates(self) -> Container[str]:
+        """Return their serial numbers. Safe outside the gate, since the table only grows."""
+        return self._state.access.revoked
 
     @property
     def now_ms(self) -> int:

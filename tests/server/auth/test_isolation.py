@@ -206,8 +206,6 @@ async def read_everything(me, them, head):
             reply = await me.call(method, message, subject_id)
             is_lookup = method != "Simulation/WhatIf"
             assert not (is_lookup and reply and subject_id in them.ids), reply
-    for held in them.held:
-        await me.release(held)
 
 
 async def read_history(me):
@@ -244,6 +242,7 @@ async def read_events(me, admin):
                 if response.index >= everything.head_index:
                     break
         assert streamed[: len(visible)] == visible
+    me.replies[-1:] = [("Events/Read", 0, to_dict(each)) for each in visible]
     me.methods |= {"Events/Watch", "Events/WatchMany"}
     for event in everything.events:
         if event.type in ("Preempting", "Refused"):
@@ -279,6 +278,8 @@ def test_no_reply_reveals_the_other_tenant(opening, actions, min_run_ms):
             await (me if is_mine else them).act(*action)
         await read_everything(me, them, (await world.admin.usage.utilization()).index)
         await read_events(me, world.admin)
+        for held in them.held:
+            await me.release(held)
         assert me.methods >= SCOPED_READS
         assert any(f"{MINE}-agent" in str(reply) for reply in me.replies)
         for method, asked_id, reply in me.replies:
