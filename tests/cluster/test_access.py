@@ -3,7 +3,6 @@
 import asyncio
 import json
 import shlex
-from contextlib import aclosing
 
 import pytest
 from typer.testing import CliRunner
@@ -81,15 +80,21 @@ def at_every_replica(endpoints, tls, check, token=""):
 
     async def main():
         for endpoint in endpoints:
-            async with aclosing_transport(GrpcTransport(endpoint, tls, token)) as transport:
+            transport = GrpcTransport(endpoint, tls, token)
+            try:
                 await check(transport)
+            finally:
+                await transport.close()
 
     asyncio.run(main())
 
 
-def aclosing_transport(transport):
-    transport.aclose = transport.close
-    return aclosing(transport)
+async def wait_applied(cluster, replica_ids, index):
+    async with asyncio.timeout(PATIENCE_S):
+        for replica_id in replica_ids:
+            while (await cluster.status(replica_id)).applied_index < index:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+    await cluster.close()
 
 
 def test_an_unbound_certificate_keeps_its_rights_until_the_default_role_is_none(cluster):
@@ -117,7 +122,7 @@ def test_a_tenant_can_use_the_everyday_commands_and_sees_no_other(cluster):
     cli(cluster, "submit cpu=1 --agent red_1 --priority critical", user="alice", code=5)
     cli(cluster, "auth can-i allocate --scope red", user="alice")
     cli(cluster, "auth can-i allocate --scope blue", user="alice", code=1)
-    for line in ("allocation list", "quota list", "quota show red", "events tail", "auth whoami"):
+    for line in ("allocation list", "quota list", "quota show red", "events read", "auth whoami"):
         output = cli(cluster, line, user="alice").output
         assert ("red" in output, "blue" in output) == (True, False), output
     for line in ("status", "usage", "node list", "queue", "pool list", "limit list", "top --once"):
@@ -174,7 +179,8 @@ def test_a_token_replaces_a_certificate_and_never_reaches_a_log(cluster):
     at_every_replica(cluster.endpoints, cluster.tls, is_accepted, secret)
     at_every_replica(token_endpoints(cluster), ca_only, is_refused)
     at_every_replica(token_endpoints(cluster), cluster.tls, is_refused)
-    cli(cluster, f"auth token revoke {issued['id']}")
+    revoked = json.loads(cli(cluster, f"auth token revoke {issued['id']} --json").stdout)
+    asyncio.run(wait_applied(cluster, cluster.replica_ids, revoked["index"]))
     at_every_replica(token_endpoints(cluster), ca_only, is_refused, secret)
     for path in cluster.directory.rglob("*"):
         assert not path.is_file() or secret.encode() not in path.read_bytes(), path
@@ -229,9 +235,6 @@ def test_a_revoked_replica_is_shut_out_until_it_has_a_new_certificate(cluster):
         assert (await cluster.status(follower)).applied_index < head
         config = f"--config {cluster.config.path}"
         await asyncio.to_thread(cli, cluster, f"certs issue --force {config}")
-        async with asyncio.timeout(PATIENCE_S):
-            while (await cluster.status(follower)).applied_index < head:  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
-        await cluster.close()
+        await wait_applied(cluster, [follower], head)
 
     asyncio.run(main())

@@ -10,6 +10,7 @@ import numpy as np
 from raftalloc.analytics.rollups.frames import AMOUNT, AT, MOMENT, Array, Columns, Frame, Value
 from raftalloc.analytics.rollups.measures import (
     AGENT_TYPE,
+    BLOCKER,
     CAPACITY,
     OTHERS,
     PATH,
@@ -18,6 +19,7 @@ from raftalloc.analytics.rollups.measures import (
     WIDE_DIMENSIONS,
 )
 from raftalloc.analytics.rollups.query import Query, Tenancy
+from raftalloc.core.model.blockers import hide_foreign_pool
 
 Path = tuple[str, ...]
 
@@ -123,4 +125,6 @@ class Selection:
         if stored not in frame.columns:
             return [""], np.zeros(len(frame), np.int64)
         values, inverse = frame.used(stored)
+        if name == BLOCKER and not self._visibility.is_cluster_wide:
+            return [hide_foreign_pool(str(each)) for each in values], inverse
         return list(map(derived[name], values)) if name in derived else values, inverse

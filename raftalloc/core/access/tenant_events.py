@@ -12,6 +12,7 @@ from typing import Final, get_args
 from raftalloc.core.access.owners import event_owner
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import adjustments, events, pools, quota_spec, rejections, throttle_events
+from raftalloc.core.model.blockers import hide_foreign_pool
 from raftalloc.core.model.events import Event
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 
@@ -72,6 +73,8 @@ def visible_event(view: TenantView, event: Event, sees_id: Callable[[int], bool]
             is_visible = view.sees_limit(event.scope)
         case throttle_events.ProviderPaused() | throttle_events.ProviderBlocked():
             return event if event.principal == view.principal else replace(event, principal="")
+        case throttle_events.CallThrottled():
+            is_visible = view.sees_quota(event.agent_type)
         case pools.PoolSet() | pools.PoolDeleted():
             is_visible = event.name in view.scope.pools
         case pools.PoolNodeChanged():
@@ -95,6 +98,7 @@ def redact_rejection_event(event: events.Refused) -> events.Refused:
         event,
         subject="" if event.code == rejections.POOL_DEDICATED else event.subject,
         numbers=tuple(pair for pair in event.numbers if pair[0] != "request"),
+        blocker=hide_foreign_pool(event.blocker),
     )
 
 
@@ -104,8 +108,8 @@ def _redact_work_event(view: TenantView, event: Event) -> Event:
             preemptor = event.preemptor if view.sees_id(event.preemptor) else 0
             quota = event.quota if view.knows_quota(event.quota) else ""
             return replace(event, preemptor=preemptor, quota=quota)
-        case events.Queued() if event.behind:
-            return replace(event, behind=0)
+        case events.Queued():
+            return replace(event, behind=0, blocker=hide_foreign_pool(event.blocker))
         case events.ReservationMade() | events.ReservationDefined() if event.shared_with:
             return replace(event, shared_with=tuple(filter(view.knows_quota, event.shared_with)))
         case _:

@@ -57,6 +57,13 @@ class Blocker(NamedTuple):
         return cls(*text.split(":", 2))
 
 
+def hide_foreign_pool(blocker: str) -> str:
+    """Drop the name of a pool that is closed to the request, since it belongs to another tenant."""
+    if not blocker.startswith(f"{DEDICATED_POOL}:"):
+        return blocker
+    return Blocker.decode(blocker)._replace(name="").encode()
+
+
 def classify_rejection(rejection: rejections.Rejection | Refused) -> Blocker | None:
     """Return the shortage that a rejection names, or None if it has another cause."""
     code, field, subject = rejection.code, rejection.field, rejection.subject

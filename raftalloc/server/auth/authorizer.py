@@ -139,9 +139,13 @@ class Authorizer:
     def _authenticate(self, tables: Access, call: Call) -> bool:
         """Check the credentials, and return whether a token identifies the caller."""
         self._check_expiry(call)
-        for serial in call.certificates:
+        for serial in call.certificates[-1:]:
             if serial in tables.revoked:
                 raise Unauthenticated(f"certificate {serial} is revoked; ask for a new one")
+        if len(call.certificates) > 1 and call.certificates[0] in tables.revoked:
+            raise Unavailable(
+                "the forwarding replica's certificate is revoked; try another replica"
+            )
         header = call.metadata.get(AUTHORIZATION)
         if header is None:
             if call.principal == ANONYMOUS:

@@ -215,6 +215,8 @@ async def read_history(me):
         await me.call(
             "Usage/Rollups", rollups_pb2.RollupsRequest(measures=["allocated"], group_by=[by])
         )
+    waits = rollups_pb2.RollupsRequest(measures=["waiting", "rejections"], group_by=["blocker"])
+    assert await me.call("Usage/Rollups", waits) is not None, me.replies[-1]
     await me.call("Events/History", events_pb2.HistoryRequest())
     for name in ("GetPrices", "Trends", "Efficiency", "Bottlenecks", "Forecast", "Cost"):
         await me.call(f"Analytics/{name}", getattr(analytics_pb2, f"{name}Request")())
