@@ -125,7 +125,15 @@ def test_a_tenant_can_use_the_everyday_commands_and_sees_no_other(cluster):
     for line in ("allocation list", "quota list", "quota show red", "events read", "auth whoami"):
         output = cli(cluster, line, user="alice").output
         assert ("red" in output, "blue" in output) == (True, False), output
-    for line in ("status", "usage", "node list", "queue", "pool list", "limit list", "top --once"):
+    for line in (
+        "status",
+        "usage show",
+        "node list",
+        "queue list",
+        "pool list",
+        "limit list",
+        "top --once",
+    ):
         assert "blue" not in cli(cluster, line, user="alice").output
     cli(cluster, "auth limit alice --pending 3")
     cli(cluster, "auth limit alice --keys 9")

@@ -218,7 +218,7 @@ class TokenIssued:
 
     Attributes:
         token_id: The ID by which it can be revoked.
-        digest: One-way hash of the token, which is itself never stored.
+        digest: One-way hash of the token, which is itself never stored. Empty in the API.
         principal: The principal that it authenticates.
         expires_ms: Expiry time.
         description: Free text.

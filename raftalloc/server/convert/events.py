@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import MISSING, fields, is_dataclass
+from dataclasses import MISSING, fields, is_dataclass, replace
 from functools import lru_cache
 from json.encoder import encode_basestring
 from operator import call
@@ -14,6 +14,7 @@ from raftalloc.core import work
 from raftalloc.core.encoding.layout import Layout
 from raftalloc.core.encoding.results import EVENTS
 from raftalloc.core.model import events
+from raftalloc.core.model.access import TokenIssued
 from raftalloc.service.fsm.indexing import event_attributes
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ EVENT_TYPES: Final[tuple[str, ...]] = tuple(kind.__name__ for kind in get_args(e
 
 def detail_json(event: events.Event) -> str:
     """Encode an event as JSON, with vectors as objects and constraints as [key, op, values]."""
+    if type(event) is TokenIssued:  # A weak token could be guessed from its digest.
+        event = replace(event, digest="")
     template = _TEMPLATES[type(event)]
     values = template.row(event)
     if values[template.required_count :] == template.defaults:  # The common case.

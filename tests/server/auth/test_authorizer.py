@@ -14,6 +14,7 @@ from raftalloc.core.model import access
 from raftalloc.core.state.access import Access
 from raftalloc.errors import Forbidden, Overloaded, Rejected, Unauthenticated, Unavailable
 from raftalloc.server.auth.policy import AccessPolicy
+from raftalloc.server.validation import token_digest
 from tests.server.auth.support import HOUR_MS, TokenTransport, request, run
 from tests.server.support.calls import ask
 
@@ -41,6 +42,9 @@ def test_a_token_works_until_it_expires_and_is_stored_only_as_a_digest():
         blocks = await world.admin.events.read_blocks(events_pb2.ReadBlocksRequest())
         assert token.secret.encode() not in blocks.SerializeToString()
         assert token.secret not in repr(token)
+        assert token_digest(token.secret) not in str(
+            await world.admin.events.read(events_pb2.ReadRequest())
+        )
         await asyncio.sleep(0.6)
         with pytest.raises(Unauthenticated):
             await alice.access.who_am_i()

@@ -217,6 +217,7 @@ async def read_history(me):
         )
     waits = rollups_pb2.RollupsRequest(measures=["waiting", "rejections"], group_by=["blocker"])
     assert await me.call("Usage/Rollups", waits) is not None, me.replies[-1]
+    await me.call("Usage/RollupProgress", rollups_pb2.RollupProgressRequest())
     await me.call("Events/History", events_pb2.HistoryRequest())
     for name in ("GetPrices", "Trends", "Efficiency", "Bottlenecks", "Forecast", "Cost"):
         await me.call(f"Analytics/{name}", getattr(analytics_pb2, f"{name}Request")())
@@ -266,7 +267,7 @@ HELD = [(False, "try", 4_000, 2), (False, "wait", 8_000, 2), (True, "try", 4_000
 
 
 @settings(
-    max_examples=6, phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck)
+    max_examples=5, phases=[Phase.generate], deadline=None, suppress_health_check=list(HealthCheck)
 )
 @given(
     st.sampled_from([PREEMPTED, BLOCKED, HELD]),

@@ -27,7 +27,7 @@ ALLOWED = {
         Quotas.GetQuotaUsage Quotas.ListQuotas Reservations.Get Reservations.List Simulation.WhatIf
         Throttle.GetLimit Throttle.ListLimits Throttle.ExplainThrottle Usage.Utilization
         Usage.Report Usage.Rollups Analytics.GetPrices Analytics.Trends Analytics.Efficiency
-        Analytics.Bottlenecks Analytics.Forecast Analytics.Cost
+        Analytics.Bottlenecks Analytics.Forecast Analytics.Cost Usage.RollupProgress
     """,
     HOLDERS: """
         Allocator.Allocate Allocator.AllocateBatch Allocator.Apply Allocator.AllocateStream
@@ -49,8 +49,9 @@ ALLOWED = {
     "admin legacy": """
         Admin.TransferLeadership! Admin.Snapshot! Admin.RaiseRules! Admin.AddReplica!
         Admin.RemoveReplica! Admin.ReplaceReplica! Admin.ReadState! Events.ReadBlocks!
+        Usage.ExportRollups!
     """,
-    "admin auditor": "Access.ListAccess! Audit.Read! Audit.Export!",
+    "admin auditor": "Access.ListAccess! Audit.Read! Audit.Export! Audit.GetDigest!",
     "admin": """
         Access.Bind! Access.Unbind! Access.SetRole! Access.DeleteRole! Access.SetDefaultRole!
         Access.IssueToken! Access.RevokeToken! Access.RevokeCertificate! Access.SetPrincipalLimits!
