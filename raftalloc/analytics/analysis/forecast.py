@@ -1,0 +1,186 @@
+"""Forecast each kind's demand, and when capacity and budgets run out."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from raftalloc.analytics.analysis.forecaster import (
+    BACKTEST_MIN,
+    HISTORY_MIN,
+    WEEK,
+    Floats,
+    Forecaster,
+)
+from raftalloc.analytics.analysis.history import Group, History, Reader, View, unit_hours
+from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, KIND
+from raftalloc.api.v1 import analytics_pb2
+from raftalloc.core.model.periods import PERIOD_NAMES, ROLLING, ROLLING_STEPS
+from raftalloc.core.model.quantities import display_unit, unit_scale
+
+HISTORY_MS: Final = 42 * DAY_MS
+DEFAULT_HORIZON_MS: Final = 7 * DAY_MS
+HORIZON_MS_MAX: Final = 90 * DAY_MS
+BUDGETS_MAX: Final = 1_000
+FORECAST_BUDGETS_MAX: Final = 20
+"""The most depleted budgets get a forecast. The others are projected at their current rate."""
+_ROLLING_STEPS_MAX: Final = 5_000
+
+
+class BudgetBalance(NamedTuple):
+    """A budget's account. Amounts are canonical unit-milliseconds.
+
+    Attributes:
+        past_steps: The spending in earlier steps of a rolling window, oldest first.
+        spent: The spending in the current period or step.
+        rate: The canonical units in use.
+        ends_ms: The end of the current period or step.
+        step_ms: The length of a rolling step.
+    """
+
+    quota: str
+    kind: str
+    period: int
+    total: float
+    past_steps: Sequence[float]
+    spent: float
+    rate: int
+    ends_ms: int
+    step_ms: int
+
+    @property
+    def left(self) -> float:
+        return self.total - sum(self.past_steps) - self.spent
+
+
+def analyze(
+    reader: Reader,
+    view: View,
+    request: analytics_pb2.ForecastRequest,
+    capacities: Mapping[str, int],
+    budgets: Sequence[BudgetBalance],
+) -> analytics_pb2.ForecastResponse:
+    """Forecast against `capacities`, which are in canonical units."""
+    start_ms = reader.now_ms // HOUR_MS * HOUR_MS
+    history = History(reader, view, max(0, start_ms - HISTORY_MS), start_ms)
+    hours = -(-(request.horizon_ms or DEFAULT_HORIZON_MS) // HOUR_MS)
+    demand = _hourly_means(history, ("allocated", "reserved", "pending"), request.kind)
+    kinds = []
+    for kind in [request.kind] if request.kind else sorted({*demand, *capacities}):
+        scale = unit_scale(kind)
+        capacity = capacities[kind] / scale if kind in capacities else None
+        values = demand.get(kind, np.zeros(0)) / scale
+        forecast = forecast_series(values, hours, start_ms, capacity)
+        forecast.kind, forecast.unit = kind, display_unit(kind)
+        kinds.append(forecast)
+    if not kinds:
+        history.warn(_too_short(0))
+    return analytics_pb2.ForecastResponse(
+        start_ms=start_ms,
+        step_ms=HOUR_MS,
+        kinds=kinds,
+        budgets=list(_forecast_budgets(history, budgets, hours)),
+        period=history.period(),
+        warnings=history.warnings(),
+    )
+
+
+def forecast_series(
+    values: Floats, hours: int, start_ms: int, capacity: float | None
+) -> analytics_pb2.KindForecast:
+    """Forecast the `hours` from `start_ms`, where the hourly `values` end."""
+    result = analytics_pb2.KindForecast(history=values[-WEEK:].tolist(), capacity=capacity)
+    if len(values) < HISTORY_MIN:
+        result.note = _too_short(len(values))
+        return result
+    forecaster = Forecaster(values)
+    forecast = forecaster.forecast(hours)
+    result.mean.extend(forecast.mean.tolist())
+    result.lower.extend(forecast.lower.tolist())
+    result.upper.extend(forecast.upper.tolist())
+    if capacity is not None:
+        result.exhausted_ms = _first_excess_ms(forecast.mean, capacity, start_ms)
+        result.earliest_exhausted_ms = _first_excess_ms(forecast.upper, capacity, start_ms)
+    if backtest := forecaster.backtest():
+        result.backtest.MergeFrom(analytics_pb2.Backtest(**asdict(backtest)))
+    elif len(values) < BACKTEST_MIN:
+        result.note = f"a backtest needs {BACKTEST_MIN} hours of history, but there are {len(values)}"
+    else:
+        result.note = "every day is the same, so there is no error to scale a backtest by"
+    return result
+
+
+def _too_short(hours: int) -> str:
+    return f"too little history: a forecast needs {HISTORY_MIN} hours, but there are {hours}"
+
+
+def _first_excess_ms(values: Floats, capacity: float, start_ms: int) -> int:
+    hours = np.flatnonzero(values > capacity * (1 + 1e-9))
+    return start_ms + int(hours[0]) * HOUR_MS if len(hours) else 0
+
+
+def _hourly_means(history: History, measures: Group, kind: str) -> dict[str, Floats]:
+    """Return the sum of the measures by kind, for the complete hours since each was first used."""
+    steps = history.steps(measures, (KIND,), HOUR_MS, **({KIND: (kind,)} if kind else {}))
+    complete_ms = max(history.start_ms, history.period().complete_from_ms)
+    skipped = max(0, -((steps.start_ms - complete_ms) // HOUR_MS))
+    return {
+        name: np.trim_zeros(totals.sum(axis=0)[skipped:], "f") / HOUR_MS
+        for (name,), totals in steps.groups.items()
+    }
+
+
+def _forecast_budgets(
+    history: History, budgets: Sequence[BudgetBalance], hours: int
+) -> Iterator[analytics_pb2.BudgetForecast]:
+    """Project each budget until it renews, or over the horizon if it is rolling."""
+    if len(budgets) > BUDGETS_MAX:
+        history.warn(f"only the {BUDGETS_MAX} most depleted of {len(budgets)} budgets are listed")
+    ranked = sorted(budgets, key=lambda each: (each.left / max(each.total, 1), each.quota))
+    for rank, budget in enumerate(ranked[:BUDGETS_MAX]):
+        is_rolling = budget.period == ROLLING
+        count = hours if is_rolling else (budget.ends_ms - history.until_ms) // HOUR_MS + 1
+        mean = upper = np.full(count, float(budget.rate))
+        used = np.zeros(0)
+        if rank < FORECAST_BUDGETS_MAX:
+            subtree = history.under(budget.quota)
+            used = _hourly_means(subtree, ("allocated",), budget.kind).get(budget.kind, used)
+        if has_forecast := len(used) >= HISTORY_MIN:
+            forecast = Forecaster(used).forecast(count)
+            mean, upper = forecast.mean, forecast.upper
+        yield analytics_pb2.BudgetForecast(
+            quota=budget.quota,
+            kind=budget.kind,
+            period=PERIOD_NAMES[budget.period],
+            budget_hours=unit_hours(budget.kind, budget.total),
+            left_hours=unit_hours(budget.kind, max(0, budget.left)),
+            renews_ms=0 if is_rolling else budget.ends_ms,
+            exhausted_ms=exhaustion_ms(budget, mean, history.now_ms),
+            earliest_exhausted_ms=exhaustion_ms(budget, upper, history.now_ms),
+            basis="forecast" if has_forecast else "current rate",
+        )
+
+
+def exhaustion_ms(budget: BudgetBalance, rates: Floats, now_ms: int) -> int:
+    """Return when the balance reaches zero, or 0. `rates` are hourly, from the current hour."""
+    if budget.left <= 0:
+        return now_ms
+    times = np.maximum((now_ms // HOUR_MS + np.arange(len(rates) + 1)) * HOUR_MS, now_ms)
+    spent = budget.total - budget.left + np.concatenate([[0], np.cumsum(rates * np.diff(times))])
+    ends, refunds = np.array([budget.ends_ms]), np.zeros(1)
+    if budget.period == ROLLING:
+        # The end of each step refunds the spending of the oldest step in the window.
+        count = min(_ROLLING_STEPS_MAX, max(0, (times[-1] - budget.ends_ms) // budget.step_ms) + 2)
+        ends = budget.ends_ms + np.arange(count) * budget.step_ms
+        padding = [0.0] * (ROLLING_STEPS + 1 - len(budget.past_steps))
+        past = np.cumsum([*padding, *budget.past_steps])
+        refunds = np.concatenate([past, np.interp(ends, times, spent)])[:count]
+    exhausted = np.flatnonzero(np.interp(ends, times, spent) >= budget.total + refunds)
+    if not len(exhausted):
+        return 0
+    limit = budget.total + refunds[exhausted[0]]
+    hour = min(int(np.searchsorted(spent, limit)), len(rates)) - 1
+    return round(times[hour] + (limit - spent[hour]) / rates[hour])

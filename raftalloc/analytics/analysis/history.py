@@ -1,0 +1,144 @@
+"""Query the rollups for one analysis, and record the period and caveats of its answer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+import numpy as np
+
+from raftalloc.analytics.analysis.forecaster import Floats
+from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MINUTE_MS
+from raftalloc.analytics.rollups.query import Query, Result
+from raftalloc.api.v1 import analytics_pb2
+from raftalloc.core.model.quantities import unit_scale
+
+Group = tuple[str, ...]
+
+_ROUND_STEPS_MS: Final = (
+    *(minutes * MINUTE_MS for minutes in (1, 2, 5, 10, 15, 30)),
+    *(hours * HOUR_MS for hours in (1, 2, 3, 6, 12)),
+    *(days * DAY_MS for days in (1, 2, 7, 28)),
+)
+_FINEST_STEPS_MS: Final = ((92 * DAY_MS, DAY_MS), (7 * DAY_MS, HOUR_MS), (0, MINUTE_MS))
+"""The resolution of the rollups beyond each age."""
+
+
+class Reader(Protocol):
+    """The rollups that the caller may see."""
+
+    @property
+    def now_ms(self) -> int: ...
+
+    def query(self, query: Query) -> Result: ...
+
+
+class View(NamedTuple):
+    """The part of the cluster to analyze.
+
+    Attributes:
+        quota: The root of a subtree, or empty for all that the caller may see.
+        level: The depth of teams in the quota tree.
+        has_fleet: Whether the view covers all work, so that it can be compared with capacity.
+    """
+
+    quota: str = ""
+    level: int = 1
+    has_fleet: bool = True
+
+
+class Steps(NamedTuple):
+    """Time series by group, as `(measures, steps)`. The first and last step can be partial."""
+
+    start_ms: int
+    step_ms: int
+    lengths_ms: Floats
+    groups: Mapping[Group, Floats]
+
+
+class History:
+    """The rollups of one view and period.
+
+    Attributes:
+        start_ms: The start of the period, or of its data if that is later.
+    """
+
+    def __init__(self, reader: Reader, view: View, from_ms: int, until_ms: int) -> None:
+        self.view = view
+        self.now_ms = reader.now_ms
+        self._reader = reader
+        self._warnings: dict[str, None] = {}
+        self._bounds = reader.query(Query(("grants",), from_ms, until_ms))
+        self._complete_from_ms = self._bounds.complete_from_ms
+        self.until_ms = self._bounds.until_ms
+        first_ms = self._bounds.first_ms or self.until_ms
+        self.start_ms = min(max(self._bounds.from_ms, first_ms), self.until_ms)
+
+    @classmethod
+    def for_request(cls, reader: Reader, view: View, request: Any, default_ms: int) -> History:
+        """Open the period of a request that has `from_ms` and `until_ms`."""
+        until_ms = min(request.until_ms or reader.now_ms, reader.now_ms)
+        from_ms = min(request.from_ms or max(0, until_ms - default_ms), until_ms)
+        return cls(reader, view, from_ms, until_ms)
+
+    def totals(self, measures: Group, by: Group = (), **filters: Group) -> dict[Group, Sequence[int]]:
+        """Return the exact totals of each group."""
+        result = self._query(self._bounds.from_ms, measures, by, 0, filters)
+        return {row.group: row.values for row in result.rows}
+
+    def steps(self, measures: Group, by: Group, step_ms: int, **filters: Group) -> Steps:
+        """Return each group's totals per step."""
+        result = self._query(self.start_ms, measures, by, step_ms, filters)
+        from_ms = max(result.from_ms, self.start_ms)
+        first = from_ms // step_ms
+        count = -(-result.until_ms // step_ms) - first if result.until_ms > from_ms else 0
+        edges = np.clip((first + np.arange(count + 1)) * step_ms, from_ms, result.until_ms)
+        groups: dict[Group, Floats] = {}
+        for row in result.rows:
+            if 0 <= (position := row.start_ms // step_ms - first) < count:
+                if row.group not in groups:
+                    groups[row.group] = np.zeros((len(measures), count))
+                groups[row.group][:, position] += np.array(row.values, np.float64)
+        return Steps(first * step_ms, step_ms, np.diff(edges).astype(np.float64), groups)
+
+    def round_step_ms(self, steps_max: int) -> int:
+        """Return the shortest round step that the rollups have and that gives few enough steps."""
+        age_ms = self.now_ms - self.start_ms
+        finest_ms = next(step for beyond_ms, step in _FINEST_STEPS_MS if age_ms >= beyond_ms)
+        least_ms = max(finest_ms, (self.until_ms - self.start_ms) // (steps_max - 2) + 1)
+        return next((step for step in _ROUND_STEPS_MS if step >= least_ms), _ROUND_STEPS_MS[-1])
+
+    def under(self, quota: str) -> History:
+        """Return the same period for a quota's subtree."""
+        view = View(quota, self.view.level, has_fleet=False)
+        return History(self._reader, view, self._bounds.from_ms, self.until_ms)
+
+    def warn(self, text: str) -> None:
+        self._warnings[text] = None
+
+    def warnings(self) -> Iterator[str]:
+        yield from self._warnings
+
+    def period(self) -> analytics_pb2.AnalysisPeriod:
+        return analytics_pb2.AnalysisPeriod(
+            from_ms=self._bounds.from_ms,
+            until_ms=self.until_ms,
+            complete_from_ms=self._complete_from_ms,
+        )
+
+    def _query(
+        self, from_ms: int, measures: Group, by: Group, step_ms: int, filters: Mapping[str, Group]
+    ) -> Result:
+        view = self.view
+        result = self._reader.query(
+            Query(measures, from_ms, self.until_ms, by, step_ms, filters, view.quota, view.level)
+        )
+        if result.complete_from_ms > from_ms:
+            self._complete_from_ms = max(self._complete_from_ms, result.complete_from_ms)
+        self._warnings.update(dict.fromkeys(result.warnings))
+        return result
+
+
+def unit_hours(kind: str, unit_ms: float) -> float:
+    """Convert canonical unit-milliseconds to hours of one display unit."""
+    return unit_ms / unit_scale(kind) / HOUR_MS

@@ -1,0 +1,123 @@
+"""Time series of capacity, demand and request outcomes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import numpy as np
+
+from raftalloc.analytics.analysis.forecaster import Floats
+from raftalloc.analytics.analysis.history import Group, History, Reader, Steps, View
+from raftalloc.analytics.rollups.measures import DAY_MS, KIND, OTHERS
+from raftalloc.api.v1 import analytics_pb2
+from raftalloc.core.model.quantities import display_unit, unit_scale
+from raftalloc.errors import InvalidRequest
+
+GROUPINGS: Final = ("team", "agent_type", "workflow", "pool")
+DEFAULT_PERIOD_MS: Final = 7 * DAY_MS
+DEFAULT_STEPS: Final = 200
+STEPS_MAX: Final = 2_000
+GROUPS_MAX: Final = 10
+"""Per kind. The smaller groups are combined."""
+
+
+def analyze(
+    reader: Reader, view: View, request: analytics_pb2.TrendsRequest
+) -> analytics_pb2.TrendsResponse:
+    history = History.for_request(reader, view, request, DEFAULT_PERIOD_MS)
+    step_ms = request.step_ms or history.round_step_ms(DEFAULT_STEPS)
+    if (count := (history.until_ms - history.start_ms) // step_ms) > STEPS_MAX:
+        remedy = f"use a longer step or a shorter period, for at most {STEPS_MAX} steps"
+        raise InvalidRequest("step_ms", f"gives {count} steps", remedy)
+    kinds = {KIND: (request.kind,)} if request.kind else {}
+    metrics = ("capacity",) * view.has_fleet + ("allocated", "reserved", "pending")
+    levels = history.steps(metrics, (KIND,), step_ms, **kinds)
+    trends = []
+    for (kind,), totals in sorted(levels.groups.items()):
+        trends += _level_trends(levels, metrics, totals, kind)
+    if request.by:
+        trends += _group_trends(history, levels, request.by, kinds)
+    trends += _outcome_trends(history, step_ms)
+    if request.kind and not levels.groups:
+        history.warn(f"there was no {request.kind} in this period")
+    return analytics_pb2.TrendsResponse(
+        period=history.period(),
+        start_ms=levels.start_ms,
+        step_ms=step_ms,
+        trends=trends,
+        warnings=history.warnings(),
+    )
+
+
+def _level_trends(
+    steps: Steps, metrics: Group, totals: Floats, kind: str, group: str = ""
+) -> Iterator[analytics_pb2.Trend]:
+    """Yield the mean amount per step. Metrics other than `allocated` are omitted if always 0."""
+    for metric, unit_ms in zip(metrics, totals, strict=True):
+        if metric == "allocated" or unit_ms.any():
+            trend = _build_trend(steps, unit_ms / unit_scale(kind), steps.lengths_ms)
+            trend.metric, trend.kind, trend.group = metric, kind, group
+            trend.unit = display_unit(kind)
+            yield trend
+
+
+def _group_trends(
+    history: History, levels: Steps, by: str, kinds: dict[str, Group]
+) -> Iterator[analytics_pb2.Trend]:
+    """Yield the largest groups of each kind. The totals in `levels` give the remainder."""
+    metrics = ("allocated", "pending")
+    totals = history.totals(metrics, (KIND, by), **kinds)
+    for (kind,), overall in sorted(levels.groups.items()):
+        sizes = {name: sum(each) for (of, name), each in totals.items() if of == kind}
+        largest = sorted(sizes.keys() - {OTHERS}, key=lambda name: (-sizes[name], name))[:GROUPS_MAX]
+        if not largest:
+            continue
+        steps = history.steps(metrics, (by,), levels.step_ms, kind=(kind,), **{by: tuple(largest)})
+        if steps.start_ms != levels.start_ms:
+            history.warn(f"the split by {by} is not kept at this step for the whole period")
+            return
+        for name in largest:
+            if (name,) in steps.groups:
+                yield from _level_trends(steps, metrics, steps.groups[name,], kind, name or "(none)")
+        if len(sizes) > len(largest):
+            rest = overall[[-3, -1]] - sum(steps.groups.values())
+            yield from _level_trends(steps, metrics, np.maximum(rest, 0), kind, OTHERS)
+
+
+def _outcome_trends(history: History, step_ms: int) -> Iterator[analytics_pb2.Trend]:
+    steps = history.steps(("grants", "rejections", "preemptions", "waited_ms"), (), step_ms)
+    if () not in steps.groups:
+        return
+    grants, rejections, preemptions, waited_ms = steps.groups[()]
+    counts = {"grants": grants, "rejections": rejections, "preemptions": preemptions}
+    for metric, values in counts.items():
+        trend = _build_trend(steps, values, np.ones(len(values)))
+        trend.metric, trend.unit = metric, "per step"
+        yield trend
+    trend = _build_trend(steps, waited_ms / 1000, grants)
+    trend.metric, trend.unit = "mean_wait", "s"
+    yield trend
+
+
+def _build_trend(steps: Steps, totals: Floats, weights: Floats) -> analytics_pb2.Trend:
+    """Describe the series `totals / weights`, whose mean is weighted likewise."""
+    values = totals / np.maximum(weights, 1)
+    return analytics_pb2.Trend(
+        values=values.tolist(),
+        mean=totals.sum() / max(weights.sum(), 1),
+        peak=values.max(),
+        change_per_day=_change_per_day(values[steps.lengths_ms == steps.step_ms], steps.step_ms),
+    )
+
+
+def _change_per_day(values: Floats, step_ms: int) -> float | None:
+    """Fit a line to the means of whole days, so that the daily cycle does not tilt it."""
+    per_day = max(1, round(DAY_MS / step_ms))
+    days = len(values) // per_day
+    if days < 2:
+        return None
+    means = values[-days * per_day :].reshape(days, per_day).mean(axis=1)
+    offsets = np.arange(days) - (days - 1) / 2
+    slope = offsets @ (means - means[0]) / (offsets @ offsets)
+    return float(slope * DAY_MS / (per_day * step_ms))
