@@ -79,6 +79,12 @@ def cuda_visible_devices(
     )
 
 
+def busy_gpus(uuids: Sequence[str]) -> float | None:
+    """Return the devices' total utilization in GPUs, or None unless all of them report it."""
+    busy = {gpu.uuid: gpu.busy_percent for gpu in _all_gpus() if gpu.busy_percent is not None}
+    return sum(busy[uuid] for uuid in uuids) / 100 if busy.keys() >= set(uuids) else None
+
+
 def _select(gpus: Sequence[Gpu], visible: str) -> list[Gpu]:
     """Select by index or unique UUID prefix. As in CUDA, an invalid entry ends the list."""
     selected: list[Gpu] = []

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -30,6 +31,13 @@ class Space(NamedTuple):
 
     total: int
     used: int
+
+
+class ProcessUse(NamedTuple):
+    """The CPU time and resident memory of some processes."""
+
+    cpu_s: float
+    memory_bytes: int
 
 
 def usable_cpus() -> list[int]:
@@ -143,6 +151,17 @@ def network_bytes(interfaces: Collection[str]) -> tuple[int, int] | None:
 
 def process_ids() -> list[int]:
     return psutil.pids()
+
+
+def process_use(pids: Collection[int]) -> ProcessUse:
+    """Sum the processes' use. CPU time includes the children that they have waited for."""
+    cpu_s, memory_bytes = 0.0, 0
+    for pid in pids:
+        with suppress(psutil.Error, ValueError):  # The process has just exited.
+            process = psutil.Process(pid)
+            cpu_s += sum(process.cpu_times()[:4])
+            memory_bytes += process.memory_info().rss
+    return ProcessUse(cpu_s, memory_bytes)
 
 
 def process_start_ticks(pid: int) -> int:

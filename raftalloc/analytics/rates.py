@@ -50,6 +50,9 @@ class Rates:
         key = self._find(kind, node_class)
         return amount * self._picos[key] * (_COMMON_SCALE // unit_scale(kind)) if key else 0
 
+    def has_rate(self, kind: str, node_class: str) -> bool:
+        return self._find(kind, node_class) is not None
+
     def warnings(self, supplied: Collection[Key], used: Collection[Key]) -> list[str]:
         """Describe the rates that match nothing supplied, and the usage that has no rate."""
         matched = {self._find(*each) for each in supplied} | {(kind, "") for kind, _ in supplied}

@@ -79,6 +79,10 @@ class Job:
                 self.exit_code = code if code >= 0 else SIGNAL_EXIT_BASE - code
         return self.exit_code is None or any(map(self._is_member, host.process_ids()))
 
+    def process_ids(self) -> list[int]:
+        """Return the job's live processes."""
+        return list(filter(self._is_member, host.process_ids()))
+
     def close(self) -> None:
         """Kill whatever is left, and take the terminal back."""
         self._watchdog.communicate()

@@ -108,6 +108,10 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
     },
     "Management": {
         "usage": CommandSpec("usage", "app", "Show resource usage and cost reports."),
+        "analyze": CommandSpec(
+            "analyze.main", "app", "Analyze trends, efficiency, bottlenecks, forecasts and costs."
+        ),
+        "price": CommandSpec("price", "app", "Manage the prices of resources and API tokens."),
         "allocation": CommandSpec("allocation", "app", "Manage allocations and pending requests."),
         "node": CommandSpec("node", "app", "Manage nodes and cluster-wide providers."),
         "pool": CommandSpec("pool", "app", "Manage shared, dedicated and elastic pools."),

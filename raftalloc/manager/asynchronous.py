@@ -15,13 +15,13 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.manager.access import AccessMixin
 from raftalloc.manager.allocations import AllocationMixin
 from raftalloc.manager.audit import AuditMixin
+from raftalloc.manager.analytics import AnalyticsMixin
 from raftalloc.manager.diagnostics import DiagnosticsMixin
 from raftalloc.manager.fleet import FleetMixin
 from raftalloc.manager.pools import PoolMixin
 from raftalloc.manager.quotas import QuotaMixin
 from raftalloc.manager.rate_limits import RateLimitMixin
 from raftalloc.manager.scheduling import SchedulingMixin
-from raftalloc.manager.usage import UsageMixin
 
 if TYPE_CHECKING:
     from raftalloc.manager.synchronous import SyncResourceManager
@@ -36,6 +36,7 @@ class ResourceManager(
     RateLimitMixin,
     AuditMixin,
     UsageMixin,
+    AnalyticsMixin,
     DiagnosticsMixin,
     AccessMixin,
 ):

@@ -145,6 +145,14 @@ class SyncResourceManager:
     get_queue = _blocking(ResourceManager.get_queue)
     get_utilization_metrics = _blocking(ResourceManager.get_utilization_metrics)
     usage_report = _blocking(ResourceManager.usage_report)
+    analyze_trends = _blocking(ResourceManager.analyze_trends)
+    analyze_efficiency = _blocking(ResourceManager.analyze_efficiency)
+    analyze_bottlenecks = _blocking(ResourceManager.analyze_bottlenecks)
+    replay_bottleneck = _blocking(ResourceManager.replay_bottleneck)
+    analyze_forecast = _blocking(ResourceManager.analyze_forecast)
+    analyze_cost = _blocking(ResourceManager.analyze_cost)
+    set_prices = _blocking(ResourceManager.set_prices)
+    get_prices = _blocking(ResourceManager.get_prices)
     explain = _blocking(ResourceManager.explain)
     what_if = _blocking(ResourceManager.what_if)
     migrate = _blocking(ResourceManager.migrate)
@@ -320,6 +328,16 @@ class SyncAllocation:
     def resize(self, resources: Mapping[str, Amount]) -> None:
         """Change the allocated amounts. See `Allocation.resize`."""
         self._manager.run(self.asynchronous.resize(resources))
+
+    def report_use(
+        self,
+        used: Mapping[str, Amount],
+        *,
+        peak: Mapping[str, Amount] | None = None,
+        window: Duration | None = None,
+    ) -> None:
+        """Report the actual use. See `Allocation.report_use`."""
+        self._manager.run(self.asynchronous.report_use(used, peak=peak, window=window))
 
     def wait_moved(self) -> Move:
         """Block until a migration starts. See `Allocation.wait_moved`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftalloc.errors import InvalidRequest
-from raftalloc.values.numbers import parse_number
+from raftalloc.values.numbers import parse_number, remove_noise
 from raftalloc.values.rates import PER
 from raftalloc.values.text import quote, tidy
 from raftalloc.values.times import HOUR_MS, to_period_ms
@@ -31,3 +31,13 @@ def parse_price(value: object, *, field: str) -> int:
     if price and not picos:
         raise InvalidRequest(field, f"{quote(value)} is too small", "use 0, or at least 1e-12")
     return picos
+
+
+def parse_token_price(value: object, *, field: str) -> int:
+    """Return the price of a million tokens, in millionths of the currency unit."""
+    remedy = f"use 0 to {PRICE_MAX} per million, with at most six decimals, such as 2.5"
+    number = tidy(value).strip(f" {_CURRENCY_SIGNS}") if isinstance(value, str) else value
+    micros = remove_noise(parse_number(number, field=field, remedy=remedy) * 10**6)
+    if micros.denominator != 1 or not 0 <= micros <= PRICE_MAX * 10**6:
+        raise InvalidRequest(field, f"{quote(value)} is not a valid price", remedy)
+    return micros.numerator

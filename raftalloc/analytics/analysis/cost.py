@@ -146,7 +146,9 @@ def _rank_groups(groups: Mapping[str, analytics_pb2.GroupCost]) -> list[analytic
     """Sort the groups by cost, and combine those beyond `GROUPS_MAX`."""
     for name, cost in groups.items():
         cost.group, cost.total = name or NO_GROUP, cost.allocated + cost.reserved + cost.api
-    ranked = sorted(groups.values(), key=lambda each: (each.group == OTHERS, -each.total, each.group))
+    ranked = sorted(
+        groups.values(), key=lambda each: (each.group == OTHERS, -each.total, each.group)
+    )
     if len(ranked) > GROUPS_MAX:
         rest = ranked[GROUPS_MAX - 1 :]
         ranked[GROUPS_MAX - 1 :] = [

@@ -20,6 +20,7 @@ from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, KIND
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core.model.periods import PERIOD_NAMES, ROLLING, ROLLING_STEPS
 from raftalloc.core.model.quantities import display_unit, unit_scale
+from raftalloc.errors import InvalidRequest
 
 HISTORY_MS: Final = 42 * DAY_MS
 DEFAULT_HORIZON_MS: Final = 7 * DAY_MS
@@ -88,6 +89,11 @@ def analyze(
     )
 
 
+def check_horizon(horizon_ms: int) -> None:
+    if not HOUR_MS <= horizon_ms <= HORIZON_MS_MAX:
+        raise InvalidRequest("horizon_ms", "is out of range", "use 1h to 90d")
+
+
 def forecast_series(
     values: Floats, hours: int, start_ms: int, capacity: float | None
 ) -> analytics_pb2.KindForecast:
@@ -107,7 +113,9 @@ def forecast_series(
     if backtest := forecaster.backtest():
         result.backtest.MergeFrom(analytics_pb2.Backtest(**asdict(backtest)))
     elif len(values) < BACKTEST_MIN:
-        result.note = f"a backtest needs {BACKTEST_MIN} hours of history, but there are {len(values)}"
+        result.note = (
+            f"a backtest needs {BACKTEST_MIN} hours of history, but there are {len(values)}"
+        )
     else:
         result.note = "every day is the same, so there is no error to scale a backtest by"
     return result

@@ -80,7 +80,7 @@ class Forecaster:
         """Forecast the `hours` after the series."""
         count = len(self._values)
         # A lead can be scored only with a day of origins whose outcomes are known.
-        scored = np.concatenate([_DAY_LEADS, _DISTANT_LEADS[_DISTANT_LEADS <= count - 3 * DAY]])
+        scored = np.concatenate([_DAY_LEADS, _DISTANT_LEADS[count - 3 * DAY >= _DISTANT_LEADS]])
         weights, forecasts, outcomes = self._combine(scored)
         below, above = self._margins(outcomes - forecasts, scored, count)
         leads = np.arange(1, hours + 1)

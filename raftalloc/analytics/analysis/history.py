@@ -81,7 +81,9 @@ class History:
         from_ms = min(request.from_ms or max(0, until_ms - default_ms), until_ms)
         return cls(reader, view, from_ms, until_ms)
 
-    def totals(self, measures: Group, by: Group = (), **filters: Group) -> dict[Group, Sequence[int]]:
+    def totals(
+        self, measures: Group, by: Group = (), **filters: Group
+    ) -> dict[Group, Sequence[int]]:
         """Return the exact totals of each group."""
         result = self._query(self._bounds.from_ms, measures, by, 0, filters)
         return {row.group: row.values for row in result.rows}

@@ -70,7 +70,9 @@ def _group_trends(
     totals = history.totals(metrics, (KIND, by), **kinds)
     for (kind,), overall in sorted(levels.groups.items()):
         sizes = {name: sum(each) for (of, name), each in totals.items() if of == kind}
-        largest = sorted(sizes.keys() - {OTHERS}, key=lambda name: (-sizes[name], name))[:GROUPS_MAX]
+        largest = sorted(sizes.keys() - {OTHERS}, key=lambda name: (-sizes[name], name))[
+            :GROUPS_MAX
+        ]
         if not largest:
             continue
         steps = history.steps(metrics, (by,), levels.step_ms, kind=(kind,), **{by: tuple(largest)})
@@ -79,7 +81,9 @@ def _group_trends(
             return
         for name in largest:
             if (name,) in steps.groups:
-                yield from _level_trends(steps, metrics, steps.groups[name,], kind, name or "(none)")
+                yield from _level_trends(
+                    steps, metrics, steps.groups[name,], kind, name or "(none)"
+                )
         if len(sizes) > len(largest):
             rest = overall[[-3, -1]] - sum(steps.groups.values())
             yield from _level_trends(steps, metrics, np.maximum(rest, 0), kind, OTHERS)

@@ -339,11 +339,11 @@ class SizeSuggestion(_message.Message):
     used: _builtins.float
     """Their mean use."""
     peak: _builtins.float
-    """The highest use that any of them reported."""
+    """The highest use that any of them reported, rounded up by at most 12.5%."""
     suggested: _builtins.float
-    """The peak plus 15%, rounded up."""
+    """The peak plus 15%, rounded up. It exceeds `requested` only if `used` does."""
     saving_hours: _builtins.float
-    """The unit-hours that the suggested size would have saved. Negative if it is larger."""
+    """The reported unit-hours that this size would have saved. Negative if it is larger."""
     coverage: _builtins.float
     """The fraction of the agent type's allocated time that reports cover."""
     def __init__(
@@ -984,8 +984,8 @@ class TokenRate(_message.Message):
     provider: _builtins.str
     """The provider, as named in its rate limit."""
     dimension: _builtins.str
-    """`input_tokens`, `output_tokens`, `tokens` or `requests`. `tokens` is the sum of input and
-    output tokens, and cannot be priced together with them.
+    """`input_tokens`, `output_tokens`, `tokens` or `requests`. `tokens` covers input and output
+    tokens, and cannot be priced together with them.
     """
     micros_per_million: _builtins.int
     """The price of one million, in millionths of the currency unit."""

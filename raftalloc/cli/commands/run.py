@@ -21,6 +21,7 @@ from raftalloc.cli import output
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.job import SIGNAL_EXIT_BASE, Job
 from raftalloc.cli.request_options import OnPreempt, RequestOptions, build_request
+from raftalloc.cli.use_meter import UseMeter
 from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S, Session
 from raftalloc.client.rpc.retry import loop_time
 from raftalloc.core.model.quantities import NODE, kind_scope
@@ -64,7 +65,8 @@ def run(
 
     Sets CUDA_VISIBLE_DEVICES, RAFTALLOC_ALLOCATION_ID and RAFTALLOC_FENCING_TOKEN,
     renews the lease (default 30s) and forwards signals. The command gets SIGTERM
-    on preemption and SIGKILL once the allocation has ended.
+    on preemption and SIGKILL once the allocation has ended. Its CPU, memory and
+    GPU use is reported for `raftalloc analyze efficiency`.
 
     Exits with the command's exit code, 128+N if signal N ended it, 126 if it
     cannot be run, and 127 if it is not found.
@@ -122,10 +124,15 @@ class _Runner:
                 raise _start_failure(
                     self._connection, self._command[0], error.errno or 0
                 ) from error
+            meter = UseMeter(self._job, allocation, environment["CUDA_VISIBLE_DEVICES"])
+            metering = asyncio.create_task(meter.watch())
             try:
-                return await _supervise(self._job, allocation, client)
+                exit_code = await _supervise(self._job, allocation, client)
             finally:
+                metering.cancel()
                 self._job.close()
+            await meter.finish()
+            return exit_code
 
     async def _acquire(self, session: Session) -> tuple[Allocation, dict[str, str]]:
         """Return the allocation and the command's environment."""

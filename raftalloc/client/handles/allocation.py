@@ -8,7 +8,7 @@ import logging
 from collections import deque
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
-from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, analytics_pb2, types_pb2
 from raftalloc.client.handles.acquire import CLEANUP_TIMEOUT_S
 from raftalloc.client.handles.granted_rates import GrantedRates
 from raftalloc.client.handles.tracking import (
@@ -19,8 +19,9 @@ from raftalloc.client.handles.tracking import (
 )
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.model.results import Refusal
+from raftalloc.client.rpc.retry import loop_time
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Rejected, Unavailable
-from raftalloc.values.quantities import Amount, parse_resources, vector_to_whole_units
+from raftalloc.values.quantities import Amount, parse_limits, parse_resources, vector_to_whole_units
 from raftalloc.values.times import Duration, to_datetime, to_duration_ms
 
 if TYPE_CHECKING:
@@ -104,6 +105,7 @@ class Allocation:
         self.reason = "" if refusal is None else str(refusal)
         self.waited = waited
         self._loss: RaftallocError | None = None
+        self._reported_at: float | None = None
         self.members: tuple[Allocation, ...] = ()
         if len(messages) > 1:
             self.members = tuple(Allocation(session, [message]) for message in messages)
@@ -314,6 +316,46 @@ class Allocation:
                 resources=demand,
             )
             member._update((await self._client.allocator.resize(request)).allocation)
+
+    @_on_session_loop
+    async def report_use(
+        self,
+        used: Mapping[str, Amount],
+        *,
+        peak: Mapping[str, Amount] | None = None,
+        window: Duration | None = None,
+    ) -> None:
+        """Report how much each member actually used, for `analyze_efficiency`.
+
+        Call it before the release, or about once a minute for long work.
+
+        Args:
+            used: The mean use per member, in whole units by resource kind. It may omit kinds.
+            peak: The highest use. Defaults to the mean.
+            window: The measured time, which ends now. Defaults to the time since the previous
+                report, or since the grant.
+
+        Raises:
+            InvalidRequest: Nothing was granted, or the amounts are invalid.
+            Rejected: A member has ended, or does not hold a reported kind.
+        """
+        means, peaks = parse_limits(used, field="used"), parse_limits(peak or {}, field="peak")
+        window_ms = to_duration_ms(window, field="window")
+        if not self.success:
+            raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
+        for member in self.members:
+            now, previous = loop_time(), member._reported_at
+            elapsed_ms = 0 if previous is None else max(1, round((now - previous) * 1000))
+            request = analytics_pb2.ReportUseRequest(
+                allocation_id=member.id,
+                fencing_token=member.fencing_token,
+                agent_id=member.agent_id,
+                used=means,
+                peak=peaks,
+                window_ms=window_ms or elapsed_ms,
+            )
+            await self._client.analytics.report_use(request)
+            member._reported_at = now
 
     @_on_session_loop
     async def wait_moved(self) -> Move:

@@ -19,8 +19,8 @@ class AnalyticsService(Service):
         stale: bool = False,
     ) -> analytics_pb2.TrendsResponse:
         """Return time series of capacity, demand, grants, waits and rejections."""
-        return await self._caller.read(
-            self._method("Trends"),
+        return await self._read_long(
+            "Trends",
             request or analytics_pb2.TrendsRequest(),
             analytics_pb2.TrendsResponse,
             timeout=timeout,
@@ -35,8 +35,8 @@ class AnalyticsService(Service):
         stale: bool = False,
     ) -> analytics_pb2.EfficiencyResponse:
         """Compare requested with used resources, and measure waste."""
-        return await self._caller.read(
-            self._method("Efficiency"),
+        return await self._read_long(
+            "Efficiency",
             request or analytics_pb2.EfficiencyRequest(),
             analytics_pb2.EfficiencyResponse,
             timeout=timeout,
@@ -51,8 +51,8 @@ class AnalyticsService(Service):
         stale: bool = False,
     ) -> analytics_pb2.BottlenecksResponse:
         """Rank the causes of waiting and rejections."""
-        return await self._caller.read(
-            self._method("Bottlenecks"),
+        return await self._read_long(
+            "Bottlenecks",
             request or analytics_pb2.BottlenecksRequest(),
             analytics_pb2.BottlenecksResponse,
             timeout=timeout,
@@ -67,8 +67,8 @@ class AnalyticsService(Service):
         stale: bool = False,
     ) -> analytics_pb2.ForecastResponse:
         """Forecast demand, and when capacity and budgets run out."""
-        return await self._caller.read(
-            self._method("Forecast"),
+        return await self._read_long(
+            "Forecast",
             request or analytics_pb2.ForecastRequest(),
             analytics_pb2.ForecastResponse,
             timeout=timeout,
@@ -83,8 +83,8 @@ class AnalyticsService(Service):
         stale: bool = False,
     ) -> analytics_pb2.CostResponse:
         """Price usage with the stored price list, and list possible savings."""
-        return await self._caller.read(
-            self._method("Cost"),
+        return await self._read_long(
+            "Cost",
             request or analytics_pb2.CostRequest(),
             analytics_pb2.CostResponse,
             timeout=timeout,

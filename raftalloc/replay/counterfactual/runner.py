@@ -55,7 +55,11 @@ if TYPE_CHECKING:
     from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.records import Outcome
     from raftalloc.core.state.root import State
-    from raftalloc.replay.counterfactual.source import LogSource
+    from raftalloc.replay.counterfactual.relief import Relief
+    from raftalloc.replay.counterfactual.source import LogSource, StartingPoint
+
+    Observer = Callable[[State, Sequence[EventRecord]], None]
+    """Receives the state after each entry, and the entry's events."""
 
 PROPOSER: Final = "evaluation"
 ASSUMPTIONS: Final = (
@@ -74,11 +78,13 @@ class Overrides:
         policy: Placement policy for all requests; 0 keeps the recorded ones.
         queue: Queue settings. Fields left at their defaults keep the recorded values.
         trial: A quota adjustment rule to backtest.
+        relief: More capacity or quota for a bottleneck.
     """
 
     policy: int = 0
     queue: SetQueue = field(default_factory=SetQueue)
     trial: QuotaTrial | None = None
+    relief: Relief | None = None
 
     def queue_settings(self) -> dict[str, int]:
         """Return the overridden queue settings by name."""
@@ -96,6 +102,7 @@ class BaselineRun:
         self.chain = chain
         self.metrics = RunMetrics(state)
         self.quota = QuotaMetrics(quota)
+        self.observer: Observer | None = None
 
     def add_block(self, block: entries.Block, records: Sequence[EventRecord]) -> None:
         """Fold one block. Raise DataDirectoryError if the hash chain is broken."""
@@ -106,6 +113,8 @@ class BaselineRun:
         if not is_skipped(records):
             self.metrics.add(entries.decode_entry(block.entry), records)
             self.quota.add(self.state, records)
+            if self.observer:
+                self.observer(self.state, records)
 
     def finish(self, at_ms: int) -> None:
         """Close the metrics at the log's end time."""
@@ -136,6 +145,7 @@ class CounterfactualRun:
         self._follow_up_heap: list[tuple[int, int, int, CommandEnvelope]] = []
         self._follow_up_sequence = 0
         self.quota = QuotaMetrics(overrides.trial.quota if overrides.trial else "")
+        self.observer: Observer | None = None
 
     def add_block(self, block: entries.Block, records: Sequence[EventRecord]) -> None:
         """Decide one baseline entry again, given the events that it originally produced."""
@@ -193,6 +203,8 @@ class CounterfactualRun:
         applied = machine.apply(self.state, entries.decode_entry(data), index)
         self.metrics.add(entry, applied.events)
         self.quota.add(self.state, applied.events)
+        if self.observer:
+            self.observer(self.state, applied.events)
         if self.diverged_at:
             self._reschedule(applied.events, entry.at_ms)
         return applied, data, entries.encode_events(applied.events)
@@ -225,9 +237,11 @@ class CounterfactualRun:
         settings, wanted = self.state.queue.settings, self._overrides.queue_settings()
         queue_matches = all(getattr(settings, name) == value for name, value in wanted.items())
         rule = self._overrides.trial.install_command(self.state) if self._overrides.trial else None
+        relief = self._overrides.relief
         commands = (
             *(() if queue_matches else (self._overrides.queue,)),
             *((rule,) if rule else ()),
+            *(relief.install_commands(self.state) if relief else ()),
         )
         if not commands:
             return False
@@ -259,6 +273,8 @@ class CounterfactualRun:
             return CommandEnvelope(replace(command, **masked), envelope.origin)  # type: ignore[arg-type]
         if isinstance(command, ApplyQuotas) and self._overrides.trial:
             return CommandEnvelope(self._overrides.trial.preserve_rule(command), envelope.origin)
+        if self._overrides.relief:
+            return CommandEnvelope(self._overrides.relief.preserve(command), envelope.origin)
         return envelope
 
     def _translate(self, index: int, row: int, envelope: CommandEnvelope) -> CommandEnvelope | None:
@@ -425,19 +441,22 @@ async def evaluate(
     *,
     index: int = 0,
     time_ms: int = 0,
+    start: StartingPoint | None = None,
     progress: Callable[[int, int], None] = lambda _index, _at_ms: None,
+    observers: tuple[Observer | None, Observer | None] = (None, None),
 ) -> dict[str, object]:
     """Run the baseline and the counterfactual, and return their statistics as JSON values.
 
-    Both start at `index` or `time_ms`, by default at the oldest available state. The log is read
-    twice; the second pass calls `progress` with each block's index and time.
+    Both start at `start`, `index` or `time_ms`, by default at the oldest available state. The log is
+    read twice; the second pass calls `progress` with each block's index and time. `observers` follow
+    the baseline and the counterfactual.
 
     Raises:
         Compacted: The starting point is no longer stored.
         InvalidRequest: No entries follow the starting point.
         Rejected: The trial's quota never exists in the log.
     """
-    start = await history.start(index, time_ms)
+    start = start or await history.start(index, time_ms)
     first_index, first_ms = start.state.index, start.state.now_ms
     baseline_index, last = BaselineIndex(), 0
     async for block in history.blocks(first_index):
@@ -452,6 +471,7 @@ async def evaluate(
     )
     quota = overrides.trial.quota if overrides.trial else ""
     baseline = BaselineRun(start.state, start.chain, quota)
+    baseline.observer, counterfactual.observer = observers
     async for block in history.blocks(first_index):
         if block.index > last:
             break

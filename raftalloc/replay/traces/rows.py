@@ -114,6 +114,10 @@ class Row:
             )
         return value
 
+    def number(self, column: str) -> Fraction:
+        """Parse a decimal number."""
+        return self._number(column, whole=False)
+
     def amount(self, column: str, kind: str) -> int:
         """Parse a number of canonical units, or an amount with its own unit such as 8Gi."""
         cell = self.text(column)

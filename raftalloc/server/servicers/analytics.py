@@ -1,24 +1,113 @@
-"""The Analytics service."""
+"""The Analytics service.
+
+The servicer validates a request and adds the little that the analysis needs from the state. The
+analysis itself runs in the rollup worker (`worker/analysis_tasks.py`), confined to the caller's scope.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from copy import copy
+from typing import TYPE_CHECKING, Any, TypeVar
 
+from google.protobuf.message import Message
+
+from raftalloc.analytics.analysis import bottlenecks, cost, forecast, trends
+from raftalloc.analytics.analysis.forecast import BudgetBalance
+from raftalloc.analytics.analysis.history import View
+from raftalloc.analytics.rollups.measures import HOUR_MS, MINUTE_MS
 from raftalloc.api.v1 import analytics_pb2
+from raftalloc.core import work
+from raftalloc.core.model import rejections
+from raftalloc.core.model.periods import step_ms
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.query import views
+from raftalloc.core.state.quotas import QUOTA_DEPTH_MAX, ROOT
+from raftalloc.errors import InvalidRequest
+from raftalloc.server import validation
 from raftalloc.server.convert import costs, requests
+from raftalloc.server.status import rejection_to_error
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftalloc.core.access.scope import Scope
+    from raftalloc.core.state.root import State
     from raftalloc.server.rpc import Call
+    from raftalloc.server.servicers.rollups import RollupReads
     from raftalloc.server.servicers.writer import Writer
+    from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
+
+Response = TypeVar("Response", bound=Message)
 
 
 class AnalyticsServicer:
     """See protos/raftalloc/api/v1/analytics.proto. The writes are defined in `WRITE_RPCS`."""
 
-    def __init__(self, *, engine: Engine, writer: Writer) -> None:
-        self._engine = engine
+    def __init__(
+        self, *, engine: Engine, writer: Writer, clock: ClusterClock, rollups: RollupReads
+    ) -> None:
+        self._engine, self._clock, self._rollups = engine, clock, rollups
         writer.add_handlers(self, "Analytics")
+
+    async def Trends(
+        self, request: analytics_pb2.TrendsRequest, call: Call
+    ) -> analytics_pb2.TrendsResponse:
+        """Return time series of capacity, demand and request outcomes."""
+        _check_period(request)
+        _check_kind(request.kind)
+        request.by = request.by and validation.one_of("by", request.by, trends.GROUPINGS)
+        if validation.duration_ms("step_ms", request.step_ms) % MINUTE_MS:
+            raise InvalidRequest("step_ms", "is not a whole number of minutes", "use 1m, 1h or 1d")
+        return await self._analyze("trends", request, analytics_pb2.TrendsResponse, call)
+
+    async def Efficiency(
+        self, request: analytics_pb2.EfficiencyRequest, call: Call
+    ) -> analytics_pb2.EfficiencyResponse:
+        """Compare requested with used resources."""
+        _check_period(request)
+        return await self._analyze("efficiency", request, analytics_pb2.EfficiencyResponse, call)
+
+    async def Bottlenecks(
+        self, request: analytics_pb2.BottlenecksRequest, call: Call
+    ) -> analytics_pb2.BottlenecksResponse:
+        """Rank the causes of waiting and rejections."""
+        _check_period(request)
+        validation.int_in_range("limit", request.limit, 0, bottlenecks.LIMIT_MAX)
+        return await self._analyze("bottlenecks", request, analytics_pb2.BottlenecksResponse, call)
+
+    async def Forecast(
+        self, request: analytics_pb2.ForecastRequest, call: Call
+    ) -> analytics_pb2.ForecastResponse:
+        """Forecast demand against the current capacity and budgets."""
+        requests.reject_unknown_fields(request)
+        _check_kind(request.kind)
+        forecast.check_horizon(request.horizon_ms or HOUR_MS)
+        state, scope = self._engine.state, call.scope
+        view = _select_view(state, scope, request.quota)
+        now_ms = max(state.now_ms, self._clock.now_ms())
+        budgets = [
+            each
+            for each in _budget_balances(state, scope, view, now_ms)
+            if request.kind in ("", each.kind)
+        ]
+        return await self._analyze(
+            "forecast",
+            request,
+            analytics_pb2.ForecastResponse,
+            call,
+            _capacities(state, view),
+            budgets,
+        )
+
+    async def Cost(
+        self, request: analytics_pb2.CostRequest, call: Call
+    ) -> analytics_pb2.CostResponse:
+        """Price usage with the stored price list."""
+        _check_period(request)
+        request.by = validation.one_of("by", request.by or "team", cost.GROUPINGS)
+        prices = costs.prices_to_proto(self._engine.state.prices).SerializeToString()
+        return await self._analyze("cost", request, analytics_pb2.CostResponse, call, prices)
 
     async def GetPrices(
         self, request: analytics_pb2.GetPricesRequest, call: Call
@@ -28,37 +117,72 @@ class AnalyticsServicer:
         prices = costs.prices_to_proto(self._engine.state.prices)
         return analytics_pb2.GetPricesResponse(prices=prices, index=self._engine.index)
 
-    async def Trends(
-        self, request: analytics_pb2.TrendsRequest, call: Call
-    ) -> analytics_pb2.TrendsResponse:
-        """Report that there is no history to analyze."""
-        requests.reject_unknown_fields(request)
-        return analytics_pb2.TrendsResponse(warnings=["this replica keeps no rollups"])
+    async def _analyze(
+        self, name: str, request: Any, response_type: type[Response], call: Call, *inputs: object
+    ) -> Response:
+        view = _select_view(self._engine.state, call.scope, request.quota)
+        data = await self._rollups.run(
+            call, "analyze", name, view, request.SerializeToString(), *inputs
+        )
+        return response_type.FromString(data)
 
-    async def Efficiency(
-        self, request: analytics_pb2.EfficiencyRequest, call: Call
-    ) -> analytics_pb2.EfficiencyResponse:
-        """Report that there is no history to analyze."""
-        requests.reject_unknown_fields(request)
-        return analytics_pb2.EfficiencyResponse(warnings=["this replica keeps no rollups"])
 
-    async def Bottlenecks(
-        self, request: analytics_pb2.BottlenecksRequest, call: Call
-    ) -> analytics_pb2.BottlenecksResponse:
-        """Report that there is no history to analyze."""
-        requests.reject_unknown_fields(request)
-        return analytics_pb2.BottlenecksResponse(warnings=["this replica keeps no rollups"])
+def _check_period(request: Any) -> None:
+    requests.reject_unknown_fields(request)
+    from_ms = validation.time_ms("from_ms", request.from_ms)
+    if 0 < validation.time_ms("until_ms", request.until_ms) <= from_ms:
+        raise InvalidRequest("until_ms", "is not after the start", "use a later end time")
 
-    async def Forecast(
-        self, request: analytics_pb2.ForecastRequest, call: Call
-    ) -> analytics_pb2.ForecastResponse:
-        """Report that there is no history to analyze."""
-        requests.reject_unknown_fields(request)
-        return analytics_pb2.ForecastResponse(warnings=["this replica keeps no rollups"])
 
-    async def Cost(
-        self, request: analytics_pb2.CostRequest, call: Call
-    ) -> analytics_pb2.CostResponse:
-        """Report that there is no history to analyze."""
-        requests.reject_unknown_fields(request)
-        return analytics_pb2.CostResponse(warnings=["this replica keeps no rollups"])
+def _check_kind(kind: str) -> None:
+    if kind:
+        validation.vector("kind", {kind: 1}, 1, 1)
+
+
+def _select_view(state: State, scope: Scope, quota: str) -> View:
+    """Resolve the requested subtree. A quota outside the scope looks like one that is missing."""
+    quotas = state.quotas
+    if validation.optional_name("quota", quota):
+        if quotas.row(quota) < 0 or not scope.covers(state, quota):
+            raise rejection_to_error(Rejection(rejections.UNKNOWN_QUOTA, "quota", quota))
+    elif len(scope.quotas) == 1 and not (scope.is_cluster_wide or scope.pools):
+        quota = scope.quotas[0] if quotas.row(scope.quotas[0]) >= 0 else ""
+    if quota in ("", ROOT):
+        return View(has_fleet=scope.is_cluster_wide)
+    children_depth = len(list(quotas.chain(quotas.row(quota))))
+    return View(quota, min(children_depth, QUOTA_DEPTH_MAX), has_fleet=False)
+
+
+def _capacities(state: State, view: View) -> dict[str, int]:
+    """Return the amounts that demand may not exceed: the fleet's, or the quota's limits."""
+    if view.has_fleet:
+        return {each.kind: each.capacity for each in views.utilization(state).kinds}
+    if not view.quota:
+        return {}
+    limits = state.quotas.effective_limits(state.quotas.row(view.quota))
+    return {state.kinds.names[column]: amount for column, amount in limits.items()}
+
+
+def _budget_balances(
+    state: State, scope: Scope, view: View, now_ms: int
+) -> Iterator[BudgetBalance]:
+    quotas = state.quotas
+    top = quotas.row(view.quota or ROOT)
+    for row, accounts in work.counted(state.budgets.by_row.items(), 20):
+        if not (quotas.in_subtree(row, top) and scope.covers(state, quotas.names[row])):
+            continue
+        for account in map(copy, accounts):
+            if account.ends_ms <= now_ms:  # An idle account is not renewed until it is used.
+                account.renew(now_ms)
+            budget = account.budget
+            yield BudgetBalance(
+                quotas.names[row],
+                budget.kind,
+                budget.period,
+                total=float(budget.total_unit_ms),
+                past_steps=[float(each) for each in account.past_steps],
+                spent=float(account.spent_at(now_ms) - sum(account.past_steps)),
+                rate=account.rate,
+                ends_ms=account.ends_ms,
+                step_ms=step_ms(budget.length_ms),
+            )

@@ -346,7 +346,9 @@ def _build_servicers(
             engine=engine, writer=writer, policy=AccessPolicy(config.roles), clock=components.clock
         ),
         "Usage": UsageServicer(engine=engine, clock=components.clock, rollups=rollups),
-        "Analytics": AnalyticsServicer(engine=engine, writer=writer),
+        "Analytics": AnalyticsServicer(
+            engine=engine, writer=writer, clock=components.clock, rollups=rollups
+        ),
         "Reservations": ReservationsServicer(engine=engine, writer=writer),
         "Pools": PoolsServicer(engine=engine, writer=writer, clock=components.clock),
         "Fleet": FleetServicer(

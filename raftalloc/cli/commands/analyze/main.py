@@ -1,0 +1,327 @@
+"""`raftalloc analyze`: trends, efficiency, bottlenecks, forecasts and costs."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+
+import typer
+
+from raftalloc.api.v1 import analytics_pb2
+from raftalloc.cli import arguments, output
+from raftalloc.cli.commands.analyze import records, text
+from raftalloc.cli.connection import Connection, cluster_now_ms, read_command
+from raftalloc.cli.progress import ProgressBar
+from raftalloc.errors import InvalidRequest
+from raftalloc.values.kinds import parse_kind
+from raftalloc.values.times import HOUR_MS
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from raftalloc.client.client import Client
+    from raftalloc.replay.counterfactual.effect import ReplayEffect
+
+Response = TypeVar("Response")
+
+app = typer.Typer(
+    no_args_is_help=True, help="Analyze trends, efficiency, bottlenecks, forecasts and costs."
+)
+
+Since = Annotated[
+    str,
+    typer.Option(
+        metavar="TIME",
+        help="Start of the period: a duration ago (24h) or a timestamp (2026-12-01T09:00:00Z).",
+    ),
+]
+Until = Annotated[
+    str, typer.Option(metavar="TIME", help="End of the period, in the same form. Default: now.")
+]
+Kind = Annotated[str, typer.Option(metavar="NAME", help="Show only this resource kind.")]
+
+
+@dataclass(frozen=True, slots=True)
+class Shared:
+    """The options of every analysis."""
+
+    quota: Annotated[
+        str, typer.Option(metavar="NAME", help="Count only the work in this quota's subtree.")
+    ] = ""
+    as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV on stdout.")] = False
+
+    def select(self, connection: Connection, since: str, until: str) -> dict[str, Any]:
+        """Return the fields that requests for a period share."""
+        self.check(connection)
+        now_ms = connection.call(cluster_now_ms)
+        parse = partial(arguments.parse_past_time, now_ms=now_ms)
+        return {
+            "from_ms": max(1, parse(since, field="since")),
+            "until_ms": 0 if until in ("", "now") else parse(until, field="until"),
+            "quota": self.quota,
+        }
+
+    def check(self, connection: Connection) -> None:
+        if self.as_csv and connection.as_json:
+            raise InvalidRequest("csv", "cannot be combined with --json", "pass only one of them")
+
+    def show(
+        self,
+        connection: Connection,
+        response: Any,
+        print_text: Callable[[Any], None],
+        write_csv: Callable[[Any], None],
+        **extra: object,
+    ) -> None:
+        """Print a response in the chosen form. `extra` is added to its JSON."""
+        for warning in response.warnings:
+            _warn(warning)
+        if connection.as_json:
+            output.show_json(records.to_json(response) | extra)
+        elif self.as_csv:
+            write_csv(response)
+        else:
+            print_text(response)
+            text.print_period(response.period)
+
+
+class TrendGroup(StrEnum):
+    """Field by which trends are split."""
+
+    TEAM = "team"
+    AGENT_TYPE = "agent_type"
+    WORKFLOW = "workflow"
+    POOL = "pool"
+
+
+class CostGroup(StrEnum):
+    """Field by which costs are grouped."""
+
+    TEAM = "team"
+    AGENT_TYPE = "agent_type"
+    WORKFLOW = "workflow"
+    POOL = "pool"
+    KIND = "kind"
+
+
+@app.command()
+@read_command
+def trends(
+    connection: Connection,
+    shared: Shared,
+    since: Since = "7d",
+    until: Until = "",
+    kind: Kind = "",
+    by: Annotated[
+        TrendGroup | None, typer.Option(help="Also split the amounts by this field.")
+    ] = None,
+    step: Annotated[
+        str,
+        typer.Option(metavar="DURATION", help="Length of a step. Default: at most 200 steps."),
+    ] = "",
+) -> None:
+    """Chart capacity, demand, grants, waits and rejections over time."""
+    request = analytics_pb2.TrendsRequest(
+        kind=kind and parse_kind(kind, "kind"),
+        by=by or "",
+        step_ms=arguments.parse_duration(step or None, field="step"),
+        **shared.select(connection, since, until),
+    )
+    response = _query(connection, lambda client: partial(client.analytics.trends, request))
+    shared.show(connection, response, text.print_trends, records.write_trends)
+
+
+@app.command()
+@read_command
+def efficiency(
+    connection: Connection, shared: Shared, since: Since = "7d", until: Until = ""
+) -> None:
+    """Compare requested with used resources, and suggest a size per agent type.
+
+    Also shows stranded capacity, idle reservations and work lost to preemption.
+    """
+    request = analytics_pb2.EfficiencyRequest(**shared.select(connection, since, until))
+    response = _query(connection, lambda client: partial(client.analytics.efficiency, request))
+    shared.show(connection, response, text.print_efficiency, records.write_efficiency)
+
+
+@app.command()
+@read_command
+def bottlenecks(
+    connection: Connection,
+    shared: Shared,
+    since: Since = "24h",
+    until: Until = "",
+    limit: Annotated[int, typer.Option(min=1, max=1000, help="Number of causes to show.")] = 10,
+    replay: Annotated[
+        bool,
+        typer.Option(
+            "--replay", help="Replay the period with the first suggestion that names an amount."
+        ),
+    ] = False,
+    increase: Annotated[
+        str,
+        typer.Option(metavar="AMOUNT", help="Replay with this amount instead. Implies --replay."),
+    ] = "",
+) -> None:
+    """Rank the resources, quotas, pools and rate limits that caused waits and rejections."""
+    replay = replay or bool(increase)
+    if replay and (until or shared.as_csv):
+        other = "--until" if until else "--csv"
+        raise InvalidRequest("replay", f"cannot be combined with {other}", f"remove {other}")
+    request = analytics_pb2.BottlenecksRequest(
+        limit=limit, **shared.select(connection, since, until)
+    )
+    response = _query(connection, lambda client: partial(client.analytics.bottlenecks, request))
+    show = partial(
+        shared.show, connection, response, text.print_bottlenecks, records.write_bottlenecks
+    )
+    if not replay:
+        return show()
+    if not connection.as_json:
+        show()  # The replay can take minutes.
+    replayed = _replay(connection, response, increase)
+    if connection.as_json:
+        show(replay=replayed and {"rank": replayed[0] + 1, **asdict(replayed[1])})
+    elif replayed:
+        text.print_effect(response.bottlenecks[replayed[0]], replayed[1])
+    return None
+
+
+def _replay(
+    connection: Connection, response: analytics_pb2.BottlenecksResponse, increase: str
+) -> tuple[int, ReplayEffect] | None:
+    """Replay the first bottleneck that can be, and return its position and the effect."""
+    from raftalloc.cli.commands.policy import abort_evaluation
+    from raftalloc.replay.counterfactual.effect import can_replay, replay_relief
+    from raftalloc.replay.counterfactual.source import ClusterSource
+
+    found = [position for position, each in enumerate(response.bottlenecks) if can_replay(each)]
+    if not found:
+        _warn("nothing to replay: no bottleneck is on the amount of a resource, pool or quota")
+        return None
+    from_ms = response.period.from_ms
+    minutes = (response.period.until_ms - from_ms) // 60_000
+    with ProgressBar() as bar:
+        bar.on_stop = abort_evaluation
+
+        def progress(_index: int, at_ms: int) -> None:
+            bar.show("replaying minutes", (at_ms - from_ms) // 60_000, minutes)
+
+        bottleneck = response.bottlenecks[found[0]]
+        return found[0], connection.call(
+            lambda client: replay_relief(
+                ClusterSource(client), bottleneck, from_ms, increase or None, progress
+            )
+        )
+
+
+@app.command()
+@read_command
+def forecast(
+    connection: Connection,
+    shared: Shared,
+    kind: Kind = "",
+    horizon: Annotated[
+        str, typer.Option(metavar="DURATION", help="How far to forecast, from 1h to 90d.")
+    ] = "7d",
+    series: Annotated[
+        str,
+        typer.Option(
+            metavar="FILE",
+            help="Forecast a CSV file with the columns timestamp and value, without a cluster.",
+        ),
+    ] = "",
+    backtest: Annotated[
+        bool, typer.Option("--backtest", help="Show only the errors of forecasts on past data.")
+    ] = False,
+) -> None:
+    """Forecast hourly demand with an 80% interval, and when capacity and budgets run out."""
+    shared.check(connection)
+    request = analytics_pb2.ForecastRequest(
+        kind=kind and parse_kind(kind, "kind"),
+        horizon_ms=arguments.parse_duration(horizon, field="horizon") or -1,
+        quota=shared.quota,
+    )
+    if series:
+        return _forecast_file(connection, shared, series, request, only_backtest=backtest)
+    response = _query(connection, lambda client: partial(client.analytics.forecast, request))
+    if shared.as_csv:
+        for each in response.kinds:
+            if each.note:
+                _warn(f"{each.kind}: {each.note}")
+    if backtest:
+        return shared.show(connection, response, text.print_backtests, records.write_backtests)
+    return shared.show(connection, response, text.print_forecast, records.write_forecast)
+
+
+def _forecast_file(
+    connection: Connection,
+    shared: Shared,
+    path: str,
+    request: analytics_pb2.ForecastRequest,
+    *,
+    only_backtest: bool,
+) -> None:
+    from raftalloc.analytics.analysis.forecast import check_horizon, forecast_series
+    from raftalloc.replay.traces.series import read_series
+
+    if request.kind or request.quota:
+        field = "kind" if request.kind else "quota"
+        raise InvalidRequest(field, "cannot be combined with --series", f"remove --{field}")
+    check_horizon(request.horizon_ms)
+    series = read_series(path, _warn)
+    result = forecast_series(series.values, -(-request.horizon_ms // HOUR_MS), series.end_ms, None)
+    figures = records.backtest_record(result)
+    steps = {"mean": list(result.mean), "lower": list(result.lower), "upper": list(result.upper)}
+    if result.note and shared.as_csv:
+        _warn(result.note)
+    if connection.as_json:
+        future = {} if only_backtest else {"start_ms": series.end_ms, "step_ms": HOUR_MS, **steps}
+        output.show_json({**figures, "hours": len(series.values), "note": result.note, **future})
+    elif shared.as_csv and only_backtest:
+        records.write_csv(list(figures), [figures])
+    elif shared.as_csv:
+        rows = (
+            dict(
+                zip(steps, values, strict=True), timestamp=(series.end_ms + hour * HOUR_MS) // 1000
+            )
+            for hour, values in enumerate(zip(*steps.values(), strict=True))
+        )
+        records.write_csv(("timestamp", *steps), rows)
+    elif only_backtest:
+        output.print_line(text.describe_backtest(result))
+    else:
+        text.print_kind_forecast(result, path)
+
+
+@app.command()
+@read_command
+def cost(
+    connection: Connection,
+    shared: Shared,
+    since: Since = "30d",
+    until: Until = "",
+    by: Annotated[CostGroup, typer.Option(help="Group costs by this field.")] = CostGroup.TEAM,
+) -> None:
+    """Show the cost of resources and API tokens, and the largest savings.
+
+    Uses the prices from `raftalloc price set`.
+    """
+    request = analytics_pb2.CostRequest(by=by, **shared.select(connection, since, until))
+    response = _query(connection, lambda client: partial(client.analytics.cost, request))
+    for usage in response.unpriced:
+        _warn(text.describe_unpriced(usage))
+    shared.show(connection, response, partial(text.print_cost, by=by), records.write_cost)
+
+
+def _query(
+    connection: Connection, method: Callable[[Client], Callable[..., Awaitable[Response]]]
+) -> Response:
+    return connection.call(lambda client: method(client)(timeout=connection.timeout))
+
+
+def _warn(warning: str) -> None:
+    output.print_line(f"warning: {warning}", error=True)

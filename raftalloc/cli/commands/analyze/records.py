@@ -1,0 +1,117 @@
+"""The JSON and CSV forms of the analyses."""
+
+from __future__ import annotations
+
+import csv
+import sys
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from raftalloc.cli import output
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from raftalloc.api.v1 import analytics_pb2
+
+    Record = dict[str, Any]
+
+
+def to_json(message: Any) -> Record:
+    """Convert a message like `output.message_to_json`, but with null for an unset number."""
+    record: Record = {}
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        if field.is_repeated:
+            value = [to_json(each) if field.message_type else each for each in value]
+        elif field.has_presence and not message.HasField(field.name):
+            value = None
+        elif field.message_type:
+            value = to_json(value)
+        record[field.name] = value
+    return record
+
+
+def write_csv(
+    columns: Sequence[str],
+    records: Iterable[Mapping[str, object]],
+    period: analytics_pb2.AnalysisPeriod | None = None,
+) -> None:
+    """Write the named columns, and the period in every row. A missing value is an empty cell."""
+    bounds = {}
+    if period is not None:
+        bounds = {
+            "from": format_time(period.from_ms),
+            "to": format_time(period.until_ms),
+            "complete_from": format_time(period.complete_from_ms),
+        }
+    writer = csv.writer(sys.stdout, lineterminator="\n")
+    writer.writerow((*columns, *bounds))
+    for record in records:
+        cells = (record.get(column) for column in columns)
+        escaped = (output.escape_cell(each) if isinstance(each, str) else each for each in cells)
+        writer.writerow((*escaped, *bounds.values()))
+
+
+def format_time(at_ms: int) -> str:
+    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def write_trends(response: analytics_pb2.TrendsResponse) -> None:
+    rows = (
+        {"time": format_time(response.start_ms + step * response.step_ms), "value": value, **names}
+        for names in map(to_json, response.trends)
+        for step, value in enumerate(names["values"])
+    )
+    write_csv(("time", "metric", "kind", "group", "value", "unit"), rows, response.period)
+
+
+def write_efficiency(response: analytics_pb2.EfficiencyResponse) -> None:
+    """Write a row per kind, and then a row per agent type and kind."""
+    columns = (
+        "agent_type", "kind", "unit", "capacity_hours", "allocated_hours", "reported_hours", "used_hours",
+        "efficiency", "idle_reserved_hours", "preempted_hours", "stranded_hours", "requested", "used", "peak",
+        "suggested", "saving_hours", "coverage",
+    )  # fmt: skip
+    write_csv(columns, map(to_json, (*response.kinds, *response.sizes)), response.period)
+
+
+def write_bottlenecks(response: analytics_pb2.BottlenecksResponse) -> None:
+    columns = (
+        "rank", "cause", "kind", "name", "scope", "wait_seconds", "rejections", "share", "increase", "suggestion",
+    )  # fmt: skip
+    rows = ({"rank": rank, **to_json(each)} for rank, each in enumerate(response.bottlenecks, 1))
+    write_csv(columns, rows, response.period)
+
+
+def write_forecast(response: analytics_pb2.ForecastResponse) -> None:
+    def rows() -> Iterator[Record]:
+        for each in response.kinds:
+            shared = to_json(each)
+            for step, bounds in enumerate(zip(each.mean, each.lower, each.upper, strict=True)):
+                time = format_time(response.start_ms + step * response.step_ms)
+                yield {
+                    **shared,
+                    "time": time,
+                    **dict(zip(("mean", "lower", "upper"), bounds, strict=True)),
+                }
+
+    columns = ("time", "kind", "mean", "lower", "upper", "capacity", "unit")
+    write_csv(columns, rows(), response.period)
+
+
+def backtest_record(forecast: analytics_pb2.KindForecast) -> Record:
+    """Return the backtest's figures, which are null if there is none."""
+    figures = to_json(forecast.backtest)
+    return figures if forecast.HasField("backtest") else dict.fromkeys(figures)
+
+
+def write_backtests(response: analytics_pb2.ForecastResponse) -> None:
+    rows = ({"kind": each.kind, **backtest_record(each)} for each in response.kinds)
+    write_csv(("kind", "mase", "naive_mase", "coverage", "origins"), rows, response.period)
+
+
+def write_cost(response: analytics_pb2.CostResponse) -> None:
+    columns = ("group", "allocated", "reserved", "api", "total", "currency", "incomplete")
+    rows = ({**to_json(each), "currency": response.currency} for each in response.groups)
+    write_csv(columns, rows, response.period)

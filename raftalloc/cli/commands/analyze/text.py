@@ -1,0 +1,277 @@
+"""The tables and charts of the analyses."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.cli import charts, output
+from raftalloc.cli.charts import format_number
+from raftalloc.core.model.quantities import display_unit
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from raftalloc.api.v1 import analytics_pb2
+    from raftalloc.replay.counterfactual.effect import ReplayEffect
+
+CHART_WIDTH_MAX: Final = 100
+_TREND_TEXT_WIDTH: Final = 70
+"""The width of a trend's row without its chart."""
+
+
+def print_period(period: analytics_pb2.AnalysisPeriod) -> None:
+    is_complete = period.complete_from_ms <= period.from_ms
+    coverage = "" if is_complete else f" only from {_time(period.complete_from_ms)}"
+    output.print_line(
+        f"Period: {_time(period.from_ms)} to {_time(period.until_ms)}. The history is complete{coverage}."
+    )
+
+
+def print_trends(response: analytics_pb2.TrendsResponse) -> None:
+    if not response.trends:
+        output.print_line("Nothing was recorded in this period.")
+        return
+    tops: dict[str, float] = {}  # The series of a kind share a scale.
+    for each in response.trends:
+        tops[each.kind or each.metric] = max(each.peak, tops.get(each.kind or each.metric, 0))
+    width = min(max(output.console().width - _TREND_TEXT_WIDTH, 16), CHART_WIDTH_MAX // 2)
+    rows = [
+        (
+            " ".join(filter(None, (each.kind, each.metric.replace("_", " "), each.group))),
+            charts.sparkline(each.values, tops[each.kind or each.metric], width),
+            format_number(each.mean),
+            format_number(each.peak),
+            _signed(each.change_per_day) if each.HasField("change_per_day") else "-",
+            each.unit,
+        )
+        for each in response.trends
+    ]
+    _table("", ("SERIES", "", "MEAN#", "PEAK#", "PER DAY#", "UNIT"), rows)
+    step = output.format_duration(response.step_ms)
+    output.print_line("", note=f"steps of {step} from {_time(response.start_ms)}")
+
+
+def print_efficiency(response: analytics_pb2.EfficiencyResponse) -> None:
+    rows = [
+        (
+            each.kind,
+            format_number(each.allocated_hours),
+            charts.bar(each.efficiency, 1, 10) if each.HasField("efficiency") else "",
+            f"{each.efficiency:.0%}" if each.HasField("efficiency") else "-",
+            format_number(each.idle_reserved_hours),
+            format_number(each.preempted_hours),
+            format_number(each.stranded_hours) if each.capacity_hours else "-",
+            f"{each.unit} x h",
+        )
+        for each in response.kinds
+    ]
+    columns = (
+        "KIND",
+        "ALLOCATED#",
+        "",
+        "USED#",
+        "IDLE RESERVED#",
+        "PREEMPTED#",
+        "STRANDED#",
+        "UNIT",
+    )
+    _table("", columns, rows, empty="Nothing was recorded in this period.")
+    sizes = [
+        (
+            each.agent_type,
+            each.kind,
+            *map(format_number, (each.requested, each.used, each.peak, each.suggested)),
+            each.unit,
+            f"{each.coverage:.0%}",
+        )
+        for each in response.sizes
+    ]
+    columns = (
+        "AGENT TYPE",
+        "KIND",
+        "REQUESTED#",
+        "USED#",
+        "PEAK#",
+        "SUGGESTED#",
+        "UNIT",
+        "REPORTED#",
+    )
+    _table("Size per allocation", columns, sizes)
+
+
+def print_bottlenecks(response: analytics_pb2.BottlenecksResponse) -> None:
+    rows = [
+        (
+            str(rank),
+            each.description,
+            charts.bar(each.share, 1, 10),
+            f"{each.share:.0%}",
+            _seconds(each.wait_seconds),
+            str(each.rejections),
+            each.suggestion,
+        )
+        for rank, each in enumerate(response.bottlenecks, 1)
+    ]
+    columns = ("#", "CAUSE", "", "SHARE#", "WAITED#", "REJECTED#", "SUGGESTION")
+    _table("", columns, rows, empty="No request waited or was rejected for a shortage.")
+    if response.rejections and response.wait_seconds:
+        weight = _seconds(response.rejection_weight_seconds)
+        output.print_line("", note=f"a rejection counts as {weight} of waiting")
+
+
+def print_effect(bottleneck: analytics_pb2.Bottleneck, effect: ReplayEffect) -> None:
+    before, after = effect.before, effect.after
+    changes = (
+        ("p90 wait", before.p90_wait, after.p90_wait, _seconds),
+        ("mean wait", before.mean_wait, after.mean_wait, _seconds),
+        ("rejections", before.rejected, after.rejected, "{:.0f}".format),
+    )
+    improvements = (
+        f"cut {name} from {show(old)} to {show(new)}"
+        for name, old, new, show in changes
+        if new < old
+    )
+    result = next(improvements, "cut neither waits nor rejections")
+    amount = f"{format_number(effect.increase)} more {display_unit(effect.kind)}"
+    if effect.increase == 1 and amount.endswith(("GPUs", "cores")):
+        amount = amount[:-1]
+    output.print_line(f"\n{bottleneck.description}: {amount} would have {result}.")
+    rows = [(name, show(old), show(new)) for name, old, new, show in changes]
+    _table(
+        "",
+        ("", "RECORDED#", "REPLAYED#"),
+        [*rows, ("grants", str(before.granted), str(after.granted))],
+    )
+    output.print_line("", note=f"replayed from {_time(effect.from_ms)} to {_time(effect.until_ms)}")
+    for assumption in effect.assumptions:
+        output.print_line("", note=f"assumed: {assumption}")
+
+
+def print_forecast(response: analytics_pb2.ForecastResponse) -> None:
+    for each in response.kinds:
+        print_kind_forecast(each, each.kind)
+    rows = [
+        (
+            each.quota,
+            each.kind,
+            each.period,
+            charts.bar(each.left_hours, each.budget_hours, 10),
+            format_number(each.left_hours),
+            format_number(each.budget_hours),
+            *(_time(at) for at in (each.exhausted_ms, each.earliest_exhausted_ms, each.renews_ms)),
+            each.basis,
+        )
+        for each in response.budgets
+    ]
+    columns = (
+        "QUOTA",
+        "KIND",
+        "PERIOD",
+        "",
+        "LEFT#",
+        "OF#",
+        "RUNS OUT",
+        "EARLIEST",
+        "RENEWS",
+        "BASIS",
+    )
+    _table("Budgets, in unit-hours", columns, rows)
+
+
+def print_kind_forecast(forecast: analytics_pb2.KindForecast, name: str) -> None:
+    if not forecast.mean:
+        output.print_line(f"{name}: {forecast.note}")
+        return
+    capacity = forecast.capacity if forecast.HasField("capacity") else None
+    bounds = list(zip(forecast.lower, forecast.mean, forecast.upper, strict=True))
+    lower, peak, upper = map(format_number, max(bounds, key=lambda each: each[1]))
+    horizon = output.format_duration(len(bounds) * 3_600_000)
+    output.print_line(
+        f"{name}: demand peaks at {f'{peak} {forecast.unit}'.strip()} in the next {horizon}",
+        note=f"80% interval {lower} to {upper}",
+    )
+    width = min(max(output.console().width - 14, 20), CHART_WIDTH_MAX)
+    output.print_line("\n".join(charts.forecast_chart(forecast.history, bounds, capacity, width)))
+    output.print_line("", note=f"{'':12}█ history  ┬ now  ● forecast  ░ 80% interval  ─ capacity")
+    if capacity is not None:
+        outlook = f"lasts beyond {horizon}"
+        if forecast.exhausted_ms:
+            outlook = f"runs out at {_time(forecast.exhausted_ms)}"
+        if forecast.earliest_exhausted_ms != forecast.exhausted_ms:
+            outlook += (
+                f", but the upper bound exceeds it at {_time(forecast.earliest_exhausted_ms)}"
+            )
+        output.print_line(f"The capacity of {format_number(capacity)} {forecast.unit} {outlook}.")
+    output.print_line(f"{describe_backtest(forecast)}\n")
+
+
+def describe_backtest(forecast: analytics_pb2.KindForecast) -> str:
+    if not forecast.HasField("backtest"):
+        return f"No backtest: {forecast.note}."
+    result = forecast.backtest
+    return (
+        f"Backtest of {output.pluralize(result.origins, 'forecast')}: MASE {result.mase:.2f} "
+        f"(daily naive {result.naive_mase:.2f}); the 80% interval covered {result.coverage:.0%}."
+    )
+
+
+def print_backtests(response: analytics_pb2.ForecastResponse) -> None:
+    for each in response.kinds:
+        output.print_line(f"{each.kind}: {describe_backtest(each)}")
+
+
+def print_cost(response: analytics_pb2.CostResponse, by: str) -> None:
+    largest = max((each.total for each in response.groups), default=0)
+    rows = [
+        (
+            each.group,
+            *map(_money, (each.allocated, each.reserved, each.api, each.total)),
+            charts.bar(each.total, largest),
+            "plus unpriced usage" if each.incomplete else "",
+        )
+        for each in response.groups
+    ]
+    columns = (by.replace("_", " ").upper(), "ALLOCATED#", "RESERVED#", "API#", "TOTAL#", "", "")
+    _table("", columns, rows, empty="Nothing was used in this period.")
+    currency = f" {response.currency}".rstrip()
+    idle = (
+        f" Idle capacity cost another {_money(response.idle)}{currency}." if response.idle else ""
+    )
+    output.print_line(f"Total: {_money(response.total)}{currency}.{idle}")
+    savings = [(_money(each.amount), each.suggestion) for each in response.savings]
+    _table("Largest savings", ("AMOUNT#", "SUGGESTION"), savings)
+
+
+def describe_unpriced(usage: analytics_pb2.UnpricedUsage) -> str:
+    name = f"{usage.name}:{usage.detail}" if usage.detail else usage.name
+    return (
+        f"{name} has no price, so {format_number(usage.amount)} {usage.unit} are not in the costs"
+    )
+
+
+def _table(
+    title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], empty: str = ""
+) -> None:
+    if rows := list(rows):
+        if title:
+            output.print_line("")
+        output.console().print(output.table(title, columns, rows))
+    elif empty:
+        output.print_line(empty)
+
+
+def _time(at_ms: int) -> str:
+    return f"{output.format_time(at_ms)[:16]}Z" if at_ms else "-"
+
+
+def _seconds(seconds: float) -> str:
+    return output.format_duration(round(seconds * 1000)) if seconds >= 0.001 else "0s"
+
+
+def _signed(value: float) -> str:
+    return f"+{format_number(value)}" if value > 0 else format_number(value)
+
+
+def _money(amount: float) -> str:
+    """Format to cents, but never show a cost as zero."""
+    return f"{amount:.2g}" if 0 < amount < 0.01 else f"{amount:,.2f}"

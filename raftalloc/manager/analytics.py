@@ -1,0 +1,211 @@
+"""The analysis and price methods of `ResourceManager`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftalloc.api.v1 import analytics_pb2
+from raftalloc.client.model.names import check_name
+from raftalloc.client.model.prices import build_price_list
+from raftalloc.errors import InvalidRequest
+from raftalloc.manager.usage import UsageMixin
+from raftalloc.values.kinds import parse_kind
+from raftalloc.values.times import Duration, Timestamp, to_duration_ms
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftalloc.replay.counterfactual.effect import ReplayEffect
+    from raftalloc.values.quantities import Amount
+
+
+class AnalyticsMixin(UsageMixin):
+    """The results are messages of analytics.proto, whose amounts are in whole units."""
+
+    async def analyze_trends(
+        self,
+        *,
+        since: Duration | Timestamp = "7d",
+        until: Duration | Timestamp | None = None,
+        quota: str = "",
+        kind: str = "",
+        by: str = "",
+        step: Duration | None = None,
+    ) -> analytics_pb2.TrendsResponse:
+        """Get time series of capacity, demand, grants, waits and rejections.
+
+        Args:
+            since: Start of the period: a timestamp, or a duration before now.
+            until: End of the period, in the same form. Defaults to now.
+            quota: Count only the work in this quota's subtree.
+            kind: Return only this resource kind.
+            by: Also split the amounts by "team", "agent_type", "workflow" or "pool".
+            step: Length of a step, in whole minutes. By default there are at most 200 steps.
+
+        Returns:
+            The series, and the period that they cover.
+        """
+        request = analytics_pb2.TrendsRequest(
+            kind=kind and parse_kind(kind, "kind"),
+            by=check_name(by, field="by", optional=True),
+            step_ms=to_duration_ms(step, field="step"),
+            **await self._select(since, until, quota),
+        )
+        return await self.client.analytics.trends(request)
+
+    async def analyze_efficiency(
+        self,
+        *,
+        since: Duration | Timestamp = "7d",
+        until: Duration | Timestamp | None = None,
+        quota: str = "",
+    ) -> analytics_pb2.EfficiencyResponse:
+        """Compare requested with used resources. See `Allocation.report_use`.
+
+        Args:
+            since: Start of the period: a timestamp, or a duration before now.
+            until: End of the period, in the same form. Defaults to now.
+            quota: Count only the work in this quota's subtree.
+
+        Returns:
+            The use and waste of each kind, and a suggested size for each agent type.
+        """
+        request = analytics_pb2.EfficiencyRequest(**await self._select(since, until, quota))
+        return await self.client.analytics.efficiency(request)
+
+    async def analyze_bottlenecks(
+        self,
+        *,
+        since: Duration | Timestamp = "24h",
+        until: Duration | Timestamp | None = None,
+        quota: str = "",
+        limit: int = 10,
+    ) -> analytics_pb2.BottlenecksResponse:
+        """Rank the causes of waiting and rejections.
+
+        Args:
+            since: Start of the period: a timestamp, or a duration before now.
+            until: End of the period, in the same form. Defaults to now.
+            quota: Count only the work in this quota's subtree.
+            limit: Number of bottlenecks to return, up to 1,000.
+
+        Returns:
+            The bottlenecks, largest first, each with a suggested change.
+        """
+        if type(limit) is not int or not 1 <= limit <= 1000:
+            raise InvalidRequest("limit", "is out of range", "use an integer from 1 to 1000")
+        selection = await self._select(since, until, quota)
+        request = analytics_pb2.BottlenecksRequest(limit=limit, **selection)
+        return await self.client.analytics.bottlenecks(request)
+
+    async def replay_bottleneck(
+        self,
+        bottleneck: analytics_pb2.Bottleneck,
+        *,
+        since: Duration | Timestamp = "24h",
+        increase: Amount | None = None,
+    ) -> ReplayEffect:
+        """Replay recent history in this process, with more of a bottleneck's resource or quota.
+
+        Args:
+            bottleneck: An item of `analyze_bottlenecks().bottlenecks`.
+            since: Start of the replay: a timestamp, or a duration before now.
+            increase: Amount to add. Defaults to the suggested one.
+
+        Returns:
+            The waits, grants and rejections `before` and `after` the change.
+
+        Raises:
+            InvalidRequest: No amount relieves the bottleneck, as for a rate limit.
+            Forbidden: The caller may not read the raw log.
+        """
+        # Only a replay needs the state machine in the client's process.
+        from raftalloc.replay.counterfactual.effect import replay_relief
+        from raftalloc.replay.counterfactual.source import ClusterSource
+
+        if not isinstance(bottleneck, analytics_pb2.Bottleneck):
+            remedy = "pass an item of analyze_bottlenecks().bottlenecks"
+            raise InvalidRequest("bottleneck", "is not a Bottleneck", remedy)
+        from_ms = await self._resolve_past_ms(since, "since")
+        return await replay_relief(ClusterSource(self.client), bottleneck, from_ms, increase)
+
+    async def analyze_forecast(
+        self, *, kind: str = "", horizon: Duration = "7d", quota: str = ""
+    ) -> analytics_pb2.ForecastResponse:
+        """Forecast hourly demand, and when capacity and budgets run out.
+
+        Args:
+            kind: Forecast only this resource kind.
+            horizon: How far to forecast, from an hour to 90 days.
+            quota: Forecast only this quota's subtree, against its limits.
+
+        Returns:
+            The forecasts with their 80% intervals and backtested errors. With too little history,
+            a kind has a `note` instead.
+        """
+        request = analytics_pb2.ForecastRequest(
+            kind=kind and parse_kind(kind, "kind"),
+            horizon_ms=to_duration_ms(horizon, field="horizon"),
+            quota=check_name(quota, field="quota", optional=True),
+        )
+        return await self.client.analytics.forecast(request)
+
+    async def analyze_cost(
+        self,
+        by: str = "team",
+        *,
+        since: Duration | Timestamp = "30d",
+        until: Duration | Timestamp | None = None,
+        quota: str = "",
+    ) -> analytics_pb2.CostResponse:
+        """Price usage and API tokens with the prices from `set_prices`.
+
+        Args:
+            by: Field to group by: "team", "agent_type", "workflow", "pool" or "kind".
+            since: Start of the period: a timestamp, or a duration before now.
+            until: End of the period, in the same form. Defaults to now.
+            quota: Count only the work in this quota's subtree.
+
+        Returns:
+            The cost of each group, the usage that has no price, and the largest savings.
+        """
+        request = analytics_pb2.CostRequest(
+            by=check_name(by, field="by"), **await self._select(since, until, quota)
+        )
+        return await self.client.analytics.cost(request)
+
+    async def set_prices(
+        self,
+        rates: Mapping[str, Amount | Mapping[str, Amount]],
+        *,
+        token_rates: Mapping[str, Mapping[str, Amount]] | None = None,
+        currency: str = "",
+    ) -> None:
+        """Replace the cluster's price list.
+
+        Args:
+            rates: Price per unit-hour by resource kind, as for `usage_report`.
+            token_rates: Price per million, by provider and then by "input_tokens", "output_tokens",
+                "tokens" or "requests".
+            currency: Label shown with costs, such as "USD".
+        """
+        prices = build_price_list(rates, token_rates or {}, currency)
+        await self.client.analytics.set_prices(analytics_pb2.SetPricesRequest(prices=prices))
+
+    async def get_prices(self) -> analytics_pb2.PriceList:
+        """Get the cluster's price list.
+
+        Returns:
+            The prices, in millionths of the currency unit.
+        """
+        return (await self.client.analytics.get_prices()).prices
+
+    async def _select(
+        self, since: Duration | Timestamp, until: Duration | Timestamp | None, quota: str
+    ) -> dict[str, Any]:
+        """Return the fields that requests for a period share."""
+        return {
+            "from_ms": max(1, await self._resolve_past_ms(since, "since")),
+            "until_ms": 0 if until is None else await self._resolve_past_ms(until, "until"),
+            "quota": check_name(quota, field="quota", optional=True),
+        }

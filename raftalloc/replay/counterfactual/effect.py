@@ -1,0 +1,164 @@
+"""Measure what relieving a bottleneck would have done to waits and rejections."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, cast
+
+from raftalloc.analytics.waits import WaitHistogram
+from raftalloc.core.model import blockers
+from raftalloc.core.model.blockers import Blocker
+from raftalloc.core.model.events import DEADLINE, Granted, Queued, Refused, Withdrawn
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, is_valid_kind
+from raftalloc.errors import Compacted, InvalidRequest
+from raftalloc.replay.counterfactual.relief import CAPACITY_CAUSES, QUOTA_CAUSES, Relief
+from raftalloc.replay.counterfactual.runner import ASSUMPTIONS, Overrides, evaluate
+from raftalloc.values.quantities import parse_amount, to_whole_units
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raftalloc.api.v1 import analytics_pb2
+    from raftalloc.core.model.events import EventRecord
+    from raftalloc.core.state.root import State
+    from raftalloc.replay.counterfactual.source import LogSource
+    from raftalloc.values.quantities import Amount
+
+_ANY_PRIORITY: Final = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RunSummary:
+    """The outcomes of the requests that the bottleneck concerns, in one run.
+
+    Attributes:
+        granted: Members granted.
+        rejected: Requests rejected for a shortage, and members that reached their deadline.
+        mean_wait: In seconds. Members that never started count with the time that they waited.
+        p90_wait: Likewise.
+    """
+
+    granted: int
+    rejected: int
+    mean_wait: float
+    p90_wait: float
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayEffect:
+    """A recorded period with and without an increase.
+
+    Attributes:
+        increase: The amount added, in whole units.
+        from_ms: The start of the replay, which is later than requested if the log is shorter.
+        assumptions: The simplifications behind `after`.
+    """
+
+    kind: str
+    increase: float
+    from_ms: int
+    until_ms: int
+    before: RunSummary
+    after: RunSummary
+    assumptions: tuple[str, ...]
+
+
+class _Outcomes:
+    """Follows the requests for the blocker's kind, within its quota if it names one."""
+
+    def __init__(self, blocker: Blocker) -> None:
+        self._kind = blocker.kind
+        self._quota = blocker.name if blocker.type in QUOTA_CAUSES else ""
+        self._waits = WaitHistogram()
+        self._queued_ms: dict[int, int] = {}
+        self._granted = self._rejected = 0
+        self._state: State | None = None
+
+    def add(self, state: State, records: Sequence[EventRecord]) -> None:
+        self._state = state
+        for event in (each.event for each in records):
+            if isinstance(event, Granted) and not event.replaces and self._concerns(state, event):
+                self._granted += 1
+                self._waits.add(_ANY_PRIORITY, event.waited_ms)
+            elif isinstance(event, Queued) and self._concerns(state, event):
+                self._queued_ms[event.request_id] = state.now_ms
+            elif isinstance(event, Withdrawn) and event.request_id in self._queued_ms:
+                waited_ms = state.now_ms - self._queued_ms.pop(event.request_id)
+                self._waits.add(_ANY_PRIORITY, waited_ms, event.count)
+                self._rejected += event.count * (event.reason == DEADLINE)
+            elif isinstance(event, Refused) and blockers.refused_blocker(event):
+                # The event has no demand, so a rejection for another kind counts too.
+                self._rejected += self._is_in_quota(state, event.agent_type)
+
+    def finish(self, until_ms: int) -> RunSummary:
+        pending = self._state.queue.requests if self._state else {}
+        for request_id, queued_ms in self._queued_ms.items():
+            if request_id in pending:
+                self._waits.add(_ANY_PRIORITY, until_ms - queued_ms, pending[request_id].remaining)
+        return RunSummary(
+            self._granted,
+            self._rejected,
+            self._waits.mean_ms(_ANY_PRIORITY) / 1000,
+            self._waits.quantile_ms(_ANY_PRIORITY, 90) / 1000,
+        )
+
+    def _concerns(self, state: State, event: Granted | Queued) -> bool:
+        return self._kind in dict(event.demand) and self._is_in_quota(state, event.agent_type)
+
+    def _is_in_quota(self, state: State, agent_type: str) -> bool:
+        return not self._quota or self._quota in state.tenant_names(agent_type)
+
+
+def can_replay(bottleneck: analytics_pb2.Bottleneck) -> bool:
+    """Return whether an amount relieves it. The log lacks the calls that rate limits held back."""
+    return bottleneck.cause in (*CAPACITY_CAUSES, *QUOTA_CAUSES) and is_valid_kind(bottleneck.kind)
+
+
+async def replay_relief(
+    source: LogSource,
+    bottleneck: analytics_pb2.Bottleneck,
+    from_ms: int,
+    increase: Amount | None = None,
+    progress: Callable[[int, int], None] = lambda _index, _at_ms: None,
+) -> ReplayEffect:
+    """Replay the log since `from_ms` with the suggested increase, or with another.
+
+    Raises:
+        InvalidRequest: The bottleneck cannot be replayed, or the increase is invalid.
+    """
+    if not can_replay(bottleneck):
+        raise InvalidRequest(
+            "replay",
+            f"cannot simulate a change to the {bottleneck.description}",
+            "replay a bottleneck on the amount of a resource, pool or quota",
+        )
+    blocker = Blocker(bottleneck.cause, bottleneck.kind, bottleneck.name)
+    increase = bottleneck.increase if increase is None else increase
+    amount = parse_amount(blocker.kind, increase, field="increase")
+    if blocker.kind == GPU and blocker.type in CAPACITY_CAUSES and amount % DEVICE_UNITS:
+        raise InvalidRequest("increase", "is not a whole number of GPUs", "round it up")
+    try:
+        start = await source.start(0, from_ms)
+    except Compacted:
+        start = await source.start(0, 0)
+    relief, before, after = Relief(blocker, amount), _Outcomes(blocker), _Outcomes(blocker)
+    report = await evaluate(
+        source,
+        Overrides(relief=relief),
+        start=start,
+        progress=progress,
+        observers=(before.add, after.add),
+    )
+    if not relief.applied:
+        problem = f"the retained log has no requests that met the {bottleneck.description}"
+        raise InvalidRequest("replay", problem, "analyze a more recent period")
+    until_ms = cast("int", report["to_ms"])
+    return ReplayEffect(
+        blocker.kind,
+        to_whole_units(blocker.kind, amount),
+        max(from_ms, cast("int", report["from_ms"])),
+        until_ms,
+        before.finish(until_ms),
+        after.finish(until_ms),
+        (relief.applied, *ASSUMPTIONS),
+    )

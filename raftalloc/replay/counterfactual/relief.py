@@ -1,0 +1,125 @@
+"""Relieve a bottleneck in a counterfactual run: add capacity, or raise a quota."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.core.decide.quotas import current_quota_node
+from raftalloc.core.model import blockers
+from raftalloc.core.model.commands import ApplyQuotas, RegisterNode, SetQuota
+from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from raftalloc.core.model.blockers import Blocker
+    from raftalloc.core.model.commands import Command
+    from raftalloc.core.model.events import NodeRegistered
+    from raftalloc.core.model.quantities import Vector
+    from raftalloc.core.model.quota_spec import QuotaNode
+    from raftalloc.core.state.root import State
+
+CAPACITY_CAUSES: Final = (blockers.RESOURCE, blockers.POOL, blockers.DEDICATED_POOL)
+QUOTA_CAUSES: Final = (blockers.QUOTA, blockers.AGENT_LIMIT, blockers.BORROWING)
+NODES_MAX: Final = 1_000
+
+
+class Relief:
+    """An increase of one blocker's kind, in canonical units, for the whole of one run.
+
+    Attributes:
+        applied: How the increase was made, or empty if it has not been yet.
+    """
+
+    def __init__(self, blocker: Blocker, amount: int) -> None:
+        self.blocker, self.amount = blocker, amount
+        self.applied = ""
+
+    def install_commands(self, state: State) -> list[Command]:
+        """Return the commands that make the increase, once there is something to increase."""
+        if self.applied:
+            return []
+        if self.blocker.type in CAPACITY_CAUSES:
+            template = self._find_template(state)
+            return self._copy_node(template) if template else []
+        node = current_quota_node(state, self.blocker.name)
+        raised = self._raise_node(node) if node else None
+        return [ApplyQuotas((raised,))] if raised and self.applied else []
+
+    def preserve(self, command: Command) -> Command:
+        """Rewrite a recorded quota change so that it keeps the increase."""
+        if self.blocker.type in CAPACITY_CAUSES:
+            return command
+        if isinstance(command, ApplyQuotas):
+            return replace(command, nodes=tuple(map(self._raise_node, command.nodes)))
+        is_limit = self.blocker.type == blockers.QUOTA
+        if is_limit and isinstance(command, SetQuota) and command.name == self.blocker.name:
+            return replace(command, limits=self._raise(command.limits))
+        return command
+
+    def _find_template(self, state: State) -> NodeRegistered | None:
+        """Return the node or provider with the most of the kind, in the pool or open to all."""
+        fleet, kind = state.fleet, self.blocker.kind
+        is_open = fleet.access_mask(())
+        rows = fleet.rows_in_order()
+        if self.blocker.type == blockers.POOL:
+            rows = [row for row in rows if fleet.pool(row) == self.blocker.name]
+        nodes = [
+            (bool(is_open[row]), dict(node.capacity)[kind], node)
+            for row in rows
+            if (node := fleet.registered[row]) and kind in dict(node.capacity)
+        ]
+        if not nodes:
+            return None
+        is_shared, _, template = max(nodes, key=lambda each: each[:2])
+        if is_shared or self.blocker.type == blockers.POOL:
+            return template
+        outside = tuple(pair for pair in template.attributes if pair[0] != POOL_ATTRIBUTE)
+        return replace(template, attributes=outside)
+
+    def _copy_node(self, template: NodeRegistered) -> list[Command]:
+        """Add copies of a node. The last has only the rest of the increase."""
+        kind = self.blocker.kind
+        size = dict(template.capacity)[kind]
+        whole = (self.amount - 1) // size
+        if whole >= NODES_MAX:
+            problem = f"needs more than {NODES_MAX} nodes like {template.node_id}"
+            raise InvalidRequest("increase", problem, "try a smaller increase")
+        commands: list[Command] = []
+        for number, amount in enumerate([size] * whole + [self.amount - size * whole], 1):
+            count = amount // DEVICE_UNITS if kind == GPU else len(template.devices)
+            commands.append(
+                RegisterNode(
+                    f"(added {number})",
+                    template.provider,
+                    tuple(sorted((dict(template.capacity) | {kind: amount}).items())),
+                    template.devices[:count],
+                    template.attributes,
+                    static=True,
+                    taints=template.taints,
+                    soft_taints=template.soft_taints,
+                )
+            )
+        copies = "1 copy" if len(commands) == 1 else f"{len(commands)} copies"
+        self.applied = f"the {kind} is added as {copies} of {template.node_id}"
+        return commands
+
+    def _raise_node(self, node: QuotaNode) -> QuotaNode:
+        if node.name != self.blocker.name:
+            return node
+        spec = node.allowance
+        if self.blocker.type == blockers.QUOTA:
+            return replace(node, limits=self._raise(node.limits))
+        if self.blocker.type == blockers.AGENT_LIMIT:
+            return replace(
+                node, allowance=replace(spec, agent_limits=self._raise(spec.agent_limits))
+            )
+        nominal = tuple(sorted(({self.blocker.kind: 0} | dict(spec.nominal)).items()))
+        return replace(node, allowance=replace(spec, nominal=self._raise(nominal)))
+
+    def _raise(self, amounts: Vector) -> Vector:
+        kind = self.blocker.kind
+        if kind in dict(amounts):
+            self.applied = f"quota {self.blocker.name} keeps the increase through later changes"
+        return tuple((name, amount + self.amount * (name == kind)) for name, amount in amounts)
