@@ -16,6 +16,7 @@ from raftalloc import Rejected, ResourceManager, ResourceRequest
 from raftalloc.api.v1 import admin_pb2, events_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from tests.random_api import access_operations as _access  # noqa: F401 - adds to OPERATIONS
+from tests.random_api import analytics_operations as _analytics  # noqa: F401 - adds to OPERATIONS
 from tests.random_api import pool_operations as _registered  # noqa: F401 - adds to OPERATIONS
 from tests.random_api.operations import (
     EXPECTED_EVENTS,

@@ -20,7 +20,7 @@ _ROUND_STEPS_MS: Final = (
     *(hours * HOUR_MS for hours in (1, 2, 3, 6, 12)),
     *(days * DAY_MS for days in (1, 2, 7, 28)),
 )
-_FINEST_STEPS_MS: Final = ((92 * DAY_MS, DAY_MS), (7 * DAY_MS, HOUR_MS), (0, MINUTE_MS))
+_RESOLUTIONS_MS: Final = ((92 * DAY_MS, DAY_MS), (7 * DAY_MS, HOUR_MS))
 """The resolution of the rollups beyond each age."""
 
 
@@ -68,7 +68,10 @@ class History:
         self.now_ms = reader.now_ms
         self._reader = reader
         self._warnings: dict[str, None] = {}
-        self._bounds = reader.query(Query(("grants",), from_ms, until_ms))
+        # Only a period that ends at 0, meaning now, includes the events of the last millisecond.
+        self._end_ms = 0 if until_ms >= reader.now_ms else until_ms
+        from_ms -= from_ms % self._resolution_ms(from_ms)
+        self._bounds = reader.query(Query(("grants",), from_ms, self._end_ms))
         self._complete_from_ms = self._bounds.complete_from_ms
         self.until_ms = self._bounds.until_ms
         first_ms = self._bounds.first_ms or self.until_ms
@@ -97,7 +100,7 @@ class History:
         edges = np.clip((first + np.arange(count + 1)) * step_ms, from_ms, result.until_ms)
         groups: dict[Group, Floats] = {}
         for row in result.rows:
-            if 0 <= (position := row.start_ms // step_ms - first) < count:
+            if (position := min(row.start_ms // step_ms - first, count - 1)) >= 0:
                 if row.group not in groups:
                     groups[row.group] = np.zeros((len(measures), count))
                 groups[row.group][:, position] += np.array(row.values, np.float64)
@@ -105,8 +108,7 @@ class History:
 
     def round_step_ms(self, steps_max: int) -> int:
         """Return the shortest round step that the rollups have and that gives few enough steps."""
-        age_ms = self.now_ms - self.start_ms
-        finest_ms = next(step for beyond_ms, step in _FINEST_STEPS_MS if age_ms >= beyond_ms)
+        finest_ms = self._resolution_ms(self.start_ms)
         least_ms = max(finest_ms, (self.until_ms - self.start_ms) // (steps_max - 2) + 1)
         return next((step for step in _ROUND_STEPS_MS if step >= least_ms), _ROUND_STEPS_MS[-1])
 
@@ -128,12 +130,16 @@ class History:
             complete_from_ms=self._complete_from_ms,
         )
 
+    def _resolution_ms(self, at_ms: int) -> int:
+        age_ms = self.now_ms - at_ms
+        return next((step for beyond_ms, step in _RESOLUTIONS_MS if age_ms >= beyond_ms), 1)
+
     def _query(
         self, from_ms: int, measures: Group, by: Group, step_ms: int, filters: Mapping[str, Group]
     ) -> Result:
         view = self.view
         result = self._reader.query(
-            Query(measures, from_ms, self.until_ms, by, step_ms, filters, view.quota, view.level)
+            Query(measures, from_ms, self._end_ms, by, step_ms, filters, view.quota, view.level)
         )
         if result.complete_from_ms > from_ms:
             self._complete_from_ms = max(self._complete_from_ms, result.complete_from_ms)

@@ -34,7 +34,9 @@ def manager(cluster):
     with SyncResourceManager(config_path=cluster.config.path, timeout=PATIENCE_S) as manager:
         manager.register_node("elsewhere", {"cpu": 1})
         attributes = {"hostname": os.uname().nodename, "gpu.indices": "40,41"}
-        manager.register_node("here", {"cpu": 4}, devices=["T4"] * 2, attributes=attributes)
+        manager.register_node(
+            "here", {"cpu": 4, "memory": 2}, devices=["T4"] * 2, attributes=attributes
+        )
         manager.set_queue(preemption="lower_priority", grace=1, min_run=0)
         yield manager
 
@@ -90,6 +92,17 @@ class TestProcess:
         assert line == f"40,41 {held.id} {held.fencing_token}\n"
         process.communicate("42\n")  # Returns only when `sleep` has closed the pipe too.
         assert process.returncode == 42
+
+    def test_use_is_reported(self, start, manager):
+        burn = (
+            "import time; held = b'x' * 200_000_000; exec('while time.process_time() < 1.2: pass')"
+        )
+        process = start("cpu=4 memory=2 --agent-type burner", f'{sys.executable} -c "{burn}"; true')
+        assert process.wait() == 0
+        cpu, memory = manager.analyze_efficiency(quota="burner").kinds
+        assert 1.1 < cpu.used_hours * 3600 < 1.6
+        (size,) = (each for each in manager.analyze_efficiency().sizes if each.kind == memory.kind)
+        assert 0.18 < size.peak < 0.3
 
     def test_runs_here_without_gpus_and_forwards_signals(self, start):
         process = start("cpu=1", "echo $RAFTALLOC_NODE_ID ${CUDA_VISIBLE_DEVICES-unset}; sleep 600")

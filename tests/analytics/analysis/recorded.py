@@ -1,0 +1,41 @@
+"""A log on a virtual clock, decided by the real core and folded into the real rollups."""
+
+from raftalloc.analytics.analysis.history import View
+from raftalloc.analytics.rollups.fold import Fold
+from raftalloc.analytics.rollups.reader import Reader
+from raftalloc.analytics.rollups.writer import Limits
+from raftalloc.core import machine
+from raftalloc.core.model.commands import SwitchRules, Tick
+from tests.analytics.rollups.support import MemoryStore
+from tests.replay.counterfactual.test_runner import START_MS, Lived
+
+EPOCH_MS = 20_000 * 86_400_000
+"""The start of a UTC day."""
+HOUR = 3600
+DAY = 24 * HOUR
+
+
+class Recorded(Lived):
+    """Times are seconds after `EPOCH_MS`."""
+
+    def __init__(self, *setup, rules=2):
+        super().__init__()
+        self.fold = Fold(MemoryStore(), Limits())
+        self.now = 0
+        self.at(0, *([SwitchRules(2)] if rules == 2 else []), *setup)
+
+    def at(self, seconds, *commands):
+        """Fire the timers that are due before a time, then apply commands and return their outcomes."""
+        while 0 < (due_ms := machine.next_due_ms(self.state)) < EPOCH_MS + seconds * 1000:
+            self._apply((max(due_ms, self.state.now_ms) - EPOCH_MS) / 1000, Tick())
+        self.now = seconds
+        return self._apply(seconds, *(commands or [Tick()])).outcomes
+
+    def analyze(self, module, request, *inputs, view=View()):
+        reader = Reader(self.fold, EPOCH_MS + round(self.now * 1000))
+        return module.analyze(reader, view, request, *inputs)
+
+    def _apply(self, seconds, *commands):
+        applied = self.ask(seconds + (EPOCH_MS - START_MS) / 1000, *commands)
+        self.fold.add(self.log[-1])
+        return applied

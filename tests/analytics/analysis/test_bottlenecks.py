@@ -1,0 +1,156 @@
+"""A bottleneck planted in a trace is ranked first, and its suggested change helps in a replay."""
+
+import heapq
+import random
+
+import pytest
+
+from raftalloc.analytics.analysis import bottlenecks
+from raftalloc.analytics.analysis.history import View
+from raftalloc.api.v1.analytics_pb2 import BottlenecksRequest
+from raftalloc.core.model import pools, throttle
+from raftalloc.core.model.commands import MEDIUM, ApplyQuotas
+from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.errors import InvalidRequest
+from raftalloc.replay.counterfactual.effect import replay_relief
+from tests.analytics.analysis.recorded import EPOCH_MS, HOUR, Recorded
+from tests.core.support.commands import allocate, node, quota
+
+GB = 1024
+IN_BATCH_POOL = (("pool", "batch"),)
+
+
+def rate_limit(per_minute, scope=""):
+    rate = throttle.Rate("tokens", per_minute, 60_000, per_minute)
+    return throttle.SetRateLimit("llm", scope, throttle.LimitSpec((rate,)))
+
+
+def cluster(gpus=16, memory=512, etl_cpu=64, batch_cpu=64, tokens=100_000, more=()):
+    """By default only the quota of `noise` is short, so that a planted cause has a rival."""
+    return [
+        node("gpu", ("A100",) * gpus, cpu=128_000, memory=memory * GB),
+        node("batch", cpu=batch_cpu * 1000, attributes=IN_BATCH_POOL),
+        quota("etl", cpu=etl_cpu * 1000),
+        quota("noise", cpu=1000),
+        rate_limit(tokens),
+        *more,
+    ]
+
+
+def replay_trace(setup, wait_ms=HOUR * 1000, rules=2):
+    """Run half an hour of training, ETL and batch jobs, with LLM calls that poll while throttled."""
+    rng, log = random.Random(3), Recorded(*setup, rules=rules)
+    jobs = {
+        "train": {"gpu": 1000, "cpu": 2000, "memory": 8 * GB},
+        "etl": {"cpu": 4000, "memory": 16 * GB},
+        "batch": {"cpu": 4000, "terms": PlacementSpec(pool="batch")},
+    }
+    arrivals = [
+        (
+            rng.uniform(0, 1800),
+            allocate(name, duration_ms=rng.randint(60, 300) * 1000, wait_ms=wait_ms, **job),
+        )
+        for name, job in jobs.items()
+        for _ in range(40)
+    ]
+    arrivals += [
+        (at, allocate("noise", cpu=1000, duration_ms=9000, wait_ms=wait_ms)) for at in (5, 6, 7)
+    ]
+    caller = throttle.Caller("llm", "chat", "chat", MEDIUM)
+    arrivals += [
+        (at, throttle.AcquirePermit(caller, f"call{at}", (("tokens", 1000),), wait=wait_ms > 0))
+        for at in range(10, 50 if rules == 2 else 0)
+    ]
+    due = [(at, number, command) for number, (at, command) in enumerate(arrivals)]
+    heapq.heapify(due)
+    while due:
+        at, number, command = heapq.heappop(due)
+        (outcome,) = log.at(at, command)
+        if isinstance(command, throttle.AcquirePermit) and command.wait and outcome.rejection:
+            delay_ms = min(outcome.rejection.number("retry_after_ms"), throttle.POLL_MS)
+            heapq.heappush(due, (at + delay_ms / 1000, number, command))
+    log.at(2 * HOUR)
+    return log
+
+
+def rank(log, **options):
+    return list(log.analyze(bottlenecks, BottlenecksRequest(), **options).bottlenecks)
+
+
+PER_AGENT = ApplyQuotas(
+    (QuotaNode("train", "root", allowance=QuotaSpec(agent_limits=(("gpu", 2000),))),)
+)
+DEDICATED = (
+    node("vip", ("A100",) * 8, cpu=64_000, memory=512 * GB),
+    pools.SetPool("vip", dedicated_to=("noise",)),
+    pools.MoveNodes(("vip",), "vip"),
+)
+PLANTED = {
+    ("resource", "gpu", ""): cluster(gpus=2),
+    ("resource", "memory", ""): cluster(memory=64),
+    ("quota", "cpu", "etl"): cluster(etl_cpu=8),
+    ("pool", "cpu", "batch"): cluster(batch_cpu=8),
+    ("agent_limit", "gpu", "train"): cluster(more=[PER_AGENT]),
+    ("dedicated_pool", "gpu", "vip"): cluster(gpus=2, more=DEDICATED),
+    ("rate_limit", "tokens", "llm"): cluster(tokens=20_000),
+}
+
+
+@pytest.mark.parametrize("wait_ms", [HOUR * 1000, 0], ids=["waits", "rejections"])
+@pytest.mark.parametrize("cause", PLANTED, ids="-".join)
+def test_a_planted_bottleneck_is_first_and_its_suggestion_helps(cause, wait_ms, run):
+    log = replay_trace(PLANTED[cause], wait_ms)
+    first, *others = rank(log)
+    assert (first.cause, first.kind, first.name) == cause
+    assert "noise" in [each.name for each in others]
+    assert first.share > 0.7
+    assert (first.wait_seconds > 0, first.rejections > 0) == (wait_ms > 0, wait_ms == 0)
+    if first.cause == "rate_limit":
+        with pytest.raises(InvalidRequest, match="cannot simulate"):
+            run(replay_relief(log, first, EPOCH_MS))
+        return
+    effect = run(replay_relief(log, first, EPOCH_MS))
+    assert effect.increase == first.increase
+    if wait_ms:
+        assert effect.after.p90_wait < effect.before.p90_wait / 2
+    else:
+        assert effect.after.rejected < effect.before.rejected
+
+
+def test_waits_are_exact_and_include_requests_that_never_started(run):
+    job = allocate(gpu=1000, duration_ms=600_000, wait_ms=HOUR * 1000)
+    log = Recorded(node("n", ("T4",)))
+    log.at(0, job, job, job, allocate(gpu=1000, wait_ms=30_000))
+    log.at(900)
+    (found,) = rank(log)
+    assert (found.wait_seconds, found.rejections) == (600 + 900 + 30, 1)
+    effect = run(replay_relief(log, found, 1, increase=3))
+    assert (effect.before.p90_wait, effect.before.rejected, effect.before.granted) == (900, 1, 2)
+    assert (effect.after.p90_wait, effect.after.rejected, effect.after.granted) == (0, 0, 4)
+
+
+def test_a_replayed_increase_survives_a_later_change_of_the_quota(run):
+    job = allocate("a", cpu=1000)
+    log = Recorded(node("n", cpu=64_000), quota("a", cpu=1000))
+    log.at(1, job, job, job)
+    log.at(2, quota("a", cpu=2000), job, job, job)
+    effect = run(replay_relief(log, rank(log)[0], 1, increase=1))
+    assert (effect.before.granted, effect.after.granted) == (2, 3)
+
+
+def test_the_scarcest_kind_is_blamed_when_several_are_short():
+    log = Recorded(node("n", ("T4",), cpu=4000))
+    log.at(1, allocate(cpu=3000, gpu=1000), allocate(cpu=2000, gpu=1000))
+    assert [each.description for each in rank(log)] == ["gpu capacity"]
+
+
+def test_a_subtree_sees_only_its_own_causes():
+    log = replay_trace(cluster(gpus=2))
+    (found,) = rank(log, view=View("noise", has_fleet=False))
+    assert found.description == "cpu limit of quota noise"
+
+
+def test_rules_1_waits_are_reported_as_unattributed():
+    log = replay_trace(cluster(gpus=2)[:-1], rules=1)
+    assert [each.cause for each in rank(log)] == ["unknown"]

@@ -1,0 +1,72 @@
+"""The forecaster on generated series whose structure is known."""
+
+import numpy as np
+import pytest
+
+from raftalloc.analytics.analysis.forecaster import HISTORY_MIN, Forecaster
+
+HOURS = np.arange(21 * 24)
+CYCLE = np.sin(HOURS * 2 * np.pi / 24)
+SHAPES = {
+    "noise": lambda noise: 50 + 5 * noise,
+    "daily": lambda noise: 50 + 20 * CYCLE + 2 * noise,
+    "growing": lambda noise: 50 + 0.3 * HOURS + 20 * CYCLE + 2 * noise,
+    "weekly": lambda noise: 10 + (50 + 20 * CYCLE) * np.where(HOURS // 24 % 7 > 4, 0.3, 1) + noise,
+    "random walk": lambda noise: 500 + 3 * noise.cumsum() + 10 * CYCLE,
+    "nightly batch": lambda noise: np.where(HOURS % 24 < 3, 100, 2) * np.exp(noise / 5),
+}
+
+
+def generate(shape):
+    return SHAPES[shape](np.random.default_rng(1).normal(size=len(HOURS)))
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_it_beats_the_daily_naive_forecast_with_a_calibrated_interval(shape):
+    result = Forecaster(generate(shape)).backtest()
+    assert result.mase <= 0.95 * result.naive_mase
+    assert 0.7 <= result.coverage <= 0.92
+
+
+def test_the_backtest_equals_refitting_at_each_origin():
+    values, rows = generate("weekly")[:230], []
+    for origin in range(168, len(values) - 23, 6):
+        past, actual = values[:origin], values[origin : origin + 24]
+        forecast, scale = Forecaster(past).forecast(24), np.abs(past[24:] - past[:-24]).mean()
+        rows.append(
+            (
+                np.abs(actual - forecast.mean).mean() / scale,
+                np.abs(actual - past[-24:]).mean() / scale,
+                ((forecast.lower <= actual) & (actual <= forecast.upper)).mean(),
+            )
+        )
+    result = Forecaster(values).backtest()
+    assert result.origins == len(rows) == 7
+    assert [result.mase, result.naive_mase, result.coverage] == pytest.approx(np.mean(rows, axis=0))
+
+
+def test_a_trend_continues_far_beyond_the_measured_leads():
+    forecast = Forecaster(generate("growing")).forecast(60 * 24)
+    expected = 50 + 0.3 * (len(HOURS) + 59.5 * 24)
+    assert forecast.mean[-24:].mean() == pytest.approx(expected, rel=0.05)
+    widths = forecast.upper - forecast.lower
+    assert widths[-1] > widths[0]
+
+
+def test_the_unit_does_not_matter():
+    values = generate("daily")
+    small, large = Forecaster(values / 1e6).forecast(48), Forecaster(values * 1e9).forecast(48)
+    assert small.upper * 1e15 == pytest.approx(large.upper)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("hours", [HISTORY_MIN, 200])
+@pytest.mark.parametrize("day", [[0.0] * 24, [7.0] * 24, [0.0] * 23 + [9.0]])
+def test_identical_days_are_repeated_and_have_no_backtest(day, hours):
+    forecaster = Forecaster(np.resize(day, hours))
+    expected = np.resize(day, hours + 500)[hours:]
+    forecast = forecaster.forecast(500)
+    assert forecast.mean == pytest.approx(expected, abs=1e-6)
+    assert (forecast.lower <= forecast.mean).all()
+    assert (forecast.mean <= forecast.upper).all()
+    assert forecaster.backtest() is None

@@ -1,0 +1,155 @@
+"""`raftalloc analyze` and `raftalloc price` against an embedded replica."""
+
+import csv
+import json
+import math
+
+import pytest
+
+from raftalloc import Rejected, ResourceRequest
+from raftalloc.cli import charts
+
+ANALYSES = ("trends", "efficiency", "bottlenecks", "forecast", "cost")
+FORMULA = "=1+1"
+
+
+@pytest.fixture
+def busy(replica):
+    """One GPU is held by an agent type whose name is a formula, and a second request failed."""
+    replica.register_node("n1", {"cpu": 8}, devices=["A100"])
+    request = ResourceRequest(agent_id="a", agent_type=FORMULA, resources={"cpu": 4, "gpu": 1})
+    held = replica.allocate_resources(request)
+    assert not replica.allocate_resources(request)
+    held.report_use({"cpu": 0.5}, peak={"cpu": 1})
+    return held
+
+
+def test_every_analysis_has_text_json_and_csv_with_its_period(cli, busy):
+    for name in ANALYSES:
+        assert "The history is complete" in cli(f"analyze {name}").stdout
+        period = json.loads(cli(f"analyze {name} --json").stdout)["period"]
+        assert period["from_ms"] <= period["complete_from_ms"] <= period["until_ms"]
+        header, *rows = csv.reader(cli(f"analyze {name} --csv").stdout.splitlines())
+        assert header[-3:] == ["from", "to", "complete_from"]
+        assert not any(FORMULA in row for row in rows)
+    assert "too little history" in cli("analyze forecast").stdout
+    cpu, gpu = json.loads(cli("analyze efficiency --json").stdout)["kinds"]
+    assert (cpu["efficiency"], gpu["efficiency"]) == (0.125, None)
+    text = cli("analyze bottlenecks --replay").stdout
+    assert "gpu capacity: 1 more GPU would have cut rejections from 1 to 0." in text
+    replay = json.loads(cli("analyze bottlenecks --increase 2 --json").stdout)["replay"]
+    assert (replay["rank"], replay["increase"], replay["after"]["granted"]) == (1, 2, 2)
+
+
+def test_the_manager_returns_the_same_analyses(replica, busy):
+    replica.set_prices({"cpu": 1, "gpu": 2}, token_rates={"llm": {"tokens": "2.5"}}, currency="EUR")
+    assert replica.get_prices().token_rates[0].micros_per_million == 2_500_000
+    assert [each.group for each in replica.analyze_cost("agent_type").groups] == [FORMULA]
+    assert replica.analyze_efficiency().sizes[0].suggested == 1.2
+    assert replica.analyze_trends(kind="GPU", step="1m").trends[0].peak == 1
+    assert replica.analyze_forecast(kind="cpu").kinds[0].capacity == 8
+    (top,) = replica.analyze_bottlenecks().bottlenecks
+    assert replica.replay_bottleneck(top).after.rejected == 0
+    with pytest.raises(Rejected, match="holds no memory"):
+        busy.report_use({"memory": 1})
+    busy.release()
+    with pytest.raises(Rejected, match="ended"):
+        busy.report_use({"cpu": 1})
+
+
+def test_prices_are_merged_and_unpriced_usage_is_named(cli, busy, tmp_path):
+    assert "no prices are set" in cli("analyze cost").stderr
+    (tmp_path / "rates.toml").write_text("[rates]\nmemory = 0.005\n")
+    cli("price set cpu=0.04 gpu:H100=4 llm:input_tokens=$2.50 --currency USD")
+    cli("price set CPU=0.96/day gpu:h100=5 --rates rates.toml")
+    assert [line.split()[:2] for line in cli("price list").stdout.splitlines()] == [
+        ["NAME", "USD"],
+        ["cpu", "0.04"],
+        ["gpu:h100", "5"],
+        ["memory", "0.005"],
+        ["llm:input_tokens", "2.5"],
+    ]
+    result = cli("analyze cost")
+    assert "gpu has no price" in result.stderr
+    assert "plus unpriced usage" in result.stdout
+    assert "both tokens and input_tokens" in cli("price set llm:tokens=1", 2).stderr
+    assert "cpu" not in cli("price delete cpu").stdout
+    assert "has no price" in cli("price delete cpu", 1).stderr
+
+
+def test_mistakes_name_the_option(cli):
+    for line, text in {
+        "analyze trends --step 90s": "--step",
+        "analyze trends --kind cpus2": "--kind",
+        "analyze cost --since 1h --until 2h": "--until",
+        "analyze cost --csv --json": "csv",
+        "analyze forecast --horizon 91d": "--horizon",
+        "analyze forecast --horizon 0": "--horizon",
+        "analyze bottlenecks --replay --until 1h": "--replay",
+        "price set cpu": "has no price",
+        "price set cpu=-1": "cpu",
+        "price set llm:input=1": ":input_tokens",
+    }.items():
+        assert text in cli(line, 2).output, line
+    assert "nosuch" in cli("analyze cost --quota nosuch", 1).stderr
+
+
+def write_series(path, hours, per_hour=1, skip=()):
+    rows = (
+        f"{hour * 3600 + part * 60},{50 + 20 * math.sin(hour * math.pi / 12) + hour * 7 % 5:.4f}"
+        for hour in range(hours)
+        if hour not in skip
+        for part in range(per_hour)
+    )
+    path.write_text("\n".join(("timestamp,value", *rows)))
+    return str(path)
+
+
+def test_a_series_is_backtested_without_a_cluster(raftalloc, tmp_path):
+    def backtest(path):
+        result = raftalloc("analyze", "forecast", "--series", path, "--backtest", "--json")
+        return json.loads(result.stdout), result.stderr
+
+    hourly, _ = backtest(write_series(tmp_path / "a.csv", 336))
+    assert hourly["origins"] == 25
+    assert hourly["mase"] < hourly["naive_mase"]
+    assert 0.5 < hourly["coverage"] <= 1
+    assert backtest(write_series(tmp_path / "b.csv", 336, per_hour=2))[0] == hourly
+    assert "2 of 336 hours" in backtest(write_series(tmp_path / "c.csv", 336, skip=(9, 10)))[1]
+    short, _ = backtest(write_series(tmp_path / "d.csv", 100))
+    assert (short["mase"], short["note"]) == (
+        None,
+        "a backtest needs 192 hours of history, but there are 100",
+    )
+    text = raftalloc("analyze", "forecast", "--series", str(tmp_path / "a.csv")).stdout
+    assert "●" in text
+    assert "MASE" in text
+
+
+@pytest.mark.parametrize(
+    ("rows", "problem"),
+    [
+        ("", "no data rows"),
+        ("0,-1", "line 2, column value"),
+        ("0,inf", "line 2, column value"),
+        ("0,1\n86400,1", "no value in 23 of its 25 hours"),
+        ("0,1\n999999999,1", "more than three years"),
+    ],
+)
+def test_a_bad_series_is_rejected(raftalloc, tmp_path, rows, problem):
+    (tmp_path / "s.csv").write_text(f"timestamp,value\n{rows}")
+    result = raftalloc("analyze", "forecast", "--series", str(tmp_path / "s.csv"))
+    assert result.exit_code == 2
+    assert problem in result.stderr
+
+
+def test_charts_keep_peaks_and_small_shares_visible():
+    assert charts.sparkline([0, 0, 1, 0, 0, 100], 100, 3) == " ▁█"
+    assert charts.bar(0.001, 1, 4) == "█···"
+    assert charts.forecast_chart([1, 2], [(1, 2, 3)], 4, width=20, height=4) == [
+        "         4 ┤───",
+        "           ┤  ░",
+        "         2 ┤ █●",
+        "           ┤██░",
+        "         0 └──┬",
+    ]
