@@ -11,6 +11,7 @@ from tests.replay.counterfactual.test_runner import START_MS, Lived
 
 EPOCH_MS = 20_000 * 86_400_000
 """The start of a UTC day."""
+EVERYTHING = View()
 HOUR = 3600
 DAY = 24 * HOUR
 
@@ -31,7 +32,7 @@ class Recorded(Lived):
         self.now = seconds
         return self._apply(seconds, *(commands or [Tick()])).outcomes
 
-    def analyze(self, module, request, *inputs, view=View()):
+    def analyze(self, module, request, *inputs, view=EVERYTHING):
         reader = Reader(self.fold, EPOCH_MS + round(self.now * 1000))
         return module.analyze(reader, view, request, *inputs)
 

@@ -1,7 +1,7 @@
 """A bottleneck planted in a trace is ranked first, and its suggested change helps in a replay."""
 
 import heapq
-import random
+from random import Random  # noqa: TID251 - seeded
 
 import pytest
 
@@ -40,7 +40,7 @@ def cluster(gpus=16, memory=512, etl_cpu=64, batch_cpu=64, tokens=100_000, more=
 
 def replay_trace(setup, wait_ms=HOUR * 1000, rules=2):
     """Run half an hour of training, ETL and batch jobs, with LLM calls that poll while throttled."""
-    rng, log = random.Random(3), Recorded(*setup, rules=rules)
+    rng, log = Random(3), Recorded(*setup, rules=rules)
     jobs = {
         "train": {"gpu": 1000, "cpu": 2000, "memory": 8 * GB},
         "etl": {"cpu": 4000, "memory": 16 * GB},

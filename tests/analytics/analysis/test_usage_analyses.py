@@ -12,7 +12,7 @@ from raftalloc.core.model import periods, throttle
 from raftalloc.core.model.commands import CRITICAL, LOW, LOWER_PRIORITY, MEDIUM, SetQueue
 from raftalloc.core.model.costs import ReportUse
 from raftalloc.errors import InvalidRequest
-from tests.analytics.analysis.recorded import DAY, EPOCH_MS, HOUR, Recorded
+from tests.analytics.analysis.recorded import DAY, EPOCH_MS, EVERYTHING, HOUR, Recorded
 from tests.core.support.commands import allocate, node, quota, reserve
 
 HOUR_MS = HOUR * 1000
@@ -117,7 +117,7 @@ def test_idle_gpus_are_stranded_unless_the_request_waits_for_quota(limit, strand
     assert (cpu.stranded_hours, gpu.stranded_hours) == (0, stranded)
 
 
-def price(log, by, rates, tokens, view=View()):
+def price(log, by, rates, tokens, view=EVERYTHING):
     prices = build_price_list(rates, {"llm": tokens}, "USD")
     return log.analyze(cost, pb.CostRequest(by=by), prices, view=view)
 
