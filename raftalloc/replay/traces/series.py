@@ -38,6 +38,7 @@ def read_series(path: str, warn: Warn) -> HourlySeries:
         _, table, rows = read_table(path, lines, [_SCHEMA], warn)
         for row in rows:
             if not row.value("value"):
+                row.note("skipped a row without a value")
                 continue
             value = row.number("value")
             if not 0 <= value <= VALUE_MAX:
