@@ -14,6 +14,7 @@ from raftalloc.analytics.rollups.report import build_report
 from raftalloc.api.v1 import ledger_pb2, rollups_pb2
 from raftalloc.server.convert import reports
 from raftalloc.server.convert.rollups import parse_query, result_to_proto
+from raftalloc.server.worker.analysis_tasks import analyze
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -54,4 +55,5 @@ TASKS: Final[Mapping[str, Callable[..., object]]] = {
     "rollups": _rollups,
     "report": _report,
     "history": _history,
+    "analyze": analyze,
 }

@@ -6,7 +6,7 @@ from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.analytics.rollups.writer import Limits
 from raftalloc.core import machine
 from raftalloc.core.model.commands import SwitchRules, Tick
-from tests.analytics.rollups.support import MemoryStore
+from tests.analytics.rollups.support import MemoryChunks
 from tests.replay.counterfactual.test_runner import START_MS, Lived
 
 EPOCH_MS = 20_000 * 86_400_000
@@ -21,7 +21,7 @@ class Recorded(Lived):
 
     def __init__(self, *setup, rules=2):
         super().__init__()
-        self.fold = Fold(MemoryStore(), Limits())
+        self.fold = Fold(MemoryChunks(), Limits())
         self.now = 0
         self.at(0, *([SwitchRules(2)] if rules == 2 else []), *setup)
 
@@ -32,8 +32,8 @@ class Recorded(Lived):
         self.now = seconds
         return self._apply(seconds, *(commands or [Tick()])).outcomes
 
-    def analyze(self, module, request, *inputs, view=EVERYTHING):
-        reader = Reader(self.fold, EPOCH_MS + round(self.now * 1000))
+    def analyze(self, module, request, *inputs, view=EVERYTHING, tenancy=None):
+        reader = Reader(self.fold, EPOCH_MS + round(self.now * 1000), tenancy)
         return module.analyze(reader, view, request, *inputs)
 
     def _apply(self, seconds, *commands):

@@ -7,6 +7,7 @@ import pytest
 
 from raftalloc.analytics.analysis import bottlenecks
 from raftalloc.analytics.analysis.history import View
+from raftalloc.analytics.rollups.query import Tenancy
 from raftalloc.api.v1.analytics_pb2 import BottlenecksRequest
 from raftalloc.core.model import pools, throttle
 from raftalloc.core.model.commands import MEDIUM, ApplyQuotas
@@ -149,6 +150,14 @@ def test_a_subtree_sees_only_its_own_causes():
     log = replay_trace(cluster(gpus=2))
     (found,) = rank(log, view=View("noise", has_fleet=False))
     assert found.description == "cpu limit of quota noise"
+
+
+def test_a_tenant_is_not_told_about_the_pool_of_another():
+    log = replay_trace(cluster(gpus=2, more=DEDICATED))
+    tenancy = Tenancy(("train",), ("train",))
+    (found,) = rank(log, view=View(has_fleet=False), tenancy=tenancy)
+    assert (found.description, found.name) == ("gpu capacity", "")
+    assert found.increase > 0
 
 
 def test_rules_1_waits_are_reported_as_unattributed():

@@ -5,26 +5,26 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.analyze import records, text
-from raftalloc.cli.connection import Connection, cluster_now_ms, read_command
+from raftalloc.cli.connection import Connection, report_command
 from raftalloc.cli.progress import ProgressBar
+from raftalloc.cli.rollup_wait import query_rollups
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.kinds import parse_kind
 from raftalloc.values.times import HOUR_MS
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
 
     from raftalloc.client.client import Client
     from raftalloc.replay.counterfactual.effect import ReplayEffect
 
-Response = TypeVar("Response")
 
 app = typer.Typer(
     no_args_is_help=True, help="Analyze trends, efficiency, bottlenecks, forecasts and costs."
@@ -52,16 +52,25 @@ class Shared:
     ] = ""
     as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV on stdout.")] = False
 
-    def select(self, connection: Connection, since: str, until: str) -> dict[str, Any]:
-        """Return the fields that requests for a period share."""
+    def query(
+        self, connection: Connection, method: str, request: Any, since: str = "", until: str = ""
+    ) -> Any:
+        """Add the quota and any period to a request, and call a method of `client.analytics`."""
         self.check(connection)
-        now_ms = connection.call(cluster_now_ms)
-        parse = partial(arguments.parse_past_time, now_ms=now_ms)
-        return {
-            "from_ms": max(1, parse(since, field="since")),
-            "until_ms": 0 if until in ("", "now") else parse(until, field="until"),
-            "quota": self.quota,
-        }
+        request.quota = self.quota
+
+        async def call(client: Client, now_ms: int, _: ProgressBar) -> Any:
+            if since:
+                request.from_ms = max(
+                    1, arguments.parse_past_time(since, field="since", now_ms=now_ms)
+                )
+            if until not in ("", "now"):
+                request.until_ms = max(
+                    1, arguments.parse_past_time(until, field="until", now_ms=now_ms)
+                )
+            return await getattr(client.analytics, method)(request, timeout=connection.timeout)
+
+        return query_rollups(connection, call)
 
     def check(self, connection: Connection) -> None:
         if self.as_csv and connection.as_json:
@@ -107,7 +116,7 @@ class CostGroup(StrEnum):
 
 
 @app.command()
-@read_command
+@report_command
 def trends(
     connection: Connection,
     shared: Shared,
@@ -127,14 +136,13 @@ def trends(
         kind=kind and parse_kind(kind, "kind"),
         by=by or "",
         step_ms=arguments.parse_duration(step or None, field="step"),
-        **shared.select(connection, since, until),
     )
-    response = _query(connection, lambda client: partial(client.analytics.trends, request))
+    response = shared.query(connection, "trends", request, since, until)
     shared.show(connection, response, text.print_trends, records.write_trends)
 
 
 @app.command()
-@read_command
+@report_command
 def efficiency(
     connection: Connection, shared: Shared, since: Since = "7d", until: Until = ""
 ) -> None:
@@ -142,13 +150,13 @@ def efficiency(
 
     Also shows stranded capacity, idle reservations and work lost to preemption.
     """
-    request = analytics_pb2.EfficiencyRequest(**shared.select(connection, since, until))
-    response = _query(connection, lambda client: partial(client.analytics.efficiency, request))
+    request = analytics_pb2.EfficiencyRequest()
+    response = shared.query(connection, "efficiency", request, since, until)
     shared.show(connection, response, text.print_efficiency, records.write_efficiency)
 
 
 @app.command()
-@read_command
+@report_command
 def bottlenecks(
     connection: Connection,
     shared: Shared,
@@ -171,10 +179,8 @@ def bottlenecks(
     if replay and (until or shared.as_csv):
         other = "--until" if until else "--csv"
         raise InvalidRequest("replay", f"cannot be combined with {other}", f"remove {other}")
-    request = analytics_pb2.BottlenecksRequest(
-        limit=limit, **shared.select(connection, since, until)
-    )
-    response = _query(connection, lambda client: partial(client.analytics.bottlenecks, request))
+    request = analytics_pb2.BottlenecksRequest(limit=limit)
+    response = shared.query(connection, "bottlenecks", request, since, until)
     show = partial(
         shared.show, connection, response, text.print_bottlenecks, records.write_bottlenecks
     )
@@ -219,7 +225,7 @@ def _replay(
 
 
 @app.command()
-@read_command
+@report_command
 def forecast(
     connection: Connection,
     shared: Shared,
@@ -247,7 +253,7 @@ def forecast(
     )
     if series:
         return _forecast_file(connection, shared, series, request, only_backtest=backtest)
-    response = _query(connection, lambda client: partial(client.analytics.forecast, request))
+    response = shared.query(connection, "forecast", request)
     if shared.as_csv:
         for each in response.kinds:
             if each.note:
@@ -298,7 +304,7 @@ def _forecast_file(
 
 
 @app.command()
-@read_command
+@report_command
 def cost(
     connection: Connection,
     shared: Shared,
@@ -310,17 +316,11 @@ def cost(
 
     Uses the prices from `raftalloc price set`.
     """
-    request = analytics_pb2.CostRequest(by=by, **shared.select(connection, since, until))
-    response = _query(connection, lambda client: partial(client.analytics.cost, request))
+    request = analytics_pb2.CostRequest(by=by)
+    response = shared.query(connection, "cost", request, since, until)
     for usage in response.unpriced:
         _warn(text.describe_unpriced(usage))
     shared.show(connection, response, partial(text.print_cost, by=by), records.write_cost)
-
-
-def _query(
-    connection: Connection, method: Callable[[Client], Callable[..., Awaitable[Response]]]
-) -> Response:
-    return connection.call(lambda client: method(client)(timeout=connection.timeout))
 
 
 def _warn(warning: str) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import sys
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.cli import output
@@ -41,25 +40,25 @@ def write_csv(
     bounds = {}
     if period is not None:
         bounds = {
-            "from": format_time(period.from_ms),
-            "to": format_time(period.until_ms),
-            "complete_from": format_time(period.complete_from_ms),
+            "from": output.csv_time(period.from_ms),
+            "to": output.csv_time(period.until_ms),
+            "complete_from": output.csv_time(period.complete_from_ms),
         }
     writer = csv.writer(sys.stdout, lineterminator="\n")
     writer.writerow((*columns, *bounds))
     for record in records:
         cells = (record.get(column) for column in columns)
-        escaped = (output.escape_cell(each) if isinstance(each, str) else each for each in cells)
+        escaped = (output.csv_cell(each) if isinstance(each, str) else each for each in cells)
         writer.writerow((*escaped, *bounds.values()))
-
-
-def format_time(at_ms: int) -> str:
-    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def write_trends(response: analytics_pb2.TrendsResponse) -> None:
     rows = (
-        {"time": format_time(response.start_ms + step * response.step_ms), "value": value, **names}
+        {
+            "time": output.csv_time(response.start_ms + step * response.step_ms),
+            "value": value,
+            **names,
+        }
         for names in map(to_json, response.trends)
         for step, value in enumerate(names["values"])
     )
@@ -89,7 +88,7 @@ def write_forecast(response: analytics_pb2.ForecastResponse) -> None:
         for each in response.kinds:
             shared = to_json(each)
             for step, bounds in enumerate(zip(each.mean, each.lower, each.upper, strict=True)):
-                time = format_time(response.start_ms + step * response.step_ms)
+                time = output.csv_time(response.start_ms + step * response.step_ms)
                 yield {
                     **shared,
                     "time": time,
