@@ -191,4 +191,4 @@ def exhaustion_ms(budget: BudgetBalance, rates: Floats, now_ms: int) -> int:
         return 0
     limit = budget.total + refunds[exhausted[0]]
     hour = min(int(np.searchsorted(spent, limit)), len(rates)) - 1
-    return round(times[hour] + (limit - spent[hour]) / rates[hour])
+    return round(float(times[hour] + (limit - spent[hour]) / rates[hour]))

@@ -30,10 +30,10 @@ def analyze(
     if (count := (history.until_ms - history.start_ms) // step_ms) > STEPS_MAX:
         remedy = f"use a longer step or a shorter period, for at most {STEPS_MAX} steps"
         raise InvalidRequest("step_ms", f"gives {count} steps", remedy)
-    kinds = {KIND: (request.kind,)} if request.kind else {}
+    kinds: dict[str, Group] = {KIND: (request.kind,)} if request.kind else {}
     metrics = ("capacity",) * view.has_fleet + ("allocated", "reserved", "pending")
     levels = history.steps(metrics, (KIND,), step_ms, **kinds)
-    trends = []
+    trends: list[analytics_pb2.Trend] = []
     for (kind,), totals in sorted(levels.groups.items()):
         trends += _level_trends(levels, metrics, totals, kind)
     if request.by:

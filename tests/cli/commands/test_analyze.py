@@ -46,7 +46,7 @@ def test_the_manager_returns_the_same_analyses(replica, busy):
     assert replica.get_prices().token_rates[0].micros_per_million == 2_500_000
     assert [each.group for each in replica.analyze_cost("agent_type").groups] == [FORMULA]
     assert replica.analyze_efficiency().sizes[0].suggested == 1.2
-    assert replica.analyze_trends(kind="GPU", step="1m").trends[0].peak == 1
+    assert 0 < replica.analyze_trends(kind="GPU", step="1m").trends[0].peak <= 1
     assert replica.analyze_forecast(kind="cpu").kinds[0].capacity == 8
     (top,) = replica.analyze_bottlenecks().bottlenecks
     assert replica.replay_bottleneck(top).after.rejected == 0

@@ -285,7 +285,9 @@ def _forecast_file(
     if result.note and shared.as_csv:
         _warn(result.note)
     if connection.as_json:
-        future = {} if only_backtest else {"start_ms": series.end_ms, "step_ms": HOUR_MS, **steps}
+        future: dict[str, Any] = (
+            {} if only_backtest else {"start_ms": series.end_ms, "step_ms": HOUR_MS, **steps}
+        )
         output.show_json({**figures, "hours": len(series.values), "note": result.note, **future})
     elif shared.as_csv and only_backtest:
         records.write_csv(list(figures), [figures])

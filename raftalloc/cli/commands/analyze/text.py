@@ -184,7 +184,8 @@ def print_kind_forecast(forecast: analytics_pb2.KindForecast, name: str) -> None
         return
     capacity = forecast.capacity if forecast.HasField("capacity") else None
     bounds = list(zip(forecast.lower, forecast.mean, forecast.upper, strict=True))
-    lower, peak, upper = map(format_number, max(bounds, key=lambda each: each[1]))
+    highest = max(bounds, key=lambda each: each[1])
+    lower, peak, upper = map(format_number, highest)
     horizon = output.format_duration(len(bounds) * 3_600_000)
     output.print_line(
         f"{name}: demand peaks at {f'{peak} {forecast.unit}'.strip()} in the next {horizon}",
