@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.access import AccessMixin
 from raftalloc.manager.allocations import AllocationMixin
-from raftalloc.manager.audit import AuditMixin
 from raftalloc.manager.analytics import AnalyticsMixin
+from raftalloc.manager.audit import AuditMixin
 from raftalloc.manager.diagnostics import DiagnosticsMixin
 from raftalloc.manager.fleet import FleetMixin
 from raftalloc.manager.pools import PoolMixin
@@ -35,7 +35,6 @@ class ResourceManager(
     QuotaMixin,
     RateLimitMixin,
     AuditMixin,
-    UsageMixin,
     AnalyticsMixin,
     DiagnosticsMixin,
     AccessMixin,

@@ -200,19 +200,19 @@ def _usage_savings(history: History, pricing: _Pricing) -> Iterator[analytics_pb
 
 
 def _idle_savings(history: History, costs: Mapping[str, float]) -> Iterator[analytics_pb2.Saving]:
-    """Yield the capacity that was idle even in the busiest step since its kind was added."""
+    """Yield the whole units that no request used or waited for, even in the busiest step."""
     if not any(costs.values()):
         return
-    steps = history.steps(("idle", "capacity"), (KIND,), history.round_step_ms(FINE_STEPS))
-    for (kind,), (idle, capacity) in steps.groups.items():
-        lengths_ms = steps.lengths_ms[capacity > 0]
-        if idle.sum() <= 0 or not len(lengths_ms):
-            continue
-        spare = float((idle[capacity > 0] / lengths_ms).min())
-        amount = describe_amount(kind, spare / unit_scale(kind))
-        yield analytics_pb2.Saving(
-            reason="idle_capacity",
-            kind=kind,
-            amount=costs.get(kind, 0) * spare * lengths_ms.sum() / idle.sum(),
-            suggestion=f"remove {amount} that stayed idle, or use an elastic pool",
-        )
+    step_ms = history.round_step_ms(FINE_STEPS)
+    steps = history.steps(("idle", "pending", "capacity"), (KIND,), step_ms)
+    for (kind,), (idle, pending, capacity) in steps.groups.items():
+        exists, scale = capacity > 0, unit_scale(kind)
+        lengths_ms = steps.lengths_ms[exists]
+        spare = min((idle - pending)[exists] / lengths_ms // scale, default=0)
+        if spare > 0:
+            yield analytics_pb2.Saving(
+                reason="idle_capacity",
+                kind=kind,
+                amount=costs.get(kind, 0) * spare * scale * lengths_ms.sum() / idle.sum(),
+                suggestion=f"remove {describe_amount(kind, spare)} that stayed idle, or use an elastic pool",
+            )

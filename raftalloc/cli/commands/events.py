@@ -240,6 +240,11 @@ def format_details(event: events_pb2.Event) -> str:
         parts += [
             f"({kind} threshold {percent}%)" for kind, percent in detail["thresholds"].items()
         ]
+    if event.type == "UseReported":
+        used, held = (output.format_amounts(detail[name]) for name in ("used", "requested"))
+        parts.append(f"used {used} of {held} for {output.format_duration(detail['window_ms'])}")
+    if event.type == "PricesSet":
+        parts.append(output.pluralize(len(detail["prices"]) + len(detail["token_prices"]), "price"))
     if event.type == "Terminated":
         parts.append(f"(by {detail['principal']})")
     if event.type == "NodeContactChanged":

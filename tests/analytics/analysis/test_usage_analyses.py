@@ -1,5 +1,7 @@
 """Trends, efficiency, forecasts and costs of short logs whose results can be worked out by hand."""
 
+from dataclasses import astuple
+
 import numpy as np
 import pytest
 
@@ -8,9 +10,10 @@ from raftalloc.analytics.analysis.forecast import BudgetBalance, exhaustion_ms
 from raftalloc.analytics.analysis.history import View
 from raftalloc.api.v1 import analytics_pb2 as pb
 from raftalloc.client.model.prices import build_price_list
+from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.model import periods, throttle
 from raftalloc.core.model.commands import CRITICAL, LOW, LOWER_PRIORITY, MEDIUM, SetQueue
-from raftalloc.core.model.costs import ReportUse
+from raftalloc.core.model.costs import Price, ReportUse, SetPrices, TokenPrice
 from raftalloc.errors import InvalidRequest
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, EVERYTHING, HOUR, Recorded
 from tests.core.support.commands import allocate, node, quota, reserve
@@ -160,6 +163,19 @@ def test_usage_without_a_price_is_listed(morning, tokens, missing):
     assert unpriced == [("gpu", "big"), *(("llm", name) for name in missing)]
     assert [each.incomplete for each in response.groups] == [True, False]
     assert "gpu" in response.warnings[0]
+
+
+def test_capacity_that_requests_waited_for_is_no_saving():
+    log = Recorded(node("n", cpu=8000))
+    log.at(0, *[allocate(cpu=8000, duration_ms=5000, wait_ms=60_000)] * 6)
+    log.at(HOUR)
+    assert list(price(log, "team", RATES, {}).savings) == []
+
+
+def test_prices_survive_a_snapshot():
+    prices = SetPrices((Price("cpu", "", 5),), (TokenPrice("llm", "tokens", 7),), "EUR")
+    state = Recorded(prices).state
+    assert astuple(decode_state(encode_state(state)).prices) == astuple(prices)
 
 
 def test_a_subtree_has_its_children_as_teams_and_no_idle_cost(morning):

@@ -32,6 +32,7 @@ def test_every_analysis_has_text_json_and_csv_with_its_period(cli, busy):
         header, *rows = csv.reader(cli(f"analyze {name} --csv").stdout.splitlines())
         assert header[-3:] == ["from", "to", "complete_from"]
         assert not any(FORMULA in row for row in rows)
+    assert "used cpu=0.5 of cpu=4" in cli("events read --type UseReported").stdout
     assert "too little history" in cli("analyze forecast").stdout
     cpu, gpu = json.loads(cli("analyze efficiency --json").stdout)["kinds"]
     assert (cpu["efficiency"], gpu["efficiency"]) == (0.125, None)

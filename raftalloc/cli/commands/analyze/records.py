@@ -7,6 +7,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.cli import output
+from raftalloc.values.text import csv_cell
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -47,9 +48,14 @@ def write_csv(
     writer = csv.writer(sys.stdout, lineterminator="\n")
     writer.writerow((*columns, *bounds))
     for record in records:
-        cells = (record.get(column) for column in columns)
-        escaped = (output.csv_cell(each) if isinstance(each, str) else each for each in cells)
-        writer.writerow((*escaped, *bounds.values()))
+        cells = (_format_cell(record.get(column)) for column in columns)
+        writer.writerow((*cells, *bounds.values()))
+
+
+def _format_cell(value: object) -> object:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return csv_cell(value) if isinstance(value, str) else value
 
 
 def write_trends(response: analytics_pb2.TrendsResponse) -> None:
