@@ -91,7 +91,7 @@ def delete_prices(
 @app.command("list")
 @read_command
 def list_prices(connection: Connection) -> None:
-    """List the prices."""
+    """List the prices of resources and API tokens."""
     _show(connection, connection.call(lambda client: client.analytics.get_prices()).prices)
 
 
