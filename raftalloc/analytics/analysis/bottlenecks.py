@@ -25,8 +25,8 @@ _WORDING: Final = {
     blockers.RESOURCE: ("{kind} capacity", "add {amount}"),
     blockers.POOL: ("{kind} in pool {name}", "add {amount} to pool {name}"),
     blockers.DEDICATED_POOL: (
-        "{kind} that is dedicated to pool {name}",
-        "add {amount} outside pool {name}, or move its idle nodes out",
+        "{kind} held by {pool}",
+        "add {amount} outside that pool, or move its idle nodes out",
     ),
     blockers.QUOTA: ("{kind} limit of quota {name}", "raise the limit by {amount}"),
     blockers.AGENT_LIMIT: ("per-agent {kind} limit of quota {name}", "raise the limit by {amount}"),
@@ -123,6 +123,7 @@ def _describe(blocker: Blocker, increase: int) -> analytics_pb2.Bottleneck:
     words = {
         "kind": kind or _UNNAMED_KINDS.get(blocker.type, "free"),
         "name": throttle.describe_limit(name, scope.rstrip(":")),
+        "pool": f"dedicated pool {name}" if name else "another tenant's pool",
         "amount": describe_amount(kind, increase) if increase else "what the requests need",
     }
     if not kind and blocker.type == blockers.DEDICATED_POOL:

@@ -129,7 +129,7 @@ async def replay_relief(
     if not can_replay(bottleneck):
         raise InvalidRequest(
             "replay",
-            f"cannot simulate a change to the {bottleneck.description}",
+            f"cannot simulate a change to {bottleneck.description!r}",
             "replay a bottleneck on the amount of a resource, pool or quota",
         )
     blocker = Blocker(bottleneck.cause, bottleneck.kind, bottleneck.name)

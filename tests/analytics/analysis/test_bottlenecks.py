@@ -156,7 +156,7 @@ def test_a_tenant_is_not_told_about_the_pool_of_another():
     log = replay_trace(cluster(gpus=2, more=DEDICATED))
     tenancy = Tenancy(("train",), ("train",))
     (found,) = rank(log, view=View(has_fleet=False), tenancy=tenancy)
-    assert (found.description, found.name) == ("gpu capacity", "")
+    assert (found.description, found.name) == ("gpu held by another tenant's pool", "")
     assert found.increase > 0
 
 
