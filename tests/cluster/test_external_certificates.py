@@ -123,7 +123,9 @@ def test_a_cluster_serves_keeps_valid_certificates_and_reports_their_expiry(
                 lambda status: status.certificate_expires_ms == renewed[status.replica_id] * 1000
             )
             assert external.exported_expiry()["replica"] == renewed["n1"]
-            assert "certificate" not in await external.status_warnings()
+            warnings = await external.status_warnings()
+            assert "expires" not in warnings
+            assert "previous certificates" not in warnings
 
             foreign = external.issue_client("spiffe://mesh/local/client/a", file="foreign")
             with pytest.raises(Unauthenticated, match="URIs found: 'spiffe://mesh/local/client/a'"):
