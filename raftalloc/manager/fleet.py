@@ -118,18 +118,23 @@ class FleetMixin(ManagerBase):
         )
         return await self.client.allocator.migrate(request)
 
-    async def terminate(self, allocation_id: int, *, reason: str) -> None:
+    async def terminate(
+        self, allocation_id: int, *, reason: str, pending_only: bool = False
+    ) -> None:
         """End an allocation, pending request or reservation immediately, regardless of owner.
 
         Args:
             allocation_id: The ID to end.
             reason: One line of up to 256 characters, recorded with the caller's principal.
+            pending_only: Cancel only the members of a request that have not started.
 
         Raises:
             Forbidden: The caller lacks the permission `terminate`.
             Rejected: The allocation is unknown or has ended.
         """
-        request = allocator_pb2.TerminateRequest(allocation_id=allocation_id, reason=reason)
+        request = allocator_pb2.TerminateRequest(
+            allocation_id=allocation_id, reason=reason, pending_only=pending_only
+        )
         await self.client.allocator.terminate(request)
 
     async def rebalance(self, *, max_moves: int = 10, apply: bool = False) -> Plan:

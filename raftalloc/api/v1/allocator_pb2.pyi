@@ -891,9 +891,14 @@ class TerminateRequest(_message.Message):
     ALLOCATION_ID_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
+    PENDING_ONLY_FIELD_NUMBER: _builtins.int
     allocation_id: _builtins.int
     reason: _builtins.str
     """Required. One line of up to 256 characters, recorded in the `Terminated` event."""
+    pending_only: _builtins.bool
+    """Whether to cancel only the members of a request that are still pending, and never end an
+    allocation. A request shares its ID with its first member, which may have started.
+    """
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""
@@ -904,10 +909,11 @@ class TerminateRequest(_message.Message):
         allocation_id: _builtins.int = ...,
         reason: _builtins.str = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
+        pending_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotency", b"idempotency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "idempotency", b"idempotency", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation_id", b"allocation_id", "idempotency", b"idempotency", "pending_only", b"pending_only", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1435,6 +1441,7 @@ class ExplainRequest(_message.Message):
     AT_TIME_MS_FIELD_NUMBER: _builtins.int
     EVENT_INDEX_FIELD_NUMBER: _builtins.int
     EVENT_SEQUENCE_FIELD_NUMBER: _builtins.int
+    WITHOUT_ESTIMATE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.int
     """The ID of a pending, live or ended request or allocation."""
     at_index: _builtins.int
@@ -1449,6 +1456,8 @@ class ExplainRequest(_message.Message):
     """
     event_sequence: _builtins.int
     """The event's sequence number within its log entry, from Events.Read."""
+    without_estimate: _builtins.bool
+    """Whether to omit `ExplainResponse.estimate`, which can take seconds on a large cluster."""
     @_builtins.property
     def request(self) -> Global___AllocateRequest:
         """A hypothetical request, which is not submitted."""
@@ -1462,10 +1471,11 @@ class ExplainRequest(_message.Message):
         at_time_ms: _builtins.int = ...,
         event_index: _builtins.int = ...,
         event_sequence: _builtins.int = ...,
+        without_estimate: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "event_index", b"event_index", "event_sequence", b"event_sequence", "request", b"request", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "event_index", b"event_index", "event_sequence", b"event_sequence", "request", b"request", "request_id", b"request_id", "without_estimate", b"without_estimate"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -813,6 +813,7 @@ class ListNodesRequest(_message.Message):
     PROVIDERS_ONLY_FIELD_NUMBER: _builtins.int
     AT_INDEX_FIELD_NUMBER: _builtins.int
     AT_TIME_MS_FIELD_NUMBER: _builtins.int
+    IN_COLUMNS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """If set, only this node is returned."""
     page_size: _builtins.int
@@ -826,6 +827,10 @@ class ListNodesRequest(_message.Message):
     """
     at_time_ms: _builtins.int
     """Like `at_index`, but selects the last log index at or before this time."""
+    in_columns: _builtins.bool
+    """Whether to return a much faster summary in columnar form. This raises the `page_size` limit to
+    10,000. Cannot be combined with `node_id`.
+    """
     def __init__(
         self,
         *,
@@ -835,14 +840,94 @@ class ListNodesRequest(_message.Message):
         providers_only: _builtins.bool = ...,
         at_index: _builtins.int = ...,
         at_time_ms: _builtins.int = ...,
+        in_columns: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "node_id", b"node_id", "page_after", b"page_after", "page_size", b"page_size", "providers_only", b"providers_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "in_columns", b"in_columns", "node_id", b"node_id", "page_after", b"page_after", "page_size", b"page_size", "providers_only", b"providers_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListNodesRequest: _TypeAlias = ListNodesRequest  # noqa: Y015
+
+@_typing.final
+class NodeColumns(_message.Message):
+    """A summary of nodes and providers. Row i consists of element i of every column. See Node for the
+    meaning of each column.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Kind(_message.Message):
+        """The amounts of one resource kind, in canonical units."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KIND_FIELD_NUMBER: _builtins.int
+        CAPACITY_FIELD_NUMBER: _builtins.int
+        USED_FIELD_NUMBER: _builtins.int
+        RESERVED_FIELD_NUMBER: _builtins.int
+        kind: _builtins.str
+        @_builtins.property
+        def capacity(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+        @_builtins.property
+        def used(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+        @_builtins.property
+        def reserved(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+        def __init__(
+            self,
+            *,
+            kind: _builtins.str = ...,
+            capacity: _abc.Iterable[_builtins.int] | None = ...,
+            used: _abc.Iterable[_builtins.int] | None = ...,
+            reserved: _abc.Iterable[_builtins.int] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "kind", b"kind", "reserved", b"reserved", "used", b"used"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    ALLOCATIONS_COUNT_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def node_id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def provider(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
+    @_builtins.property
+    def state(self) -> _containers.RepeatedScalarFieldContainer[Global___Node.State.ValueType]: ...
+    @_builtins.property
+    def pool(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The `pool` attribute, or empty if there is none."""
+
+    @_builtins.property
+    def allocations_count(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeColumns.Kind]:
+        """Every kind that a row has or uses."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _abc.Iterable[_builtins.str] | None = ...,
+        provider: _abc.Iterable[_builtins.bool] | None = ...,
+        state: _abc.Iterable[Global___Node.State.ValueType] | None = ...,
+        pool: _abc.Iterable[_builtins.str] | None = ...,
+        allocations_count: _abc.Iterable[_builtins.int] | None = ...,
+        kinds: _abc.Iterable[Global___NodeColumns.Kind] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations_count", b"allocations_count", "kinds", b"kinds", "node_id", b"node_id", "pool", b"pool", "provider", b"provider", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeColumns: _TypeAlias = NodeColumns  # noqa: Y015
 
 @_typing.final
 class ListNodesResponse(_message.Message):
@@ -851,6 +936,7 @@ class ListNodesResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_AFTER_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     next_page_after: _builtins.str
     """The `page_after` of the next page, or empty if there are no more pages."""
@@ -862,17 +948,22 @@ class ListNodesResponse(_message.Message):
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:
         """The nodes, in registration order."""
 
+    @_builtins.property
+    def columns(self) -> Global___NodeColumns:
+        """The results if `in_columns` was set, in place of `nodes`."""
+
     def __init__(
         self,
         *,
         nodes: _abc.Iterable[Global___Node] | None = ...,
         next_page_after: _builtins.str = ...,
         index: _builtins.int = ...,
+        columns: Global___NodeColumns | None = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "next_page_after", b"next_page_after", "nodes", b"nodes", "stale", b"stale"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "index", b"index", "next_page_after", b"next_page_after", "nodes", b"nodes", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

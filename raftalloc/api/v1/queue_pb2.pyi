@@ -467,6 +467,7 @@ class ListQueueRequest(_message.Message):
     PAGE_AFTER_FIELD_NUMBER: _builtins.int
     AT_INDEX_FIELD_NUMBER: _builtins.int
     AT_TIME_MS_FIELD_NUMBER: _builtins.int
+    WITHOUT_ESTIMATES_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """The maximum number of results, at most 1,000. Defaults to 100."""
     page_after: _builtins.int
@@ -477,6 +478,8 @@ class ListQueueRequest(_message.Message):
     """
     at_time_ms: _builtins.int
     """Like `at_index`, but selects the last log index at or before this time."""
+    without_estimates: _builtins.bool
+    """Whether to omit the start estimates, which can take seconds on a large cluster."""
     def __init__(
         self,
         *,
@@ -484,10 +487,11 @@ class ListQueueRequest(_message.Message):
         page_after: _builtins.int = ...,
         at_index: _builtins.int = ...,
         at_time_ms: _builtins.int = ...,
+        without_estimates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "page_after", b"page_after", "page_size", b"page_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "page_after", b"page_after", "page_size", b"page_size", "without_estimates", b"without_estimates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -378,9 +378,15 @@ def terminate(
     connection: Connection,
     allocation_id: AllocationId,
     reason: Annotated[str, typer.Option(help="Explanation to record in the event log.")],
+    pending_only: Annotated[
+        bool,
+        typer.Option("--pending-only", help="Cancel only the members that have not started."),
+    ] = False,
 ) -> None:
     """End any owner's allocation, request or reservation at once. Requires the operator role."""
-    request = allocator_pb2.TerminateRequest(allocation_id=allocation_id, reason=reason)
+    request = allocator_pb2.TerminateRequest(
+        allocation_id=allocation_id, reason=reason, pending_only=pending_only
+    )
     response = connection.call(lambda client: client.allocator.terminate(request))
     note = f"index {response.index}"
     connection.show(

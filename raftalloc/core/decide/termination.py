@@ -31,7 +31,9 @@ def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
     """
     allocations = state.allocations
     row = allocations.row(command.allocation_id)
-    if row < 0:
+    if command.pending_only and command.allocation_id not in state.queue.requests:
+        return (yield from cancel(state, Cancel(command.allocation_id, ""), origin))  # Rejects it.
+    if row < 0 or command.pending_only:
         return (yield from _cancel_for_owner(state, command, origin))
     replacement = allocations.row(allocations.get(row, "replacement"))
     if replacement >= 0:

@@ -466,6 +466,7 @@ class Terminate:
 
     allocation_id: int
     reason: str
+    pending_only: bool = False
 
 
 Command = (

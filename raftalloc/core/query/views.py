@@ -34,6 +34,7 @@ from raftalloc.core.state import queue as state_queue
 from raftalloc.core.state.budgets import Account
 from raftalloc.core.state.delegations import Delegation
 from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import exact_sum
 from raftalloc.core.state.node_load import FULL_UTILIZATION
 from raftalloc.core.state.quotas import NO_LIMIT
 from raftalloc.core.state.root import State
@@ -259,6 +260,14 @@ def nodes(
     view: TenantView | None = None,
 ) -> list[Node]:
     """Return nodes and providers in registration order, after node `after` if it exists."""
+    rows = node_rows(state, after=after, providers_only=providers_only, view=view)
+    return [_node_record(state, row) for row in rows[:limit]]
+
+
+def node_rows(
+    state: State, *, after: str = "", providers_only: bool = False, view: TenantView | None = None
+) -> list[int]:
+    """Return the fleet rows of all pages of `nodes`."""
     rows: Iterable[int] = state.fleet.rows_in_order()
     after_row = state.fleet.row(after)
     if after_row >= 0:
@@ -268,7 +277,7 @@ def nodes(
         rows = [row for row in rows if not state.fleet.is_node[row]]
     if view is not None:
         rows = (row for row in work.counted(rows, 2) if view.sees_pool(state.fleet.pool(row)))
-    return [_node_record(state, row) for row in list(rows)[:limit]]
+    return list(rows)
 
 
 def _node_record(state: State, row: int) -> Node:
@@ -409,16 +418,17 @@ def _available(state: State, chain: list[int]) -> Vector:
 
 
 def usage_by_kind(state: State, rows: list[int]) -> tuple[KindUse, ...]:
-    """Return the totals of some fleet rows, summed as Python integers to avoid overflow."""
+    """Return the totals of some fleet rows."""
     matrix, kinds = state.fleet.matrix, []
-    ready = [row for row in rows if state.fleet.is_ready[row]]
+    selection = np.array(rows, np.intp)
+    ready = selection[state.fleet.is_ready[selection]]
     measured = _measured_usage(state, rows)
     for column, kind in enumerate(state.kinds.names):
-        capacity = sum(matrix.capacity[rows, column].tolist())
-        used = sum(matrix.used[rows, column].tolist())
-        reserved = sum(matrix.held[rows, column].tolist())
-        free = sum(max(0, value) for value in matrix.free[ready, column].tolist())
+        capacity = exact_sum(matrix.capacity[selection, column])
+        used = exact_sum(matrix.used[selection, column])
         if capacity or used:
+            reserved = exact_sum(matrix.held[selection, column])
+            free = exact_sum(np.maximum(matrix.free[ready, column], 0))
             kinds.append(KindUse(kind, capacity, used, reserved, free, *measured.get(kind, (0, 0))))
     return tuple(kinds)
 

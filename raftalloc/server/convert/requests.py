@@ -227,6 +227,7 @@ def parse_terminate(request: allocator_pb2.TerminateRequest) -> commands.Termina
     return commands.Terminate(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
         reason=validation.required_line("reason", request.reason),
+        pending_only=request.pending_only,
     )
 
 

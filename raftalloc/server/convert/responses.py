@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 _LIVE: Final = types_pb2.Allocation.STATE_LIVE
 _WAITING: Final = types_pb2.Allocation.STATE_WAITING
 _ENDED: Final = types_pb2.Allocation.STATE_ENDED
-_NODE_STATES: Final = {
+NODE_STATES: Final = {
     READY: fleet_pb2.Node.STATE_READY,
     CORDONED: fleet_pb2.Node.STATE_CORDONED,
     DRAINING: fleet_pb2.Node.STATE_DRAINING,
@@ -213,7 +213,7 @@ def node_to_proto(record: records.Node) -> fleet_pb2.Node:
     return fleet_pb2.Node(
         node_id=record.node_id,
         provider=record.provider,
-        state=_NODE_STATES[record.state],
+        state=NODE_STATES[record.state],
         capacity=dict(record.capacity),
         used=dict(record.used),
         reserved=dict(record.held),

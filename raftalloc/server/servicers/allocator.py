@@ -214,7 +214,8 @@ class AllocatorServicer:
             explanation = explain.for_pending(self._engine.state, subject_id, self._engine.index)
             if explanation is None:
                 return await self._explain_decided_request(subject_id, call)
-            explanation.estimate.CopyFrom(await self._estimate_start(subject_id))
+            if not request.without_estimate:
+                explanation.estimate.CopyFrom(await self._estimate_start(subject_id))
             return explanation
         event_index = validation.optional_id("event_index", request.event_index)
         sequence = validation.int_in_range("event_sequence", request.event_sequence, 0, EVENTS_MAX)

@@ -15,7 +15,7 @@ from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
-from raftalloc.server.convert import requests, responses, throttle_requests
+from raftalloc.server.convert import node_columns, requests, responses, throttle_requests
 from raftalloc.server.status import rejection_to_error
 
 if TYPE_CHECKING:
@@ -96,11 +96,22 @@ class FleetServicer:
     ) -> fleet_pb2.ListNodesResponse:
         """Return a page of nodes and providers, or the one named by `node_id`."""
         requests.reject_unknown_fields(request)
-        limit = validation.page_size(request.page_size)
+        limit = validation.page_size(
+            request.page_size, node_columns.PAGE_MAX if request.in_columns else validation.PAGE_MAX
+        )
         node_id = validation.optional_name("node_id", request.node_id)
         after = validation.optional_name("page_after", request.page_after)
         state, index = self._engine.state, self._engine.index
         view = call.view(state)
+        if request.in_columns:
+            if node_id:
+                raise InvalidRequest(
+                    "in_columns", "cannot be combined with node_id", "set only one"
+                )
+            rows = views.node_rows(
+                state, after=after, providers_only=request.providers_only, view=view
+            )
+            return node_columns.build_page(state, rows, limit)
         if node_id:
             node = views.node(state, node_id)
             if node is None or (view and not view.sees_node(node_id)):

@@ -51,7 +51,7 @@ class QueueServicer:
             next_page_after=rows[limit - 1].request.position if len(rows) > limit else 0,
             index=self._engine.index,
         )
-        if rows:
+        if rows and not request.without_estimates:
             await self._add_start_estimates(response)
         return response
 

@@ -130,6 +130,15 @@ def test_heartbeats_of_a_cordoned_node_are_tracked():
     assert tracker.returned_nodes(13, 10) == ["n1"]
 
 
+def test_terminating_only_pending_members_keeps_those_that_started():
+    cluster = TimedCluster(*FLEET, allocate(cpu=4, count=100, wait_ms=60_000))
+    live = cluster.state.live_count()
+    cluster.run(Terminate(1, "too many", pending_only=True))
+    assert code_of(cluster.run(Terminate(1, "again", pending_only=True))) == rejections.NOT_WAITING
+    assert (cluster.state.live_count(), cluster.state.pending_count()) == (live, 0)
+    assert live > 0
+
+
 def test_terminate_ends_a_protected_allocation_and_its_replacement():
     cluster = TimedCluster(*FLEET, allocate(cpu=4, protected=True), Migrate(1))
     cluster.run(Terminate(1, "runaway job"))

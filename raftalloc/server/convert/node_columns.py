@@ -1,0 +1,45 @@
+"""Render a page of nodes as columns, without creating a message for each."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from raftalloc.api.v1 import fleet_pb2
+from raftalloc.core import work
+from raftalloc.server.convert.responses import NODE_STATES
+
+if TYPE_CHECKING:
+    from raftalloc.core.state.root import State
+
+PAGE_MAX: Final = 10_000
+
+
+def build_page(state: State, rows: list[int], limit: int) -> fleet_pb2.ListNodesResponse:
+    """Return the first `limit` of these fleet rows."""
+    fleet, page = state.fleet, rows[:limit]
+    selection = np.array(page, np.intp)
+    response = fleet_pb2.ListNodesResponse(
+        next_page_after=fleet.ids[page[-1]] if len(rows) > limit else "", index=state.index
+    )
+    columns = response.columns
+    work.spend(len(page))
+    columns.node_id.extend([fleet.ids[row] for row in page])
+    columns.provider.extend((~fleet.is_node[selection]).tolist())
+    columns.state.extend([NODE_STATES[fleet.states[row]] for row in page])
+    columns.pool.extend([fleet.pool(row) for row in page])
+    columns.allocations_count.extend([fleet.allocations[row] for row in page])
+    matrix = fleet.matrix
+    for column, kind in enumerate(state.kinds.names):
+        capacity, used = matrix.capacity[selection, column], matrix.used[selection, column]
+        if capacity.any() or used.any():
+            work.spend(len(page) // 4)
+            reserved = matrix.held[selection, column]
+            columns.kinds.add(
+                kind=kind,
+                capacity=capacity.tolist(),
+                used=used.tolist(),
+                reserved=reserved.tolist(),
+            )
+    return response
