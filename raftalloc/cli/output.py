@@ -30,6 +30,7 @@ from raftalloc.errors import (
     Unauthenticated,
     Unavailable,
 )
+from raftalloc.values.times import format_duration as format_duration
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -41,7 +42,6 @@ if TYPE_CHECKING:
 
 PIPE_WIDTH: Final = 200
 """Console width for files and pipes, where Rich would otherwise wrap at 80 columns."""
-_MS_PER_UNIT: Final = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000))
 
 
 class Exit(IntEnum):
@@ -258,21 +258,3 @@ def format_time(at_ms: int) -> str:
         datetime.fromtimestamp(at_ms / 1000, tz=UTC).strftime("%Y-%m-%d %H:%M:%S")
         + f".{at_ms % 1000:03d}Z"
     )
-
-
-def format_duration(duration_ms: int) -> str:
-    """Format a duration in at most two units (`1h 5m`, `2.5s`, `350ms`), or a dash for 0."""
-    if not duration_ms:
-        return "-"
-    if duration_ms < 0:
-        return f"-{format_duration(-duration_ms)}"
-    if duration_ms < 1000:
-        return f"{duration_ms}ms"
-    if duration_ms < 60_000:
-        return f"{duration_ms / 1000:.1f}".removesuffix(".0") + "s"
-    parts = []
-    for unit, size in _MS_PER_UNIT:
-        count, duration_ms = divmod(duration_ms, size)
-        if count:
-            parts.append(f"{count}{unit}")
-    return " ".join(parts[:2])

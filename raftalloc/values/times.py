@@ -214,3 +214,21 @@ def to_datetime(ms: int) -> datetime | None:
 def iso_time(at_ms: int) -> str:
     """Format Unix milliseconds as an ISO 8601 time in UTC."""
     return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}.{at_ms % 1000:03d}Z"
+
+
+def format_duration(duration_ms: int) -> str:
+    """Format a duration in at most two units (`1h 5m`, `2.5s`, `350ms`), or a dash for 0."""
+    if not duration_ms:
+        return "-"
+    if duration_ms < 0:
+        return f"-{format_duration(-duration_ms)}"
+    if duration_ms < 1000:
+        return f"{duration_ms}ms"
+    if duration_ms < 60_000:
+        return f"{duration_ms / 1000:.1f}".removesuffix(".0") + "s"
+    parts = []
+    for unit in "dhms":
+        count, duration_ms = divmod(duration_ms, MS_PER_UNIT[unit])
+        if count:
+            parts.append(f"{count}{unit}")
+    return " ".join(parts[:2])

@@ -1,4 +1,4 @@
-"""Read a quota tree from TOML or YAML and diff it against the cluster's quotas.
+"""Read a quota tree from TOML or YAML as a request.
 
     deleted = ["old_team"]
 
@@ -19,21 +19,14 @@ accepted, in which case its `[limits.*]` sections are read.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import TYPE_CHECKING
 
-from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
-from raftalloc.api.v1 import quotas_pb2, types_pb2
-from raftalloc.cli import output
+from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model import quotas
-from raftalloc.client.model.adjustments import format_adjustments
-from raftalloc.client.model.budgets import format_budgets
 from raftalloc.config.quotas import QuotaFile, check_parents
-from raftalloc.core.model.quantities import format_quantity
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-QuotasByName = dict[str, quotas_pb2.QuotaUsage]
+    from raftalloc.client.model.quota_diff import QuotasByName
 
 
 def build_request(
@@ -64,85 +57,3 @@ def pin_versions(request: quotas_pb2.ApplyQuotasRequest, current: QuotasByName) 
         node.version = current[node.name].version if node.name in current else 0
     for deletion in request.deleted:
         deletion.version = current[deletion.name].version if deletion.name in current else 0
-
-
-def diff_quotas(
-    request: quotas_pb2.ApplyQuotasRequest, current: QuotasByName
-) -> Iterator[tuple[str, str, str, str]]:
-    """Yield `(quota, setting, before, after)` for each setting the request would change."""
-    for node in request.nodes:
-        before = current.get(node.name)
-        if before is None or before.implicit:
-            yield node.name, "quota", "-", "new"
-        old, new = _current_settings(before), _proposed_settings(node, before)
-        for setting in dict.fromkeys((*old, *new)):
-            if old.get(setting, "-") != new.get(setting, "-"):
-                yield node.name, setting, old.get(setting, "-"), new.get(setting, "-")
-    for deletion in request.deleted:
-        yield deletion.name, "quota", "exists" if deletion.name in current else "-", "deleted"
-
-
-def _current_settings(usage: quotas_pb2.QuotaUsage | None) -> dict[str, str]:
-    if usage is None:
-        return {}
-    limits = {kind.kind: kind.limit for kind in usage.kinds if kind.limited}
-    settings = {"parent": usage.parent or "-", "weight": f"{usage.weight / 1000:.15g}"}
-    return {**settings, **_setting_rows(limits, usage.allowance)}
-
-
-def _proposed_settings(
-    node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None
-) -> dict[str, str]:
-    current_weight = before.weight if before is not None else 1000
-    weight = node.weight if node.HasField("weight") else current_weight
-    parent = node.parent or ("-" if node.name == "root" else "root")
-    settings = {"parent": parent, "weight": f"{weight / 1000:.15g}"}
-    return {**settings, **_setting_rows(dict(node.limits), node.allowance)}
-
-
-def format_settings(allowance: quotas_pb2.Allowance) -> list[tuple[str, str]]:
-    """Return `(label, value)` display rows for the non-default settings."""
-    settings = _setting_rows({}, allowance)
-    return [pair for pair in settings.items() if pair != ("enforcement", "strict")]
-
-
-def _setting_rows(limits: Mapping[str, int], allowance: quotas_pb2.Allowance) -> dict[str, str]:
-    """Return the display text of each setting, by row label."""
-    rows = _amount_rows("limit", limits)
-    present = {descriptor.name for descriptor, _ in allowance.ListFields()}
-    for spec in FIELDS:
-        # Unset enforcement means "strict", which a diff should name.
-        if spec.name in present or spec.type is FieldType.ENFORCEMENT:
-            rows.update(_field_rows(spec, getattr(allowance, spec.name)))
-    return rows
-
-
-def _field_rows(spec: QuotaField, value: Any) -> dict[str, str]:
-    match spec.type:
-        case FieldType.AMOUNTS:
-            return _amount_rows(spec.label, value)
-        case FieldType.BUDGETS:
-            return {f"{spec.label} {kind}": text for kind, text in format_budgets(value).items()}
-        case FieldType.ADJUSTMENTS:
-            return {
-                f"{spec.label} {name}": text for name, text in format_adjustments(value).items()
-            }
-        case FieldType.COUNT | FieldType.BOOLEAN:
-            text = str(value).lower()
-        case FieldType.DURATION:
-            text = output.format_duration(value)
-        case FieldType.MULTIPLIER:
-            text = f"{value / 1000:.15g}"
-        case FieldType.PRIORITY:
-            text = types_pb2.Priority.Name(value).removeprefix("PRIORITY_").lower()
-        case FieldType.ENFORCEMENT:
-            text = "soft" if value else "strict"
-        case _:
-            assert_never(spec.type)
-    return {spec.label: text}
-
-
-def _amount_rows(label: str, amounts: Mapping[str, int]) -> dict[str, str]:
-    return {
-        f"{label} {kind}": format_quantity(kind, amount) for kind, amount in sorted(amounts.items())
-    }

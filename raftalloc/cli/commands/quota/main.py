@@ -10,18 +10,13 @@ import typer
 from raftalloc.api.v1 import queue_pb2, quotas_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.quota import options, rule, tables
-from raftalloc.cli.commands.quota.file import (
-    build_request,
-    check_references,
-    diff_quotas,
-    format_settings,
-    pin_versions,
-)
+from raftalloc.cli.commands.quota.file import build_request, check_references, pin_versions
 from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.adjustments import effective_limit
 from raftalloc.client.model.budgets import format_budgets, new_token, parse_unit_seconds
 from raftalloc.client.model.names import check_name
+from raftalloc.client.model.quota_diff import diff_quotas, format_settings
 from raftalloc.client.model.quotas import node_from_usage
 from raftalloc.client.stubs import quotas
 from raftalloc.config.quotas import load_quota_file
