@@ -46,6 +46,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
             "top",
             "Show a live view of replicas, resources, the queue and quotas.",
         ),
+        "ui": CommandSpec("ui", "ui", "Serve the web UI and print a link that signs you in."),
         "agent": CommandSpec(
             "agent", "agent", "Register this machine as a node and send heartbeats."
         ),

@@ -17,6 +17,7 @@ from raftalloc.cli import output
 from raftalloc.cli.arguments import seconds_parser
 from raftalloc.cli.commands.demo.display import ProgressDisplay, draw_report
 from raftalloc.cli.commands.demo.runner import Plan, RunState, run
+from raftalloc.cli.commands.demo.with_ui import run_with_ui
 from raftalloc.cli.connection import exit_on_error, local_command
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalCluster
 from raftalloc.cli.output import Exit
@@ -52,6 +53,10 @@ Seed = Annotated[int, typer.Option(help="Random seed for the workload.")]
 Keep = Annotated[
     bool, typer.Option("--keep", help="Keep the data directory even if the run passes.")
 ]
+WithUi = Annotated[
+    bool,
+    typer.Option("--ui", help="Instead, keep a busy cluster and its web UI running until Ctrl-C."),
+]
 Parent = Annotated[
     Path,
     typer.Option("--directory", "-d", metavar="DIR", help="Parent directory for the demo's data."),
@@ -68,6 +73,7 @@ def demo(
     seed: Seed = 1,
     keep: Keep = False,
     directory: Parent = Path(DEFAULT_DIRECTORY),
+    ui: WithUi = False,
 ) -> None:
     """Run a workload on three replicas, kill the leader, and verify every grant.
 
@@ -75,7 +81,8 @@ def demo(
     replicas agree. The data of a failed run is kept.
     """
     plan = _build_plan(quick, nodes, agents, seconds, seed)
-    run_demo(plan, directory, report_to=STDOUT if as_json else "", keep=keep)
+    start = _run_with_ui if ui else run_demo
+    start(plan, directory, report_to=STDOUT if as_json else "", keep=keep)
 
 
 def script(
@@ -90,11 +97,13 @@ def script(
     seed: Seed = 1,
     keep: Keep = False,
     directory: Parent = Path(DEFAULT_DIRECTORY),
+    ui: WithUi = False,
 ) -> None:
     """Run a workload on three replicas, kill the leader, and verify every grant."""
     with exit_on_error(as_json=json_file == STDOUT):
         plan = _build_plan(quick, nodes, agents, seconds, seed)
-        run_demo(plan, directory, report_to=json_file, keep=keep)
+        start = _run_with_ui if ui else run_demo
+        start(plan, directory, report_to=json_file, keep=keep)
 
 
 def main() -> None:
@@ -132,6 +141,13 @@ def run_demo(plan: Plan, parent: Path, *, report_to: str, keep: bool) -> None:
         shutil.rmtree(directory)
     if not report.passed:
         raise typer.Exit(int(Exit.FAILURE))
+
+
+def _run_with_ui(plan: Plan, parent: Path, *, report_to: str, keep: bool) -> None:
+    if report_to or plan != _build_plan(False, NODES, None, None, plan.seed):
+        remedy = "remove --quick, --nodes, --agents, --seconds and --json"
+        raise InvalidRequest("ui", "runs a workload of its own, with no report", remedy)
+    run_with_ui(parent, plan.seed, keep=keep)
 
 
 def _build_plan(

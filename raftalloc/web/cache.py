@@ -1,0 +1,92 @@
+"""Share query results among one user's open pages, and bound the load that polling causes."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Hashable
+
+ENTRIES_MAX: Final = 128
+LIFETIME_FACTOR: Final = 100
+"""A result lives this many times as long as it took, so a query runs at most 1% of the time."""
+EXTENSION_MAX: Final = 20
+"""The longest lifetime, as a multiple of the query's normal interval."""
+STALE_SECONDS: Final = 2.0
+
+Fetched = tuple[bytes, bool]
+"""An encoded result, and whether it is a stale read, which should soon be replaced."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cached:
+    """An encoded result, with its age and remaining lifetime in seconds."""
+
+    body: bytes
+    age: float
+    lifetime: float
+
+
+@dataclass(slots=True)
+class _Entry:
+    task: asyncio.Task[Fetched]
+    started: float
+    previous_cost: float
+    cost: float = 0.0
+    finished: float = math.inf
+    expires: float = math.inf
+
+
+class QueryCache:
+    """Runs each query once at a time and keeps its result for a while. Errors are not kept."""
+
+    def __init__(self) -> None:
+        self._entries: dict[Hashable, _Entry] = {}
+        self._running: set[asyncio.Task[Fetched]] = set()
+
+    async def get(
+        self, key: Hashable, seconds: float, fetch: Callable[[], Coroutine[None, None, Fetched]]
+    ) -> Cached:
+        """Return the result for `key`, calling `fetch` at most once every `seconds`."""
+        clock = asyncio.get_running_loop().time
+        entry = self._entries.pop(key, None)
+        if entry is None or entry.expires <= clock():
+            entry = _Entry(asyncio.create_task(fetch()), clock(), entry.cost if entry else 0.0)
+            self._running.add(entry.task)
+            started = entry
+            entry.task.add_done_callback(lambda _: self._finish(started, seconds))
+        self._entries[key] = entry
+        if len(self._entries) > ENTRIES_MAX:
+            del self._entries[next(iter(self._entries))]
+        # One page that closes must not cancel the query for the others.
+        body, _ = await asyncio.shield(entry.task)
+        now = clock()
+        return Cached(body, max(now - entry.finished, 0.0), max(entry.expires - now, 0.0))
+
+    def clear(self) -> None:
+        """Forget all results, so that the next reads include a write."""
+        self._entries.clear()
+
+    async def close(self) -> None:
+        """Cancel the running queries."""
+        self.clear()
+        for task in self._running:
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
+
+    def _finish(self, entry: _Entry, seconds: float) -> None:
+        self._running.discard(entry.task)
+        entry.finished = entry.expires = asyncio.get_running_loop().time()
+        if entry.task.cancelled() or entry.task.exception() is not None:
+            return
+        _, is_stale = entry.task.result()
+        if is_stale:
+            entry.expires += STALE_SECONDS
+            return
+        entry.cost = entry.finished - entry.started
+        # One slow run, such as during a failover, says nothing about the query's cost.
+        cost = min(entry.cost, entry.previous_cost)
+        entry.expires += max(seconds, min(cost * LIFETIME_FACTOR, seconds * EXTENSION_MAX))

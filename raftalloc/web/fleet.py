@@ -1,0 +1,99 @@
+"""The fleet and replica queries, which combine several calls."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+from raftalloc.api.v1 import events_pb2, fleet_pb2
+from raftalloc.errors import OutcomeUnknown, Unavailable
+from raftalloc.web.arguments import parse_message
+
+if TYPE_CHECKING:
+    from raftalloc.api.v1 import admin_pb2
+    from raftalloc.client.client import Client
+    from raftalloc.web.arguments import Arguments
+
+PAGE_SIZE: Final = 10_000
+STATUS_SECONDS: Final = 2.0
+ABSENT: Final = -1
+_STATES: Final = {
+    number: name.removeprefix("STATE_") for name, number in fleet_pb2.Node.State.items()
+}
+
+
+async def summarize_nodes(client: Client, arguments: Arguments) -> dict[str, Any]:
+    """Return all nodes as columns. `load` has the percentage taken of each kind, or `ABSENT`."""
+    request = parse_message(arguments, fleet_pb2.ListNodesRequest)
+    request.in_columns, request.page_size = True, PAGE_SIZE
+    summary: dict[str, list[Any]] = {"id": [], "pool": [], "state": [], "allocations": []}
+    loads: dict[str, list[int]] = {}
+    reserved: set[str] = set()
+    while True:
+        response = await client.fleet.list_nodes(request)
+        columns, first = response.columns, len(summary["id"])
+        rows = [row for row, is_provider in enumerate(columns.provider) if not is_provider]
+        for name, values in (
+            ("id", list(columns.node_id)),
+            ("pool", list(columns.pool)),
+            ("state", [_STATES.get(state, "") for state in columns.state]),
+            ("allocations", list(columns.allocations_count)),
+        ):
+            summary[name] += [values[row] for row in rows]
+        for kind in columns.kinds:
+            percents = list(map(_percent_taken, kind.capacity, kind.used, kind.reserved))
+            loads.setdefault(kind.kind, [ABSENT] * first).extend(percents[row] for row in rows)
+            reserved.update(columns.node_id[row] for row, held in enumerate(kind.reserved) if held)
+        for load in loads.values():
+            load += [ABSENT] * (len(summary["id"]) - len(load))
+        if not response.next_page_after:
+            offered = {kind: load for kind, load in loads.items() if max(load, default=ABSENT) >= 0}
+            return {**summary, "load": offered, "reserved": sorted(reserved)}
+        request.page_after = response.next_page_after
+        if request.at_time_ms:  # Pin later pages to the same log index.
+            request.at_index, request.at_time_ms = response.index, 0
+
+
+def _percent_taken(capacity: int, used: int, reserved: int) -> int:
+    """Round so that 0 means empty and 100 means full."""
+    taken = used + reserved
+    if not capacity:
+        return 100 if taken else ABSENT
+    return max(taken * 100 // capacity, 1) if taken else 0
+
+
+async def check_replicas(client: Client, _arguments: Arguments) -> list[dict[str, object]]:
+    """Return each member with its own status, which is None if it does not respond."""
+
+    async def try_status(address: str) -> admin_pb2.StatusResponse | None:
+        try:
+            return await client.admin.status(endpoint=address, timeout=STATUS_SECONDS)
+        except (Unavailable, OutcomeUnknown):
+            return None
+
+    async def fetch_statuses(addresses: list[str]) -> dict[str, admin_pb2.StatusResponse | None]:
+        return dict(zip(addresses, await asyncio.gather(*map(try_status, addresses)), strict=True))
+
+    statuses = [each for each in (await fetch_statuses([*client.endpoints])).values() if each]
+    if not statuses:
+        raise Unavailable(f"no replica responds at {', '.join(client.endpoints)}")
+    by_id = {status.replica_id: status for status in statuses}
+    members = max(statuses, key=lambda status: status.applied_index).replicas
+    others = await fetch_statuses(
+        [
+            member.address
+            for member in members
+            if member.replica_id not in by_id and member.address not in client.endpoints
+        ]
+    )
+    return [
+        {"member": member, "status": by_id.get(member.replica_id) or others.get(member.address)}
+        for member in members
+    ]
+
+
+async def find_history_start(client: Client, _arguments: Arguments) -> dict[str, int]:
+    """Return the time of the oldest retained event, or 0 if there is none."""
+    lowest = (await client.admin.status()).lowest_index
+    page = await client.events.read(events_pb2.ReadRequest(from_index=lowest, page_size=10))
+    return {"start_ms": page.events[0].at_ms if page.events else 0}

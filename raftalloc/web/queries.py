@@ -1,0 +1,119 @@
+"""The reads that the page can poll. Most pass their arguments on to one RPC."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftalloc.api.v1 import (
+    access_pb2,
+    allocator_pb2,
+    analytics_pb2,
+    fleet_pb2,
+    pools_pb2,
+    queue_pb2,
+    quotas_pb2,
+    reservations_pb2,
+    throttle_pb2,
+    usage_pb2,
+)
+from raftalloc.errors import InvalidRequest, Overloaded, Unavailable
+from raftalloc.web import fleet, history, quota_editor, scheduling
+from raftalloc.web.arguments import parse_message
+from raftalloc.web.encoding import encode
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from google.protobuf.message import Message
+
+    from raftalloc.client.client import Client
+    from raftalloc.web.arguments import Arguments
+    from raftalloc.web.cache import Cached, Fetched
+    from raftalloc.web.sessions import Account
+
+    Handler = Callable[[Client, Arguments], Awaitable[object]]
+
+LIVE_SECONDS: Final = 2.0
+DETAIL_SECONDS: Final = 5.0
+REPORT_SECONDS: Final = 15.0
+
+
+class Query(NamedTuple):
+    """A read, and the shortest time between two runs of it."""
+
+    handler: Handler
+    seconds: float = LIVE_SECONDS
+
+
+def rpc(
+    method: Callable[[Client], Callable[[Any], Awaitable[object]]], request_type: type[Message]
+) -> Handler:
+    """Return a handler whose arguments are the fields of an RPC's request."""
+    return lambda client, arguments: method(client)(parse_message(arguments, request_type))
+
+
+def _report(
+    method: Callable[[Client], Callable[[Any], Awaitable[object]]], request_type: type[Message]
+) -> Query:
+    call = rpc(method, request_type)
+    return Query(
+        lambda client, arguments: call(client, history.resolve_start(arguments, "from_ms")),
+        REPORT_SECONDS,
+    )
+
+
+_QUERIES: Final = {
+    "identity": Query(rpc(lambda c: c.access.who_am_i, access_pb2.WhoAmIRequest)),
+    "can_i": Query(rpc(lambda c: c.access.can_i, access_pb2.CanIRequest), REPORT_SECONDS),
+    "replicas": Query(fleet.check_replicas),
+    "history_start": Query(fleet.find_history_start, 60.0),
+    "utilization": Query(rpc(lambda c: c.usage.utilization, usage_pb2.UtilizationRequest)),
+    "fleet": Query(fleet.summarize_nodes),
+    "nodes": Query(rpc(lambda c: c.fleet.list_nodes, fleet_pb2.ListNodesRequest)),
+    "pools": Query(rpc(lambda c: c.pools.list_pools, pools_pb2.ListPoolsRequest), DETAIL_SECONDS),
+    "queue": Query(scheduling.list_pending),
+    "queue_estimates": Query(scheduling.list_pending, DETAIL_SECONDS),
+    "queue_reasons": Query(scheduling.explain_pending, DETAIL_SECONDS),
+    "queue_settings": Query(rpc(lambda c: c.queue.get_queue, queue_pb2.GetQueueRequest)),
+    "try_request": Query(scheduling.try_request, DETAIL_SECONDS),
+    "allocations": Query(rpc(lambda c: c.allocator.list, allocator_pb2.ListRequest)),
+    "allocation": Query(rpc(lambda c: c.allocator.get, allocator_pb2.GetRequest)),
+    "explain": Query(
+        rpc(lambda c: c.allocator.explain, allocator_pb2.ExplainRequest), DETAIL_SECONDS
+    ),
+    "quotas": Query(rpc(lambda c: c.quotas.list_quotas, quotas_pb2.ListQuotasRequest)),
+    "quota": Query(quota_editor.describe_quota),
+    "reservations": Query(
+        rpc(lambda c: c.reservations.list, reservations_pb2.ListReservationsRequest)
+    ),
+    "limits": Query(rpc(lambda c: c.throttle.list_limits, throttle_pb2.ListLimitsRequest)),
+    "trends": _report(lambda c: c.analytics.trends, analytics_pb2.TrendsRequest),
+    "bottlenecks": _report(lambda c: c.analytics.bottlenecks, analytics_pb2.BottlenecksRequest),
+    "efficiency": _report(lambda c: c.analytics.efficiency, analytics_pb2.EfficiencyRequest),
+    "cost": _report(lambda c: c.analytics.cost, analytics_pb2.CostRequest),
+    "forecast": Query(rpc(lambda c: c.analytics.forecast, analytics_pb2.ForecastRequest), 60.0),
+    "audit": Query(history.read_audit, DETAIL_SECONDS),
+}
+
+
+async def run(account: Account, name: str, arguments: Arguments) -> Cached:
+    """Return `{"data": ..., "stale": ...}` from the account's cache or from the cluster.
+
+    Without a quorum, any replica answers from its own state, and `stale` is true.
+    """
+    if name not in _QUERIES:
+        raise InvalidRequest("query", f"{name!r:.40} is not known", "reload the page")
+    query = _QUERIES[name]
+
+    async def fetch() -> Fetched:
+        try:
+            data, stale = await query.handler(account.client, dict(arguments)), False
+        except Overloaded:
+            raise
+        except Unavailable:
+            data, stale = await query.handler(account.stale_client, dict(arguments)), True
+        return encode({"data": data, "stale": stale}), stale
+
+    key = (name, json.dumps(arguments, sort_keys=True))
+    return await account.cache.get(key, query.seconds, fetch)

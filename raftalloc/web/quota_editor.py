@@ -1,0 +1,89 @@
+"""Load, preview and apply an edit to one quota.
+
+The form is a flat table of texts, keyed like `weight` or `limits/cpu`. The page returns only the
+texts that changed, so the other settings are kept.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftalloc.api.quota_fields import FIELDS, FieldType
+from raftalloc.api.v1 import quotas_pb2
+from raftalloc.client.model.budgets import find_caps, format_budgets
+from raftalloc.client.model.quota_diff import diff_quotas, format_settings
+from raftalloc.client.model.quotas import node_from_usage
+from raftalloc.client.stubs.quotas import prepare_merge
+from raftalloc.core.model.quantities import format_quantity
+from raftalloc.errors import Rejected
+from raftalloc.web.arguments import parse_message, take_text, take_texts
+
+if TYPE_CHECKING:
+    from raftalloc.client.client import Client
+    from raftalloc.web.arguments import Arguments
+
+_AMOUNT_KEYS: Final = tuple(spec.key for spec in FIELDS if spec.type is FieldType.AMOUNTS)
+_COUNT_KEYS: Final = tuple(spec.key for spec in FIELDS if spec.type is FieldType.COUNT)
+_DEFAULTS: Final = {"parent": "root", "weight": "1"}
+
+
+async def describe_quota(client: Client, arguments: Arguments) -> dict[str, object]:
+    """Return a quota's usage, its settings as display rows, and its form."""
+    request = parse_message(arguments, quotas_pb2.GetQuotaUsageRequest)
+    usage = (await client.quotas.get_quota_usage(request)).quota
+    node = node_from_usage(usage, usage.agent_type)
+    allowance, caps = node.allowance, find_caps(node)
+    form = {
+        "parent": usage.parent,
+        "weight": f"{usage.weight / 1000:.15g}",
+        "enforcement": "soft" if allowance.soft else "strict",
+    }
+    present = {field.name: value for field, value in allowance.ListFields()}
+    form |= {key: str(present[key]) for key in _COUNT_KEYS if key in present}
+    tables = {"limits": node.limits, **{key: getattr(allowance, key) for key in _AMOUNT_KEYS}}
+    for key, amounts in tables.items():
+        form |= {f"{key}/{kind}": format_quantity(kind, amounts[kind]) for kind in amounts}
+    budgets = format_budgets(each for each in allowance.budgets if each not in caps)
+    form |= {f"budgets/{kind}": text for kind, text in budgets.items()}
+    return {"quota": usage, "settings": format_settings(allowance), "form": form}
+
+
+async def preview_edit(client: Client, arguments: Arguments) -> list[tuple[str, ...]]:
+    """Return `(setting, before, after)` for each setting that the edit would change."""
+    request, before = await _prepare(client, arguments)
+    return [row[1:] for row in diff_quotas(request, {before.agent_type: before})]
+
+
+async def apply_edit(client: Client, arguments: Arguments) -> quotas_pb2.ApplyQuotasResponse:
+    """Apply an edit, unless the quota has changed since its form was loaded."""
+    request, _ = await _prepare(client, arguments)
+    return await client.quotas.apply_quotas(request)
+
+
+async def _prepare(
+    client: Client, arguments: Arguments
+) -> tuple[quotas_pb2.ApplyQuotasRequest, quotas_pb2.QuotaUsage]:
+    name, settings = take_text(arguments, "name"), _parse_form(take_texts(arguments, "changes"))
+    version = parse_message(arguments, quotas_pb2.QuotaNode).version
+    node, before = await prepare_merge(client.quotas, name, settings)
+    if before.version != version:
+        raise Rejected(
+            "QUOTA_CHANGED",
+            f"quota {name} has changed since this form was opened",
+            remedy="close the form and edit the quota again",
+        )
+    return quotas_pb2.ApplyQuotasRequest(nodes=[node]), before
+
+
+def _parse_form(changes: dict[str, str]) -> dict[str, Any]:
+    """Convert to the settings of a quota file. An empty text removes its setting."""
+    scalars: dict[str, Any] = {}
+    tables: dict[str, dict[str, Any]] = {}
+    for path, typed in changes.items():
+        key, _, kind = path.partition("/")
+        text = typed.strip()
+        if not kind:
+            scalars[key] = text or _DEFAULTS.get(key)
+        else:
+            tables.setdefault(key, {})[kind] = (text.split() if key == "budgets" else text) or None
+    return scalars | tables

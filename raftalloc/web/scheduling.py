@@ -1,0 +1,100 @@
+"""The queries about pending and hypothetical requests."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import allocator_pb2, queue_pb2
+from raftalloc.client.model.placement import Terms
+from raftalloc.client.model.requests import ResourceRequest
+from raftalloc.errors import InvalidRequest, Rejected, Unavailable
+from raftalloc.web.arguments import parse_message, take_text, take_texts
+
+if TYPE_CHECKING:
+    from raftalloc.api.v1 import types_pb2
+    from raftalloc.client.client import Client
+    from raftalloc.web.arguments import Arguments
+
+ROWS: Final = 25
+EXPLAIN_SECONDS: Final = 2.0
+SEARCH_PAGE_SIZE: Final = 1000
+SEARCH_PAGES_MAX: Final = 10
+
+
+async def list_pending(client: Client, arguments: Arguments) -> queue_pb2.ListQueueResponse:
+    """Return a page of the queue, optionally only the requests that contain `search`.
+
+    A search ends after 10,000 requests. `next_page_after` then continues it.
+    """
+    search = take_text(arguments, "search").casefold()
+    request = parse_message(arguments, queue_pb2.ListQueueRequest)
+    request.page_size = SEARCH_PAGE_SIZE if search else ROWS
+    result = queue_pb2.ListQueueResponse()
+    for _ in range(SEARCH_PAGES_MAX):
+        page = await client.queue.list_queue(request)
+        result.index, result.assumptions[:] = page.index, page.assumptions
+        result.next_page_after = request.page_after = page.next_page_after
+        for row in page.rows:
+            if _matches(row.request, search):
+                if len(result.rows) == ROWS:
+                    result.next_page_after = result.rows[-1].request.position
+                    return result
+                result.rows.append(row)
+        if not (search and page.next_page_after):
+            break
+    return result
+
+
+def _matches(request: types_pb2.Allocation, search: str) -> bool:
+    texts = (str(request.id), request.agent_id, request.agent_type, request.workflow_id)
+    return any(search in text.casefold() for text in (*texts, *request.resources))
+
+
+async def explain_pending(client: Client, arguments: Arguments) -> dict[int, object]:
+    """Return the blockers and remedies for a page of `list_pending`, by request ID.
+
+    This is a separate query, so that the queue appears at once and stays current.
+    """
+    page = await list_pending(client, {**arguments, "without_estimates": True})
+    at_index = page.index if "at_time_ms" in arguments else 0
+    # For a request that has just left the queue, Explain replays history, which can be slow.
+    timeout = None if at_index else EXPLAIN_SECONDS
+    reasons: dict[int, object] = {}
+    for row in page.rows:
+        request = allocator_pb2.ExplainRequest(
+            request_id=row.request.request_id, at_index=at_index, without_estimate=True
+        )
+        try:
+            explanation = await client.allocator.explain(request, timeout=timeout)
+        except (Rejected, Unavailable):
+            continue
+        if not explanation.HasField("decision"):
+            reasons[row.request.request_id] = explanation
+    return reasons
+
+
+async def try_request(client: Client, arguments: Arguments) -> allocator_pb2.ExplainResponse:
+    """Explain the request in the page's form, without submitting it."""
+    resources = take_texts(arguments, "resources")
+    count = take_text(arguments, "count").strip() or "1"
+    if not re.fullmatch(r"[0-9]{1,9}", count):
+        raise InvalidRequest("count", f"{count!r:.40} is not a whole number", "use 1 to 10000")
+    constraints = take_text(arguments, "constraints").strip()
+    models = take_text(arguments, "gpu_models").split(",")
+    pool = take_text(arguments, "pool")
+    request = ResourceRequest(
+        agent_id=take_text(arguments, "agent_id") or "web-ui",
+        agent_type=take_text(arguments, "agent_type"),
+        resources=resources,
+        priority=take_text(arguments, "priority") or "medium",
+        duration=take_text(arguments, "duration").strip() or 0,
+        gpu_models=[model.strip() for model in models if model.strip()],
+        constraints=[constraints] if constraints else [],
+        count=int(count),
+        gang=bool(take_text(arguments, "gang")),
+        terms=Terms(pool=pool) if pool else None,
+    ).to_message()
+    question = parse_message(arguments, allocator_pb2.ExplainRequest)
+    question.request.CopyFrom(request)
+    return await client.allocator.explain(question)

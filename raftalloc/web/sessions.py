@@ -1,0 +1,112 @@
+"""Sign users in, and keep each credential's client and cache apart from all others."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import os
+from typing import TYPE_CHECKING, Final, Protocol
+
+from raftalloc.errors import Unauthenticated
+from raftalloc.web.cache import QueryCache
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftalloc.client.client import Client
+
+SESSIONS_MAX: Final = 256
+SESSIONS_PER_ACCOUNT_MAX: Final = 16
+SESSION_SECONDS: Final = 12 * 3600.0
+
+
+class Connect(Protocol):
+    """Creates a client for a bearer token, or with the command's own credentials for None."""
+
+    def __call__(self, token: str | None, *, stale: bool) -> Client: ...
+
+
+class Account:
+    """The clients and cached results of one credential."""
+
+    def __init__(self, connect: Connect, token: str | None) -> None:
+        self.token = token
+        self.client = connect(token, stale=False)
+        self.stale_client = connect(token, stale=True)
+        self.cache = QueryCache()
+
+    async def close(self) -> None:
+        """Cancel the queries and close the connections."""
+        await self.cache.close()
+        await self.client.close()
+        await self.stale_client.close()
+
+
+class Sessions:
+    """The signed-in browsers. Sessions with the same credential share an `Account`."""
+
+    def __init__(self, connect: Connect) -> None:
+        self._connect = connect
+        self._sessions: dict[str, tuple[Account, float]] = {}
+        self._secret = ""
+        self._announce: Callable[[str], None] = lambda _: None
+
+    def offer_secrets(self, announce: Callable[[str], None]) -> None:
+        """Announce a one-time secret for the command's own credentials, and another once it is used."""
+        self._announce = announce
+        self._secret = _generate_secret()
+        announce(self._secret)
+
+    async def sign_in_with_secret(self, secret: str) -> str:
+        """Return a new session's ID. Raises `Unauthenticated`."""
+        if not (self._secret and secret.isascii() and hmac.compare_digest(secret, self._secret)):
+            raise Unauthenticated("this link has been used; open the latest one in the terminal")
+        self.offer_secrets(self._announce)
+        return await self._open(None)
+
+    async def sign_in_with_token(self, token: str) -> str:
+        """Return a new session's ID if the cluster accepts the token. Raises `Unauthenticated`."""
+        # An empty token would fall back to the command's own certificate.
+        if not token.strip():
+            raise Unauthenticated("a token is required")
+        async with self._connect(token, stale=False) as client:
+            await client.access.who_am_i()
+        return await self._open(token)
+
+    async def find(self, session_id: str) -> Account:
+        """Return a session's account. Raises `Unauthenticated`."""
+        account, expires = self._sessions.get(session_id, (None, 0.0))
+        if account is None or expires <= asyncio.get_running_loop().time():
+            await self.sign_out(session_id)
+            raise Unauthenticated("the session has ended; sign in again")
+        return account
+
+    async def sign_out(self, session_id: str) -> None:
+        """End a session, and close its account unless another session uses it."""
+        account, _ = self._sessions.pop(session_id, (None, 0.0))
+        if account is not None and not self._ids_with_token(account.token):
+            await account.close()
+
+    async def close(self) -> None:
+        """End all sessions."""
+        for session_id in list(self._sessions):
+            await self.sign_out(session_id)
+
+    async def _open(self, token: str | None) -> str:
+        siblings = self._ids_with_token(token)
+        account = self._sessions[siblings[0]][0] if siblings else Account(self._connect, token)
+        session_id = _generate_secret()
+        self._sessions[session_id] = account, asyncio.get_running_loop().time() + SESSION_SECONDS
+        # The limit per account keeps one user from signing out all the others.
+        if len(siblings) >= SESSIONS_PER_ACCOUNT_MAX:
+            await self.sign_out(siblings[0])
+        elif len(self._sessions) > SESSIONS_MAX:
+            await self.sign_out(next(iter(self._sessions)))
+        return session_id
+
+    def _ids_with_token(self, token: str | None) -> list[str]:
+        return [key for key, (account, _) in self._sessions.items() if account.token == token]
+
+
+def _generate_secret() -> str:
+    return os.urandom(24).hex()

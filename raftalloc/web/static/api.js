@@ -1,0 +1,59 @@
+// Calls to the UI's server. The session ID is kept per origin, so links open signed in.
+
+const UNREACHABLE = {
+  code: "Unreachable",
+  message: "the UI's server does not respond",
+  remedy: "check that `raftalloc ui` is running",
+  transient: true,
+};
+
+export const session = {
+  /** The reason that the last session or sign-in attempt ended. */
+  problem: "",
+  get id() {
+    return localStorage.getItem("session");
+  },
+};
+
+/** Posts JSON and returns the raw response. */
+export function post(path, body) {
+  return fetch(`/api/${path}`, {
+    method: "POST",
+    headers: { "Content-Type": "application/json", Authorization: `Session ${session.id}` },
+    body: JSON.stringify(body),
+  });
+}
+
+/** Returns `{ data }` or `{ error }`, and never throws. */
+export async function call(path, body = {}) {
+  const sentWith = session.id;
+  let reply;
+  try {
+    const response = await post(path, body);
+    reply = response.ok ? await response.json() : { error: { code: "Refused", message: await response.text() } };
+  } catch {
+    reply = { error: UNREACHABLE };
+  }
+  if (reply.error?.code === "Unauthenticated" && path !== "sign-in" && session.id === sentWith) {
+    setSession(null, reply.error.message);
+  }
+  return reply;
+}
+
+/** Signs in with `{ secret }` or `{ token }`. A failure keeps the current session. */
+export async function signIn(credentials) {
+  const { data, error } = await call("sign-in", credentials);
+  setSession(data?.session ?? session.id, error?.message ?? "");
+}
+
+export async function signOut() {
+  await call("sign-out");
+  setSession(null, "");
+}
+
+function setSession(id, problem) {
+  if (id) localStorage.setItem("session", id);
+  else localStorage.removeItem("session");
+  session.problem = problem;
+  dispatchEvent(new Event("sessionchange"));
+}

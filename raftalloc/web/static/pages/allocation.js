@@ -1,0 +1,81 @@
+import { h } from "../dom.js";
+import { duration, words } from "../format.js";
+import { route } from "../router.js";
+import { query, queryAt } from "../store.js";
+import { allocationAction } from "../widgets/actions.js";
+import { allocationLink, badge, empty, facts, fullTime, link, loaded, nodeLink, panel, quotaLink } from "../widgets/layout.js";
+import { agentLink, demand, explanationView, nodeFilters, workflowLink } from "../widgets/requests.js";
+
+export default {
+  title: "Allocation",
+  parent: "allocations",
+  hasHistory: true,
+  view({ id = "" }) {
+    const [result, allocation] = findAllocation(id);
+    if (!allocation) {
+      return { title: `Allocation ${id}`, content: panel("", loaded(result, () => empty("It was neither live nor waiting at this time."))) };
+    }
+    const isWaiting = allocation.state === "WAITING";
+    const explanation = (isWaiting ? queryAt : query)("explain", { request_id: allocation.id });
+    const explain = (answer) => (answer.decision ? decisionView(answer) : explanationView(answer));
+    return {
+      title: `${isWaiting ? "Request" : "Allocation"} ${id}`,
+      badges: badge(allocation.state),
+      controls: allocationAction(allocation),
+      content: h("div.grid", panel("Details", details(allocation)), panel(isWaiting ? "Explanation" : "Decision", loaded(explanation, explain))),
+    };
+  },
+};
+
+/** Returns a query's result and the allocation in it. Only a listing can read the past. */
+export function findAllocation(id) {
+  if (!route.at) {
+    const result = query("allocation", { id });
+    return [result, result.data?.allocation];
+  }
+  const result = queryAt("allocations", { page_after: Math.max(id - 1, 0) || 0, page_size: 1 });
+  return [result, result.data?.allocations.find((each) => each.id === Number(id))];
+}
+
+function details(allocation) {
+  const { node_id, devices, reservation_id, end_reason } = allocation;
+  const providers = [...new Set(Object.values(allocation.suppliers))].filter((supplier) => supplier !== node_id);
+  return facts([
+    ["Agent", agentLink(allocation.agent_id)],
+    ["Quota", quotaLink(allocation.agent_type)],
+    ["Workflow", workflowLink(allocation.workflow_id)],
+    ["Principal", allocation.principal],
+    ["Priority", allocation.priority && [badge(allocation.priority), allocation.non_preemptible && " not preemptible"]],
+    ["Resources", Object.keys(allocation.resources).length > 0 && demand(allocation)],
+    ["Node", nodeLink(node_id)],
+    ["GPUs", devices.join(", ")],
+    ["Providers", providers.length > 0 && h("span.chips", providers.map(nodeLink))],
+    ["Reservation", reservation_id && link("reservations", { q: reservation_id }, String(reservation_id))],
+    ["Queue position", allocation.position],
+    ["Queued", fullTime(allocation.queued_ms)],
+    ["Gives up", fullTime(allocation.deadline_ms)],
+    ["Granted", fullTime(allocation.granted_ms)],
+    ["Lease expires", !end_reason && fullTime(allocation.expires_ms)],
+    ["Ends", !end_reason && fullTime(allocation.ends_ms)],
+    ["Preempted", fullTime(allocation.preempt_ms)],
+    ["Preempted for", allocationLink(allocation.preemptor_id)],
+    ["Replacement", allocationLink(allocation.replacement_id)],
+    ["Ended", fullTime(allocation.ended_ms)],
+    ["End reason", words(end_reason)],
+    ["Fencing token", allocation.fencing_token],
+  ]);
+}
+
+function decisionView(explanation) {
+  const { decision } = explanation;
+  const candidate = (each) => each?.node_id && [nodeLink(each.node_id), ` with cost ${each.cost}`];
+  return facts([
+    [decision.event, fullTime(decision.at_ms)],
+    ["Waited", decision.waited_ms ? duration(decision.waited_ms) : "no"],
+    ["Policy", words(decision.policy)],
+    ["Chosen node", candidate(decision.chosen) || nodeLink(decision.node_id)],
+    ["Runner-up", candidate(decision.runner_up)],
+    ["Nodes at the time", nodeFilters(explanation)],
+    ["Log index", decision.index],
+  ]);
+}

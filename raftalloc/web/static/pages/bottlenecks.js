@@ -1,0 +1,31 @@
+import { h } from "../dom.js";
+import { capitalize, count, duration, number } from "../format.js";
+import { query } from "../store.js";
+import { quotaSelect, rangePicker } from "../widgets/inputs.js";
+import { empty, loaded, meter, notes, panel, sentence, table } from "../widgets/layout.js";
+
+export default {
+  title: "Bottlenecks",
+  shortcut: "b",
+  view({ quota = "" }) {
+    const [last_ms, picker] = rangePicker(["1h", "6h", "24h", "7d", "30d"], "24h");
+    const result = query("bottlenecks", { last_ms, quota, limit: 50 });
+    const { wait_seconds, rejections } = result.data ?? {};
+    return {
+      summary: result.data && `The causes of ${duration(wait_seconds * 1000)} of waiting and ${count(rejections, "rejection")}`,
+      controls: [quotaSelect(), picker],
+      content: panel("", loaded(result, ({ bottlenecks, warnings }) => [ranking(bottlenecks), notes(warnings)])),
+    };
+  },
+};
+
+function ranking(bottlenecks) {
+  if (!bottlenecks.length) return empty("Nothing waited or was rejected in this period.");
+  return table(bottlenecks, (_, position) => position, [
+    ["Cause", (row) => h("strong", capitalize(row.description))],
+    ["Share of delay", (row) => meter(1, [[row.share, "borrowed"]]), "meter-cell"],
+    ["Waiting", (row) => duration(row.wait_seconds * 1000), "number"],
+    ["Rejections", (row) => number(row.rejections), "number"],
+    ["Suggestion", (row) => sentence(row.suggestion), "wide"],
+  ]);
+}

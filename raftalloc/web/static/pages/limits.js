@@ -1,0 +1,67 @@
+import { h } from "../dom.js";
+import { DAY, HOUR, MINUTE, count, duration, matches, number, relative } from "../format.js";
+import { now } from "../router.js";
+import { queryAt } from "../store.js";
+import { resumeAction } from "../widgets/actions.js";
+import { filterBox } from "../widgets/inputs.js";
+import { badge, empty, loaded, meter, muted, paged, panel, quotaLink, table } from "../widgets/layout.js";
+import { agentLink } from "../widgets/requests.js";
+
+const PERIODS = { 1000: "second", [MINUTE]: "minute", [HOUR]: "hour", [DAY]: "day" };
+
+export default {
+  title: "Rate limits",
+  shortcut: "l",
+  hasHistory: true,
+  view({ q }) {
+    const result = queryAt("limits");
+    const limits = result.data?.limits ?? [];
+    const shown = limits.filter(({ limit }) => matches(q, limit.name, limit.quota, limit.agent_id));
+    const providers = [...Map.groupBy(shown, ({ limit }) => limit.name)];
+    const nothing = limits.length ? empty("No limit matches.") : empty("No rate limits are set.", "raftalloc limit set openai requests=500/min");
+    return {
+      summary: result.data && `${count(limits.length, "limit")}, shared by all agents that call each provider`,
+      controls: filterBox("q", "Filter by provider or quota"),
+      content: providers.length ? paged(providers, (page) => page.map(providerPanel)) : panel("", loaded(result, () => nothing)),
+    };
+  },
+};
+
+function providerPanel([name, limits]) {
+  const { breaker, open_until_ms, rate_percent, paused_until_ms, billing_error } = limits[0].provider;
+  const isPaused = paused_until_ms > now();
+  const problems = [
+    billing_error && ["Blocked by a billing error until it is resumed: ", h("bdi", billing_error)],
+    breaker === "open" && `Too many calls failed. The next probe is ${relative(open_until_ms)}.`,
+    breaker === "half_open" && "Probe calls are testing whether the provider has recovered.",
+    isPaused && `The provider asked for a pause, which ends ${relative(paused_until_ms)}.`,
+    rate_percent < 100 && `The rate is lowered to ${rate_percent}% after 429 responses.`,
+  ].filter(Boolean);
+  const title = [
+    h("bdi", name),
+    badge(`breaker ${breaker}`, { closed: "good", open: "bad" }[breaker] ?? "warn"),
+    billing_error && badge("blocked", "bad"),
+    isPaused && badge("paused", "warn"),
+  ];
+  return panel(title, [bucketTable(limits), problems.map((text) => h("p.note", text))], problems.length > 0 && resumeAction(name));
+}
+
+function bucketTable(limits) {
+  const rows = limits.flatMap((status) => status.buckets.map((bucket) => ({ ...status, ...bucket })));
+  const scope = ({ limit }) => (limit.quota ? ["quota ", quotaLink(limit.quota)] : limit.agent_id ? ["agent ", agentLink(limit.agent_id)] : "all callers");
+  const refill = ({ rate, effective_amount }) => [
+    `${number(rate.amount)} per ${PERIODS[rate.period_ms] ?? duration(rate.period_ms)}`,
+    effective_amount !== rate.amount && muted(` (now ${number(effective_amount)})`),
+  ];
+  return h(
+    "div.even",
+    table(rows, (_, position) => position, [
+      ["Applies to", scope],
+      ["Dimension", ({ rate }) => rate.dimension],
+      ["Rate", refill],
+      ["Available", ({ rate, available }) => meter(rate.burst, [[Math.max(available, 0), "used"]]), "meter-cell"],
+      ["", ({ rate, available }) => `${number(available)} of ${number(rate.burst)}`, "number"],
+      ["Callers waiting", ({ waiters }) => number(waiters), "number"],
+    ]),
+  );
+}

@@ -1,0 +1,78 @@
+import { h } from "../dom.js";
+import { count, percent, sortKinds } from "../format.js";
+import { queryAt } from "../store.js";
+import { nodeActions } from "../widgets/actions.js";
+import { allocationLink, badge, capacityTable, empty, facts, fullTime, link, loaded, meter, muted, paged, panel } from "../widgets/layout.js";
+import { allocationTable } from "../widgets/requests.js";
+
+const ALLOCATIONS_MAX = 1000;
+const DEVICE_UNITS = 1000;
+
+export default {
+  title: "Node",
+  parent: "fleet",
+  hasHistory: true,
+  view({ id }) {
+    if (!id) return { content: panel("", empty("Choose a node on the Fleet page.")) };
+    const result = queryAt("nodes", { node_id: id });
+    const allocations = queryAt("allocations", { node_id: id, state: "STATE_LIVE", page_size: ALLOCATIONS_MAX });
+    const node = result.data?.nodes[0];
+    if (!node) return { title: id, content: panel("", loaded(result, () => empty("This node is not registered."))) };
+    return {
+      title: id,
+      badges: [badge(node.state), node.provider && badge("provider"), Object.keys(node.throttled).length > 0 && badge("throttled", "warn")],
+      summary: count(node.allocations_count, "allocation"),
+      controls: nodeActions(node),
+      content: [
+        h("div.grid.main-side", panel("Capacity", capacityTable(kinds(node))), panel("Details", details(node))),
+        node.devices.length > 0 && panel("GPUs", devices(node, allocations.data?.allocations ?? [])),
+        panel("Allocations", loaded(allocations, allocationList)),
+      ],
+    };
+  },
+};
+
+function kinds({ capacity, used, reserved }) {
+  const row = (kind) => ({ kind, capacity: capacity[kind] ?? 0, used: used[kind] ?? 0, reserved: reserved[kind] ?? 0 });
+  return sortKinds([...Object.keys(capacity), ...Object.keys(used)]).map(row);
+}
+
+function details(node) {
+  const { pool, ...attributes } = node.attributes;
+  const chips = (values, format = String) => {
+    const entries = Object.entries(values);
+    return entries.length > 0 && h("span.chips", entries.map(([key, value]) => h("span.chip", h("bdi", key), " ", h("b", h("bdi", format(value))))));
+  };
+  return facts([
+    ["Pool", pool && link("fleet", { pool }, pool)],
+    ["Heartbeats", node.static ? "none (static)" : "required"],
+    ["Drain deadline", fullTime(node.drain_deadline_ms)],
+    ["Attributes", chips(attributes)],
+    ["Taints", chips(node.taints)],
+    ["Soft taints", chips(node.soft_taints)],
+    ["Measured load", chips(node.measured, (thousandths) => percent(thousandths / 1000))],
+    ["Throttled above", chips(node.throttled, (threshold) => `${threshold}%`)],
+  ]);
+}
+
+function devices(node, allocations) {
+  const card = ({ model, used }, number) => {
+    const holders = allocations.filter((allocation) => allocation.devices.includes(number));
+    return h(
+      "div.device",
+      h("div", h("strong", `GPU ${number}`), " ", muted(h("bdi", model))),
+      meter(DEVICE_UNITS, [[used, "used"]]),
+      holders.map((holder) => h("small.name", allocationLink(holder.id), " ", h("bdi", holder.agent_id))),
+      !used && h("small.muted", "free"),
+    );
+  };
+  return h("div.devices", node.devices.map(card));
+}
+
+function allocationList({ allocations, next_page_after }) {
+  if (!allocations.length) return empty("Nothing runs here.", "raftalloc submit cpu=1 --duration 10m");
+  return [
+    paged(allocations, (page) => allocationTable(page, { showNode: false })),
+    next_page_after > 0 && h("p.note", "There are more. Filter the Allocations page by this node to see them all."),
+  ];
+}

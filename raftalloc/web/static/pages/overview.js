@@ -1,0 +1,113 @@
+import { h } from "../dom.js";
+import { capitalize, count, duration, number, percent, sortKinds } from "../format.js";
+import { atParam, navigate, url } from "../router.js";
+import { query } from "../store.js";
+import { chart } from "../widgets/chart.js";
+import { rangePicker } from "../widgets/inputs.js";
+import { allocationLink, badge, capacityTable, empty, legend, loaded, muted, notes, panel, sentence, stacked, table, tile } from "../widgets/layout.js";
+import { agentLink, demand, rowKey, waited } from "../widgets/requests.js";
+
+const QUEUE_ROWS = 6;
+const REGISTER = "raftalloc node register box cpu=16 memory=64";
+
+export default {
+  title: "Overview",
+  shortcut: "o",
+  view() {
+    const [last_ms, picker] = rangePicker(["1h", "6h", "24h", "7d"], "1h");
+    const [utilization, replicas] = [query("utilization"), query("replicas")];
+    const cluster = replicas.data?.find(({ status }) => status)?.status;
+    const more = (page, text) => h("a", { href: url(page) }, text);
+    return {
+      summary: cluster && `Cluster ${cluster.cluster_id}, version ${cluster.version}`,
+      controls: picker,
+      content: [
+        tiles(utilization.data, replicas.data),
+        h(
+          "div.grid.main-side",
+          panel("Utilization", loaded(query("trends", { last_ms }), history), muted("Click a time to see the fleet as it was")),
+          panel("Top bottleneck", loaded(query("bottlenecks", { last_ms }), topBottleneck), more("bottlenecks", "All bottlenecks")),
+        ),
+        h(
+          "div.grid",
+          panel(
+            "Capacity",
+            loaded(utilization, ({ kinds }) => (kinds.length ? capacityTable(kinds) : empty("No nodes are registered.", REGISTER))),
+            legend([["used", "allocated"], ["reserved", "reserved"]]),
+          ),
+          panel("Next in the queue", loaded(query("queue", { without_estimates: true }), queueHead), more("queue", "Causes and start times")),
+        ),
+        panel("Replicas", loaded(replicas, replicaTable)),
+      ],
+    };
+  },
+};
+
+function tiles(totals, replicas) {
+  const healthy = replicas?.filter(({ status }) => status && !status.divergence) ?? [];
+  const leader = healthy.find(({ status }) => status.role === "leader");
+  const notReady = totals && totals.nodes_total - totals.nodes_ready;
+  const shown = (value) => (totals ? number(value) : "–");
+  return h(
+    "div.tiles",
+    tile("Nodes ready", shown(totals?.nodes_ready), totals && (notReady ? `${number(notReady)} not ready` : "none cordoned or lost"), url("fleet")),
+    tile("Allocations", shown(totals?.active_allocations), "holding resources", url("allocations")),
+    tile("Waiting", shown(totals?.waiting_requests), "requests in the queue", url("queue")),
+    tile("Replicas healthy", replicas ? `${healthy.length} of ${replicas.length}` : "–", replicas && (leader ? `${leader.member.replica_id} is the leader` : "no leader")),
+  );
+}
+
+function history({ start_ms, step_ms, trends, warnings }) {
+  const find = (metric, kind) => trends.find((trend) => trend.metric === metric && trend.kind === kind)?.values;
+  const kinds = sortKinds(trends.filter((trend) => trend.metric === "capacity").map((trend) => trend.kind));
+  if (!kinds.length) {
+    const isTenant = trends.some((trend) => trend.metric === "allocated" && trend.peak);
+    return isTenant ? empty("Your role does not show the fleet's capacity. Trends has your own usage.") : empty("There is no history yet.", REGISTER);
+  }
+  const series = kinds.map((kind) => {
+    const allocated = find("allocated", kind) ?? [];
+    const values = find("capacity", kind).map((capacity, step) => (capacity ? Math.round((100 * (allocated[step] ?? 0)) / capacity) : null));
+    return { label: kind, values };
+  });
+  const onpick = (ms) => navigate(url("fleet", { at: atParam(ms) }));
+  const label = "Utilization of each resource kind";
+  return [chart({ label, startMs: start_ms, stepMs: step_ms, series, suffix: "%", max: 100, onpick }), notes(warnings)];
+}
+
+function topBottleneck({ bottlenecks: [top, ...others] }) {
+  if (!top) return empty("Nothing waited or was rejected in this period.");
+  const runnerUp = (each) => h("li", h("span", capitalize(each.description)), muted(percent(each.share)));
+  const effects = [top.wait_seconds > 0 && `${duration(top.wait_seconds * 1000)} of waiting`, top.rejections > 0 && count(top.rejections, "rejection")];
+  return h(
+    "div.bottleneck",
+    h("strong", capitalize(top.description)),
+    h("p.muted", `${percent(top.share)} of all delay: ${effects.filter(Boolean).join(" and ")}`),
+    top.suggestion && h("p.suggestion", sentence(top.suggestion)),
+    h("ol", others.slice(0, 3).map(runnerUp)),
+  );
+}
+
+function queueHead({ rows }) {
+  if (!rows.length) return empty("No request is waiting.");
+  return table(rows.slice(0, QUEUE_ROWS).map((row) => row.request), rowKey, [
+    ["ID", (request) => allocationLink(request.id)],
+    ["Agent", (request) => agentLink(request.agent_id)],
+    ["Resources", demand],
+    ["Waited", waited, "number"],
+  ]);
+}
+
+function replicaTable(replicas) {
+  const role = ({ member, status }) => {
+    if (!status) return badge("unreachable", "bad");
+    return status.divergence ? badge("diverged", "bad") : badge(member.learner ? "learner" : status.role);
+  };
+  const figure = (format) => ({ status }) => (status ? format(status) : muted("–"));
+  return table(replicas, ({ member }) => member.replica_id, [
+    ["Replica", ({ member }) => [h("strong", member.replica_id), " ", muted(member.address)]],
+    ["Role", (replica) => stacked(role(replica), replica.status?.divergence)],
+    ["Version", figure((status) => status.version), "number"],
+    ["Log index", figure((status) => number(status.applied_index)), "number"],
+    ["Uptime", figure((status) => duration(status.uptime_ms)), "number"],
+  ]);
+}

@@ -1,0 +1,60 @@
+import { h } from "../dom.js";
+import { count, words } from "../format.js";
+import { url } from "../router.js";
+import { queryAt } from "../store.js";
+import { allocationAction } from "../widgets/actions.js";
+import { filterBox } from "../widgets/inputs.js";
+import { allocationLink, badge, empty, loaded, muted, pager, panel, quotaLink, stacked, table } from "../widgets/layout.js";
+import { agentLink, demand, estimatedStart, reasons, smallestChange, waited } from "../widgets/requests.js";
+
+const OVERDUE = 5;
+
+export default {
+  title: "Queue",
+  shortcut: "q",
+  hasHistory: true,
+  view({ q, after }) {
+    const args = { ...(q && { search: q.trim() }), ...(after && { page_after: after }) };
+    // On a large cluster, causes and estimates take longer than the list, so each has its own query.
+    const queue = queryAt("queue", { ...args, without_estimates: true });
+    const [explanations, estimates] = ["queue_reasons", "queue_estimates"].map((name) => (queue.data?.rows.length ? queryAt(name, args) : {}));
+    const assumptions = estimates.data?.assumptions ?? [];
+    const list = ({ rows, next_page_after }) => [
+      rows.length ? queueTable(rows, explanations, estimates) : q ? empty("No waiting request matches.") : empty("No request is waiting.", "raftalloc submit cpu=4 --wait 1h"),
+      pager(next_page_after),
+      assumptions.length > 0 && h("p.footnote", `Estimates assume that ${assumptions.join("; ")}.`),
+    ];
+    return {
+      summary: summarize(queryAt("queue_settings").data),
+      controls: [filterBox("q", "Filter by name or kind"), h("a.button", { href: url("try") }, "Try a request")],
+      content: panel("", loaded(queue, list)),
+    };
+  },
+};
+
+function summarize(queue) {
+  if (!queue) return "";
+  const { order, backfill, preemption } = queue.settings;
+  return `${count(queue.waiting_count, "request")} waiting. Order: ${words(order)}. Backfill: ${words(backfill)}. Preemption: ${words(preemption)}.`;
+}
+
+function queueTable(rows, explanations, estimates) {
+  const why = ({ request, claim }) => {
+    const explanation = explanations.data?.[request.request_id];
+    if (claim) return "Preempted work is ending to make room for it";
+    if (!explanation) return muted(explanations.error?.message ?? "…");
+    const change = smallestChange(explanation);
+    const [cause = "It fits, and waits for its turn"] = reasons(explanation);
+    return stacked(cause, change && h("span.remedy", "To admit it: ", change));
+  };
+  return table(rows, ({ request }) => request.id, [
+    ["#", ({ request }) => muted(request.position), "number"],
+    ["Request", ({ request, standing }) => stacked(allocationLink(request.id), standing === OVERDUE ? badge("overdue", "bad") : badge(request.priority))],
+    ["Agent and quota", ({ request }) => stacked(agentLink(request.agent_id), quotaLink(request.agent_type))],
+    ["Resources", ({ request }) => demand(request), "demand"],
+    ["Why it waits", why, "wide"],
+    ["Waited", ({ request }) => waited(request), "number"],
+    ["Estimated start", ({ request }) => estimatedStart(estimates.data?.rows.find((row) => row.request.id === request.id)?.request.estimate), "number"],
+    ["", ({ request }) => allocationAction(request), "actions"],
+  ]);
+}

@@ -1,0 +1,67 @@
+import { h } from "../dom.js";
+import { budget, capitalize, count, duration, number, percent, unit, words } from "../format.js";
+import { url } from "../router.js";
+import { queryAt } from "../store.js";
+import { actionButton, obstacle } from "../widgets/actions.js";
+import { empty, facts, fullTime, loaded, moment, muted, panel, quotaLink, table } from "../widgets/layout.js";
+import { editQuota } from "../widgets/quota-form.js";
+import { budgetMeter, quotaBadges, usageColumns, usageLegend, withFleetCapacity } from "./quotas.js";
+
+export default {
+  title: "Quota",
+  parent: "quotas",
+  hasHistory: true,
+  view({ name = "root" }) {
+    const result = queryAt("quota", { agent_type: name });
+    if (!result.data) return { title: name, content: panel("", loaded(result)) };
+    const { quota, settings } = result.data;
+    const offered = [...(queryAt("utilization").data?.kinds ?? []), ...quota.kinds].map(({ kind }) => kind);
+    const reason = obstacle("manage_quotas", { quota: name });
+    return {
+      title: name,
+      badges: quotaBadges(quota),
+      summary: count(quota.allocations_count, "allocation"),
+      controls: [
+        h("a.button", { href: url("allocations", { agent_type: name }) }, "Allocations"),
+        h("a.button", { href: url("trends", { quota: name }) }, "Trends"),
+        actionButton("Edit", reason, () => editQuota(result.data, offered)),
+      ],
+      content: [
+        panel("Usage", usage(withFleetCapacity(quota)), usageLegend()),
+        h("div.grid.main-side", panel("Budgets", budgets(quota)), panel("Settings", settingList(quota, settings))),
+      ],
+    };
+  },
+};
+
+function usage({ kinds }) {
+  if (!kinds.length) return empty("This quota has no limits and holds nothing.");
+  return table(kinds, ({ kind }) => kind, [["Kind", ({ kind }) => [h("strong", kind), " ", muted(unit(kind))]], ...usageColumns((row) => row)]);
+}
+
+function budgets(quota) {
+  if (!quota.budgets.length) return empty("This quota has no budget.", "raftalloc quota update NAME --budget gpu=100h/month");
+  const period = ({ period, length_ms }) => (period === "ROLLING" ? duration(length_ms) : words(period));
+  const spent = ({ budget: { kind, amount_unit_s }, spent_unit_s }) => {
+    const [total, name] = budget(kind, amount_unit_s);
+    return [`${budget(kind, spent_unit_s)[0]} of ${total} `, muted(name)];
+  };
+  return table(quota.budgets, (_, position) => position, [
+    ["Budget", (row) => [h("strong", row.budget.kind), " ", muted(`per ${period(row.budget)}`)]],
+    ["Spent", (row) => budgetMeter(row), "meter-cell"],
+    ["", spent, "number"],
+    ["Runs out", (row) => (row.left_unit_s <= 0 ? "exhausted" : moment(row.spent_at_ms)), "number"],
+    ["Renews", (row) => moment(row.ends_ms), "number"],
+  ]);
+}
+
+function settingList(quota, settings) {
+  return facts([
+    ["Parent", quotaLink(quota.parent)],
+    ["Weight", number((quota.weight_now ?? quota.weight) / 1000)],
+    ["Dominant share", percent(quota.share_millionths / 1e6)],
+    ["Bursting until", fullTime(quota.burst_until_ms)],
+    ["Excess reclaimed", fullTime(quota.overrun_ms)],
+    ...settings.map(([label, value]) => [capitalize(label), value]),
+  ]);
+}

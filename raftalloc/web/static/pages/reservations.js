@@ -1,0 +1,111 @@
+import { h } from "../dom.js";
+import { HOUR, count, duration, matches, tick, time, words } from "../format.js";
+import { now } from "../router.js";
+import { queryAt } from "../store.js";
+import { reservationAction } from "../widgets/actions.js";
+import { filterBox, rangePicker } from "../widgets/inputs.js";
+import { badge, empty, legend, loaded, muted, nodeLink, paged, panel, quotaLink, resources, stacked, table } from "../widgets/layout.js";
+
+const CREATE = "raftalloc reservation create nightly cpu=8 --start +1h --duration 2h";
+const PAST_SHARE = 0.08;
+
+export default {
+  title: "Reservations",
+  shortcut: "r",
+  hasHistory: true,
+  view({ q }) {
+    const [lengthMs, picker] = rangePicker(["6h", "24h", "7d", "14d"], "24h");
+    const result = queryAt("reservations");
+    const all = result.data ? group(result.data.reservations) : [];
+    const rows = all.filter(({ owner, windows }) => matches(q, owner.workflow_id, owner.agent_type, owner.pool, owner.id, ...windows.map(({ id }) => id)));
+    const atRisk = all.filter(isAtRisk).length;
+    const nothing = all.length ? empty("No reservation matches.") : empty("Nothing is reserved.", CREATE);
+    const colors = legend([["used", "open"], ["reserved", "booked"], ["lost", "at risk"]]);
+    return {
+      summary: result.data && count(all.length, "reservation") + (atRisk ? `, ${atRisk} at risk` : ""),
+      controls: [filterBox("q", "Filter by workflow or quota"), picker],
+      content: rows.length
+        ? paged(rows, (page) => [panel("Timeline", timeline(page, lengthMs), colors), panel("Details", reservationTable(page))])
+        : panel("", loaded(result, () => nothing)),
+    };
+  },
+};
+
+const hasRisk = (window) => Boolean(window.risk_reason) || window.state === "BROKEN";
+const unbooked = ({ owner }) => owner.template?.occurrences.filter((each) => !each.reservation_id) ?? [];
+const isAtRisk = (row) => row.windows.some(hasRisk) || unbooked(row).length > 0;
+
+/** Puts the windows of a recurring or conditional reservation in one row. */
+function group(reservations) {
+  const ids = new Set(reservations.map(({ id }) => id));
+  const families = Map.groupBy(reservations, (each) => (ids.has(each.template_id) ? each.template_id : each.id));
+  const row = ([id, members]) => ({
+    owner: members.find((each) => each.id === id),
+    windows: members.filter((each) => !each.template).sort((a, b) => a.start_ms - b.start_ms),
+  });
+  const start = ({ windows }) => windows[0]?.start_ms ?? Number.MAX_VALUE;
+  return [...families].map(row).sort((a, b) => start(a) - start(b));
+}
+
+function timeline(rows, lengthMs) {
+  const first = now() - lengthMs * PAST_SHARE;
+  const last = now() + lengthMs;
+  const position = (ms) => (100 * (Math.min(Math.max(ms, first), last) - first)) / (last - first);
+  const bar = (start, end, style, text) =>
+    start < last && end > first && h("i", { class: style, title: text, style: { left: `${position(start)}%`, width: `${position(end) - position(start)}%` } });
+  const windowBar = (each) => {
+    const style = hasRisk(each) ? "lost" : each.state === "OPEN" ? "used" : "reserved";
+    return bar(each.start_ms, each.end_ms || last, style, `${time(each.start_ms)} to ${each.end_ms ? time(each.end_ms) : "no end"}`);
+  };
+  const marks = ticks(first, last);
+  const lines = [
+    marks.map((ms) => h("b", { style: { left: `${position(ms)}%` } })),
+    h("b.now", { style: { left: `${position(now())}%` } }),
+  ];
+  const lane = (row) => {
+    const failed = unbooked(row).map((each) => bar(each.start_ms, each.start_ms + row.owner.template.duration_ms, "lost", words(each.code)));
+    const bars = [...row.windows.map(windowBar), ...failed].filter(Boolean);
+    const label = h("bdi.name", row.owner.workflow_id);
+    return h("div.lane", { key: row.owner.id }, label, h("div.track", lines, bars.length ? bars : h("small", schedule(row))));
+  };
+  const axis = marks.map((ms) => h("span", { style: { left: `${position(ms)}%` } }, tick(ms)));
+  return h("div.scroll", h("div.timeline", h("div.lane.axis", h("span"), h("div.track", axis)), rows.map(lane)));
+}
+
+/** Returns round local times between two timestamps. */
+function ticks(first, last) {
+  const hours = [1, 3, 24, 48].find((step) => (last - first) / (step * HOUR) <= 10) ?? 48;
+  const date = new Date(first);
+  const marks = [];
+  for (date.setHours(0, 0, 0, 0); date < last; date.setHours(date.getHours() + hours)) {
+    if (date > first) marks.push(date.getTime());
+  }
+  return marks;
+}
+
+function schedule({ owner, windows }) {
+  const { template } = owner;
+  if (template?.cron) return `${template.cron} (${template.timezone || "UTC"}), for ${duration(template.duration_ms)}`;
+  const [next] = windows;
+  if (next) return next.end_ms ? `${time(next.start_ms)}, for ${duration(next.end_ms - next.start_ms)}` : `standing, from ${time(next.start_ms)}`;
+  if (template.on_trigger) return `on trigger ${template.on_trigger}`;
+  return template.on_workflow_start ? `when ${template.on_workflow_start} starts` : `when ${template.on_workflow_end} ends`;
+}
+
+function reservationTable(rows) {
+  const state = (row) => {
+    const risky = row.windows.find(hasRisk);
+    const cause = risky?.risk_reason || risky?.end_reason || unbooked(row)[0]?.code;
+    return stacked(badge(row.owner.state), cause && badge(`at risk: ${cause}`, "bad"));
+  };
+  const place = ({ owner }) => (owner.nodes.length > 1 ? count(owner.nodes.length, "node") : nodeLink(owner.node_id) || muted("–"));
+  return table(rows, ({ owner }) => owner.id, [
+    ["ID", ({ owner }) => owner.id],
+    ["State", state],
+    ["Workflow and quota", ({ owner }) => stacked(h("bdi.name", owner.workflow_id), quotaLink(owner.agent_type))],
+    ["Resources", ({ owner }) => resources(owner.resources)],
+    ["When", schedule],
+    ["Where", place],
+    ["", ({ owner }) => reservationAction(owner), "actions"],
+  ]);
+}

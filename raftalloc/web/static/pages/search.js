@@ -1,0 +1,41 @@
+import { h } from "../dom.js";
+import { matches, number } from "../format.js";
+import { queryAt } from "../store.js";
+import { empty, link, loaded, nodeLink, panel, quotaLink } from "../widgets/layout.js";
+import { allocationTable, rowKey } from "../widgets/requests.js";
+import { findAllocation } from "./allocation.js";
+
+const RESULTS_MAX = 20;
+
+export default {
+  title: "Search",
+  hasHistory: true,
+  view({ q = "" }) {
+    if (!q) return { content: panel("", empty("Type part of a name, or a whole agent, workflow or allocation ID.")) };
+    const results = ["fleet", "pools", "limits", "reservations"].map((name) => queryAt(name));
+    const [fleet, pools, limits, reservations] = results.map((result) => result.data);
+    const quotas = queryAt("quotas", { with_implicit: true });
+    const providers = queryAt("nodes", { providers_only: true, page_size: 1000 });
+    const held = ["agent_id", "workflow_id"].map((name) => queryAt("allocations", { [name]: q, page_size: RESULTS_MAX }));
+    const [lookup, byId] = /^\d{1,15}$/.test(q) ? findAllocation(q) : [{ data: null }];
+    const found = [byId, ...held.flatMap((result) => result.data?.allocations ?? [])].filter(Boolean);
+    const allocations = [...new Map(found.map((each) => [rowKey(each), each])).values()];
+    const names = (title, page, candidates = [], toLink) => {
+      const hits = [...new Set(candidates)].filter((name) => matches(q, name));
+      const more = hits.length > RESULTS_MAX && link(page, { q }, `All ${number(hits.length)}`);
+      return hits.length > 0 && panel(title, h("div.links", hits.slice(0, RESULTS_MAX).map(toLink)), more);
+    };
+    const panels = [
+      names("Nodes", "fleet", fleet?.id, nodeLink),
+      names("Providers", "fleet", providers.data?.nodes.map((node) => node.node_id), nodeLink),
+      names("Pools", "fleet", pools?.pools.map((pool) => pool.spec.name), (pool) => link("fleet", { pool }, pool)),
+      names("Quotas", "quotas", quotas.data?.quotas.map((quota) => quota.agent_type), quotaLink),
+      names("Reservations", "reservations", reservations?.reservations.map((each) => each.workflow_id), (name) => link("reservations", { q: name }, name)),
+      names("Rate limits", "limits", limits?.limits.map(({ limit }) => limit.name), (name) => link("limits", { q: name }, name)),
+      allocations.length > 0 && panel("Allocations", allocationTable(allocations), allocations.length >= RESULTS_MAX && "Select an agent or workflow to see all"),
+    ];
+    const isLoading = [...results, quotas, providers, ...held, lookup].some((result) => result.data === undefined && !result.error);
+    const nothing = isLoading ? loaded({}) : empty("Nothing that you can see matches. Agents and workflows need their whole name.");
+    return { title: `Search: ${q}`, content: panels.some(Boolean) ? panels : panel("", nothing) };
+  },
+};

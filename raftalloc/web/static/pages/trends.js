@@ -1,0 +1,69 @@
+import { h } from "../dom.js";
+import { capitalize, duration, number, sortKinds, words } from "../format.js";
+import { atParam, navigate, url } from "../router.js";
+import { query } from "../store.js";
+import { chart } from "../widgets/chart.js";
+import { filterSelect, quotaSelect, rangePicker } from "../widgets/inputs.js";
+import { empty, loaded, muted, notes, panel } from "../widgets/layout.js";
+
+const GROUPS_MAX = 7;
+const STYLES = {
+  allocated: { color: "series-0", filled: true },
+  reserved: { color: "series-3" },
+  pending: { color: "series-2" },
+  capacity: { color: "muted", dashed: true },
+};
+
+export default {
+  title: "Trends",
+  shortcut: "n",
+  view({ quota = "", by = "" }) {
+    const [last_ms, picker] = rangePicker(["1h", "6h", "24h", "7d", "30d", "90d"], "24h");
+    const result = query("trends", { last_ms, quota, by });
+    const groupings = ["team", "agent_type", "workflow", "pool"].map((name) => [name, `By ${words(name)}`]);
+    const hasData = result.data?.trends.some((trend) => trend.peak);
+    return {
+      summary: hasData && `Means over steps of ${duration(result.data.step_ms)}. Click a time to see the fleet as it was.`,
+      controls: [quotaSelect(), filterSelect("by", "Split by", [["", "Totals"], ...groupings]), picker],
+      content: hasData
+        ? charts(result.data, by)
+        : panel("", loaded(result, () => empty("There is no usage in this period.", "raftalloc submit cpu=1 --duration 10m"))),
+    };
+  },
+};
+
+function charts({ start_ms, step_ms, trends, warnings }, by) {
+  const onpick = (ms) => navigate(url("fleet", { at: atParam(ms) }));
+  const draw = (label, series) => chart({ label, startMs: start_ms, stepMs: step_ms, series, height: 170, onpick });
+  const kindPanel = (kind) => {
+    const own = trends.filter((trend) => trend.kind === kind);
+    const totals = own.filter((trend) => trend.peak).map(({ metric, values }) => ({ label: metric, values, ...STYLES[metric] }));
+    const series = by ? byGroup(own) : totals;
+    const change = !by && own.find((trend) => trend.metric === "allocated")?.change_per_day;
+    const growth = Boolean(change) && muted(`${change > 0 ? "+" : ""}${number(change)} per day`);
+    return series.length > 0 && panel([kind, " ", muted(own[0].unit)], draw(kind, series), growth);
+  };
+  const activity = (title, metrics) => {
+    const series = trends.filter(({ metric }) => metrics.includes(metric)).map(({ metric, values }) => ({ label: words(metric), values }));
+    const { unit } = trends.find(({ metric }) => metric === metrics[0]) ?? {};
+    return series.length > 0 && panel([capitalize(title), " ", muted(metrics.length > 1 ? "per step" : unit)], draw(title, series));
+  };
+  return [
+    notes(warnings),
+    h(
+      "div.grid",
+      sortKinds(trends.map(({ kind }) => kind).filter(Boolean)).map(kindPanel),
+      activity("decisions", ["grants", "rejections", "preemptions"]),
+      activity("mean wait", ["mean_wait"]),
+    ),
+  ];
+}
+
+/** Returns the allocated amounts of the largest groups, and the sum of the rest. */
+function byGroup(trends) {
+  const groups = trends.filter((trend) => trend.metric === "allocated" && trend.peak).sort((a, b) => b.mean - a.mean);
+  const series = groups.slice(0, GROUPS_MAX).map(({ group, values }) => ({ label: group || "(none)", values }));
+  const rest = groups.slice(GROUPS_MAX);
+  const total = (step) => rest.reduce((sum, { values }) => sum + values[step], 0);
+  return rest.length ? [...series, { label: `${rest.length} others`, color: "muted", values: rest[0].values.map((_, step) => total(step)) }] : series;
+}

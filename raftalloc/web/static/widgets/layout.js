@@ -1,0 +1,128 @@
+// The building blocks of pages: panels, tables, meters and their loading, empty and error states.
+
+import { h } from "../dom.js";
+import { amount, capitalize, number, percent, relative, sortKinds, time, unit, words } from "../format.js";
+import { route, url, urlWith } from "../router.js";
+
+const PAGE_ROWS = 50;
+const TONES = {
+  good: ["ready", "live", "open", "ok", "leader", "closed"],
+  warn: ["cordoned", "draining", "waiting", "migrating", "half open", "triggered", "high", "rejected", "candidate"],
+  bad: ["lost", "preempting", "broken", "critical", "denied", "failed"],
+  info: ["booked", "recurring", "conditional"],
+};
+
+export function panel(title, content, controls) {
+  return h("section.panel", title && h("div.panel-head", h("h2", title), h("div.controls", controls)), content);
+}
+
+/** Shows `view(data)` once a query has data, and otherwise its progress or error. */
+export function loaded(result, view) {
+  if (result.data !== undefined) return view(result.data);
+  const { error } = result;
+  if (!error) return h("div.state.loading", "Loading…");
+  if (error.code === "Forbidden") {
+    return h("div.state.forbidden", h("strong", "Your role does not allow you to see this."), h("p", error.message));
+  }
+  if (error.code === "Compacted") {
+    return h("div.state", h("strong", "The history of this time is no longer kept."), h("p", "Choose a later time."));
+  }
+  return h("div.state", problem(error));
+}
+
+export function problem({ field, message, remedy }) {
+  const text = field ? `${field}: ${message}` : capitalize(message);
+  return h("div.problem", { role: "alert" }, h("strong", text), remedy && h("p", sentence(remedy)));
+}
+
+/** Says that there is nothing to show, and gives the command that would change that. */
+export function empty(message, command) {
+  return h("div.state.empty", h("strong", message), command && !route.at && h("code", command));
+}
+
+/** Shows a message from the cluster, in which backticks mark commands. */
+export const sentence = (text) => capitalize(text).split("`").map((part, position) => (position % 2 ? h("code", part) : part));
+
+export const notes = (texts) => texts.map((text) => h("p.note", sentence(text)));
+
+/** Each column is [title, cell, class]. The class is `number`, `wide`, `demand`, `meter-cell` or `actions`. */
+export function table(rows, key, columns) {
+  const shown = columns.filter(Boolean);
+  const header = shown.map(([title, , style]) => h("th", { scope: "col", class: style }, title));
+  const line = (row, position) =>
+    h("tr", { key: key(row, position) }, shown.map(([title, cell, style]) => h("td", { class: style, "data-label": title }, cell(row))));
+  return h("div.scroll", h("table", { class: shown.length > 5 && "cards" }, h("thead", h("tr", header)), h("tbody", rows.map(line))));
+}
+
+/** Links to the first and next pages. `next` is the next value of the `after` parameter. */
+export function pager(next, label) {
+  const { after } = route.params;
+  if (!next && !after) return "";
+  return h(
+    "div.pager",
+    h("span", label),
+    after && h("a.button", { href: urlWith({}) }, "First page"),
+    Boolean(next) && h("a.button", { href: urlWith({ after: next }) }, "Next page"),
+  );
+}
+
+/** Shows one page of a list that is already loaded. */
+export function paged(rows, view) {
+  const first = Math.max(Math.min(Math.trunc(route.params.after) || 0, rows.length - 1), 0);
+  const end = Math.min(first + PAGE_ROWS, rows.length);
+  const label = `${number(first + 1)}–${number(end)} of ${number(rows.length)}`;
+  return [view(rows.slice(first, end)), pager(end < rows.length ? end : 0, label)];
+}
+
+/** Shows [label, value] pairs, leaving out the empty ones. */
+export function facts(pairs) {
+  const shown = pairs.filter((pair) => pair && pair[1]);
+  return h("dl.facts", shown.map(([label, value]) => h("div", h("dt", label), h("dd", value))));
+}
+
+export function tile(label, value, detail, href) {
+  return h(href ? "a.tile" : "div.tile", { href }, h("span", label), h("strong", value), h("small", detail));
+}
+
+export function badge(name, tone) {
+  const text = words(name);
+  return h("span.badge", { class: tone ?? Object.keys(TONES).find((each) => TONES[each].includes(text)) }, text);
+}
+
+/** A bar of consecutive [amount, class] segments. */
+export function meter(total, segments, label) {
+  const taken = segments.reduce((sum, [value]) => sum + value, 0);
+  const scale = Math.max(total, taken) || 1;
+  const parts = segments.map(([value, style]) => h("i", { class: style, style: { width: `${(100 * value) / scale}%` } }));
+  return h("div.meter", h("div.bar", { "aria-hidden": "true" }, parts), h("span", label ?? percent(taken / (total || 1))));
+}
+
+export const legend = (items) => h("div.legend", items.map(([style, text]) => h("span", h("i", { class: style }), text)));
+
+/** A table of `{ kind, capacity, used, reserved }` in canonical units. */
+export function capacityTable(kinds) {
+  const bar = (row) => meter(row.capacity, [[row.used, "used"], [row.reserved, "reserved"]]);
+  const allocated = ({ kind, used, capacity }) => [amount(kind, used), muted(` of ${amount(kind, capacity)} ${unit(kind)}`)];
+  return table(kinds, (row) => row.kind, [
+    ["Kind", (row) => h("strong", row.kind)],
+    ["Taken", bar, "meter-cell"],
+    ["Allocated", allocated, "number"],
+    kinds.some((row) => row.reserved) && ["Reserved", (row) => amount(row.kind, row.reserved), "number"],
+  ]);
+}
+
+export function resources(amounts) {
+  const chip = (kind) => h("span.chip", kind, " ", h("b", amount(kind, amounts[kind])));
+  return h("span.chips", sortKinds(Object.keys(amounts)).map(chip));
+}
+
+export const muted = (text) => h("span.muted", text);
+export const stacked = (first, second) => h("div.stacked", h("div", first), second && h("small", second));
+export const moment = (ms) => (ms ? h("time", { title: time(ms) }, relative(ms)) : muted("–"));
+export const fullTime = (ms) => ms > 0 && [time(ms), " ", muted(`(${relative(ms)})`)];
+
+// <bdi> keeps a name's direction characters from reordering the text around it.
+export const link = (page, params, text) => h("a.name", { href: url(page, params), title: text }, h("bdi", text));
+export const nodeLink = (id) => id && link("node", { id }, id);
+export const quotaLink = (name) => name && link("quota", { name }, name);
+export const allocationLink = (id) => id > 0 && link("allocation", { id }, String(id));

@@ -1,0 +1,85 @@
+// Edits a quota in two steps: the form, then the changes that it would make.
+
+import { call } from "../api.js";
+import { h } from "../dom.js";
+import { sortKinds, unit } from "../format.js";
+import { closeButton, openDialog, perform } from "./dialog.js";
+import { field, select, textInput } from "./inputs.js";
+import { muted, problem, table } from "./layout.js";
+
+const COLUMNS = [
+  ["limits", "Limit"],
+  ["nominal", "Nominal"],
+  ["borrowing_limits", "Borrowing limit"],
+  ["lending_limits", "Lending limit"],
+  ["agent_limits", "Per agent"],
+  ["budgets", "Budget"],
+];
+
+/** `offered` are the fleet's resource kinds. */
+export function editQuota({ quota, form }, offered) {
+  const name = quota.agent_type;
+  const draw = openDialog(`Edit quota ${name}`, "wide");
+  const configured = Object.keys(form).flatMap((key) => key.split("/").slice(1));
+  const kinds = sortKinds(["cpu", "memory", ...offered, ...configured]);
+
+  const toArguments = (values) => {
+    const changes = Object.entries(values).filter(([key, text]) => text.trim() !== (form[key] ?? ""));
+    return { name, version: quota.version, changes: Object.fromEntries(changes) };
+  };
+
+  const showForm = (values, error) => {
+    const buttons = [closeButton("Discard"), h("button.primary", { key: "review" }, "Review changes")];
+    draw([fields(name, kinds, values), error && problem(error)], buttons, async (typed) => {
+      const reply = await call("action/preview_quota", toArguments(typed));
+      if (reply.data?.length) showDiff(typed, reply.data, false);
+      else showForm(typed, reply.error ?? { message: "nothing has changed" });
+    });
+  };
+
+  const showDiff = (values, rows, isBusy, error) => {
+    const buttons = [
+      h("button", { key: "back", type: "button", onclick: () => showForm(values) }, "Go back"),
+      h("button.primary", { key: "apply", disabled: isBusy }, "Apply changes"),
+    ];
+    draw([diff(rows), error && problem(error)], buttons, async () => {
+      showDiff(values, rows, true);
+      showDiff(values, rows, false, await perform("edit_quota", toArguments(values), () => `Quota ${name} is updated.`));
+    });
+    document.querySelector("dialog[open] button")?.focus();
+  };
+
+  showForm(form);
+}
+
+function fields(name, kinds, values) {
+  const input = (key, props) => textInput({ name: key, value: values[key], ...props });
+  const column = ([key, title]) => [title, (kind) => input(`${key}/${kind}`, { "aria-label": `${title} of ${kind}` })];
+  return h(
+    "div.quota-form",
+    { key: "form" },
+    table(kinds, (kind) => kind, [["Kind", (kind) => [h("strong", kind), " ", muted(unit(kind))]], ...COLUMNS.map(column)]),
+    h("p.hint", "An empty field sets no limit. Amounts can have units, such as 512Mi. A budget looks like 100h/month or 50000/day."),
+    h(
+      "div.fields",
+      name !== "root" && field("Parent", input("parent")),
+      field("Weight", input("weight")),
+      field("Enforcement", select({ name: "enforcement", value: values.enforcement }, ["strict", "soft"])),
+      field("Allocations", input("allocations_max")),
+      field("Allocations per agent", input("agent_allocations_max")),
+    ),
+  );
+}
+
+function diff(rows) {
+  const value = (tag, text) => (text === "-" ? muted("not set") : h(tag, text));
+  return h(
+    "div.diff",
+    { key: "diff" },
+    table(rows, ([setting]) => setting, [
+      ["Setting", ([setting]) => h("strong", setting)],
+      ["Before", ([, before]) => value("del", before)],
+      ["After", ([, , after]) => value("ins", after)],
+    ]),
+  );
+}

@@ -1,0 +1,115 @@
+// Views of allocations and pending requests that several pages share.
+
+import { h } from "../dom.js";
+import { capitalize, count, duration, number, words } from "../format.js";
+import { now } from "../router.js";
+import { allocationAction } from "./actions.js";
+import { allocationLink, badge, fullTime, link, moment, muted, nodeLink, quotaLink, resources, stacked, table } from "./layout.js";
+
+const UNKNOWN_STARTS = {
+  NOTHING_ENDS: "no end in sight",
+  WAIT_ENDS_FIRST: "after its deadline",
+  TOO_FAR: "too far ahead",
+  NOT_READY: "being estimated",
+};
+// Blockers that add to the minimal sets, which do not repeat them.
+const CONTEXT_CODES = ["AWAITING_NODE", "NODE_LOST", "PREEMPTION", "RESERVED"];
+const EITHER = new Intl.ListFormat("en", { type: "disjunction" });
+const VERDICTS = {
+  FITS_NOW: ["good", "This request can start now"],
+  MUST_WAIT: ["warn", "This request has to wait"],
+  NEVER_FITS: ["bad", "This request can never start"],
+};
+
+export const agentLink = (id) => link("allocations", { agent_id: id }, id);
+export const workflowLink = (id) => id && link("allocations", { workflow_id: id }, id);
+export const rowKey = (allocation) => `${allocation.id} ${allocation.state === "WAITING"}`;
+
+export function demand(allocation) {
+  const members = allocation.waiting_count > 1 && h("b.times", `${number(allocation.waiting_count)} ×`);
+  return h("span.chips", members, resources(allocation.resources));
+}
+
+export function allocationTable(allocations, { showNode = true } = {}) {
+  return table(allocations, rowKey, [
+    ["ID", (row) => allocationLink(row.id)],
+    ["State", (row) => badge(row.state)],
+    ["Agent", (row) => stacked(agentLink(row.agent_id), workflowLink(row.workflow_id))],
+    ["Quota", (row) => quotaLink(row.agent_type)],
+    ["Resources", demand],
+    showNode && ["Node", (row) => nodeLink(row.node_id) || muted("–")],
+    ["Started", (row) => moment(row.granted_ms)],
+    ["Ends", (row) => moment(row.preempt_ms || row.migrate_ms || row.ends_ms)],
+    ["", allocationAction, "actions"],
+  ]);
+}
+
+export const waited = (request) => duration(Math.max(now() - request.queued_ms, 1000));
+
+export function estimatedStart(estimate) {
+  if (!estimate) return muted("…");
+  if (estimate.start_ms) return h("strong", moment(Math.max(estimate.start_ms, now())));
+  return h("span.muted", { title: estimate.message }, UNKNOWN_STARTS[estimate.unknown] ?? words(estimate.unknown));
+}
+
+/** Returns one sentence for each independent cause of a wait, from the minimal blocker sets. */
+export function reasons({ sets, blockers }) {
+  const isShortage = ({ code, kind }) => kind && ["NO_CAPACITY", "NO_DEVICE"].includes(code);
+  const shortagesByPlace = new Map();
+  const sentences = [];
+  for (const set of sets) {
+    const kinds = set.blockers.filter(isShortage).map(({ kind }) => kind);
+    const place = set.blockers.filter((each) => !isShortage(each)).map(qualifier).join("");
+    if (kinds.length) shortagesByPlace.set(place, [...(shortagesByPlace.get(place) ?? []), kinds.join(" with ")]);
+    else sentences.push(set.blockers.map(describe).join(", and "));
+  }
+  for (const [place, kinds] of shortagesByPlace) sentences.push(`no node${place} has enough free ${EITHER.format(new Set(kinds))}`);
+  const context = blockers.filter(({ code }) => !sets.length || CONTEXT_CODES.includes(code));
+  return [...new Set([...sentences, ...context.map(describe)])].map(capitalize);
+}
+
+function describe({ code, rule, subject, message }) {
+  return rule && code.endsWith("_EXCEEDED") && message.startsWith(`${subject}:`) ? `quota ${message}` : message;
+}
+
+function qualifier({ code, subject }) {
+  if (code === "POOL") return ` in pool ${subject}`;
+  return code === "NODE_STATE" ? " that is ready" : ` that passes its ${words(code)} rule${subject && ` (${subject})`}`;
+}
+
+export const smallestChange = (explanation) => explanation.changes.map((change) => change.message).join(", and ");
+
+/** The full answer of Explain, for a pending or hypothetical request. */
+export function explanationView(explanation) {
+  const { verdict, never, chosen_node_id, changes, estimate, imposed_end_ms, reservation_id } = explanation;
+  const [tone, headline] = VERDICTS[verdict];
+  const section = (title, content) => h("div.section", h("h3", title), content);
+  const list = (texts) => h("ul", texts.map((text) => h("li", capitalize(text))));
+  const causes = verdict === "MUST_WAIT" ? reasons(explanation) : [];
+  return h(
+    "div.explanation",
+    h(
+      "div.verdict",
+      { class: tone },
+      h("strong", headline),
+      chosen_node_id && h("span", "It would be placed on ", nodeLink(chosen_node_id), "."),
+      reservation_id > 0 && h("span", `It would draw from reservation ${reservation_id}.`),
+      imposed_end_ms > 0 && h("span", "A reservation would end it at ", fullTime(imposed_end_ms), "."),
+      never && h("span", capitalize(never.message)),
+    ),
+    causes.length > 0 && section("Why it waits", list(causes)),
+    changes.length > 0 && section("Smallest change that would admit it", list(changes.map(({ message }) => message))),
+    estimate &&
+      section("Estimated start", [
+        h("p", fullTime(estimate.start_ms) || `Unknown: ${estimate.message}`),
+        estimate.assumptions.length > 0 && h("p.hint", `Assuming ${estimate.assumptions.join("; ")}.`),
+      ]),
+    section("Nodes", nodeFilters(explanation)),
+  );
+}
+
+export function nodeFilters({ filtered, feasible_count, nodes_count }) {
+  const excluded = Object.entries(filtered).filter(([, nodes]) => nodes);
+  const causes = excluded.map(([filter, nodes]) => `${number(nodes)} by ${filter}`).join(", ");
+  return h("p", `${number(feasible_count)} of ${count(nodes_count, "node")} can hold it.`, causes && ` Ruled out: ${causes}.`);
+}

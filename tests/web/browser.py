@@ -1,0 +1,66 @@
+"""Start `raftalloc ui` and Chromium, for the browser tests and the benchmark."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftalloc.cli.local_cluster import LocalCluster
+
+SETTLED = "#app[aria-busy=false]"
+"""Matches once every query of the page has been answered."""
+
+
+def launch_options(executable: str) -> dict[str, object]:
+    """Return Playwright's options for a Chromium that can reach only loopback."""
+    return {
+        "executable_path": executable,
+        "chromium_sandbox": os.geteuid() != 0,
+        "args": [
+            "--disable-background-networking",
+            "--disable-gpu",
+            "--no-proxy-server",
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+        ],
+    }
+
+
+class UiProcess:
+    """A running `raftalloc ui`."""
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self.process = process
+        self.origin = ""
+
+    def next_link(self) -> str:
+        """Return the next sign-in link. A new one is printed after each use."""
+        url = json.loads(self.process.stdout.readline())["url"]
+        self.origin = url.partition("/#")[0]
+        return url
+
+
+@contextmanager
+def running_ui(cluster: LocalCluster) -> Iterator[UiProcess]:
+    command = [sys.executable, "-c", "from raftalloc.cli.main import main; main()"]
+    environment = {
+        **os.environ,
+        "RAFTALLOC_ENDPOINTS": ",".join(cluster.endpoints),
+        "RAFTALLOC_TLS_DIRECTORY": str(cluster.config.tls.directory),
+    }
+    with subprocess.Popen(
+        [*command, "ui", "--port", "0", "--json"],
+        env=environment,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as process:
+        try:
+            yield UiProcess(process)
+        finally:
+            process.terminate()
