@@ -127,7 +127,7 @@ def test_a_tenant_can_use_the_everyday_commands_and_sees_no_other(cluster):
         assert ("red" in output, "blue" in output) == (True, False), output
     for line in (
         "status",
-        "usage show",
+        "usage",
         "node list",
         "queue list",
         "pool list",

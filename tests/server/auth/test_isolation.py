@@ -155,10 +155,10 @@ async def set_up(world, min_run_ms):
     return [Tenant(await world.transport(f"{name}-user"), name) for name in (MINE, THEIRS)]
 
 
-async def read_everything(me, them, head):
+async def read_everything(me, them, past):
     mine = request(f"{MINE}-sub", 8_000, priority=types_pb2.PRIORITY_CRITICAL, wait_ms=HOUR_MS)
     caller = throttle_pb2.ThrottleCaller(name="api", agent_id="a", agent_type=MINE)
-    for at in ({}, {"at_index": head - 1}):
+    for at in ({}, {"at_index": past}):
         for method, message in (
             ("Allocator/List", allocator_pb2.ListRequest(**at)),
             ("Allocator/List", allocator_pb2.ListRequest(in_columns=True, **at)),
@@ -279,7 +279,9 @@ def test_no_reply_reveals_the_other_tenant(opening, actions, min_run_ms):
         me, them = await set_up(world, min_run_ms)
         for is_mine, *action in (*opening, *actions):
             await (me if is_mine else them).act(*action)
-        await read_everything(me, them, (await world.admin.usage.utilization()).index)
+        past = (await world.admin.usage.utilization()).index
+        await world.add_quota("later")
+        await read_everything(me, them, past)
         await read_events(me, world.admin)
         for held in them.held:
             await me.release(held)
