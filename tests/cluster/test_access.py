@@ -139,6 +139,9 @@ def test_a_tenant_can_use_the_everyday_commands_and_sees_no_other(cluster):
     cli(cluster, "auth limit alice --keys 9")
     (limits,) = json.loads(cli(cluster, "auth list --json").stdout)["limits"]
     assert (limits["pending"], limits["keys"]) == (3, 9)
+    events = cli(cluster, "events read --type RoleBound --type PrincipalLimitsSet").output
+    assert "alice has the role agent for quota red, up to HIGH" in events
+    assert "alice: keys=9 pending=3" in events
 
 
 def test_bindings_apply_to_forwarded_and_local_calls(cluster):

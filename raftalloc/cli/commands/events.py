@@ -10,7 +10,7 @@ import typer
 
 from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.cli import output
-from raftalloc.cli.commands import limit_events, pool_events
+from raftalloc.cli.commands import access_events, limit_events, pool_events
 from raftalloc.cli.commands.history import history
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.client.model.adjustments import format_change, format_reasons
@@ -223,10 +223,9 @@ def summarize_event(event: events_pb2.Event) -> str:
 def format_details(event: events_pb2.Event) -> str:
     """Summarize the type-specific fields of an event."""
     detail = json.loads(event.detail_json)
-    if text := limit_events.describe_event(event.type, detail):
-        return text
-    if text := pool_events.describe_event(event.type, detail):
-        return text
+    for family in (limit_events, pool_events, access_events):
+        if text := family.describe_event(event.type, detail):
+            return str(text)
     amounts = detail.get("demand") or detail.get("capacity") or detail.get("limits") or {}
     parts = [str(detail[name]) for name in ("quota", "name") if detail.get(name)]
     parts += [output.format_amounts(amounts)] if amounts else []

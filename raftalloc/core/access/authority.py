@@ -47,8 +47,7 @@ class Grant:
         return self.quota in state.tenant_names(target.quota)
 
     def describe_scope(self) -> str:
-        parts = [f"quota {self.quota}"] if self.quota else []
-        return " in ".join(parts + ([f"pool {self.pool}"] if self.pool else [])) or "the cluster"
+        return access.describe_scope(self.quota, self.pool)
 
 
 def default_max_priority(role: str) -> int:

@@ -57,6 +57,12 @@ TOKENS_MAX: Final = 16_384
 REVOCATIONS_MAX: Final = 65_536
 
 
+def describe_scope(quota: str, pool: str) -> str:
+    """Name a binding's scope in a message: `quota team in pool gpu`, or `the cluster`."""
+    parts = (quota and f"quota {quota}", pool and f"pool {pool}")
+    return " in ".join(filter(None, parts)) or "the cluster"
+
+
 @dataclass(frozen=True, slots=True)
 class Bind:
     """Give a principal a role, or change the priority ceiling of that binding."""

@@ -41,6 +41,8 @@ Step = simulation_pb2.WhatIfStep
 ID_FIELDS = re.compile(
     r"(^|_)(id|ids|subject|preemptor|request|behind|again_of|replacement|replaces)$"
 )
+TEXT_COLUMNS = ("node_id", "agent_id", "workflow_id")
+"""In columnar replies, these are indexes into a list of strings."""
 NAMED_ID = re.compile(r"(?:allocation|request|reservation) (\d+)")
 SCOPED_READS = {
     f"{service.name}/{method.name}"
@@ -121,7 +123,7 @@ def find_ids(value, field=""):
     elif isinstance(value, list):
         for item in value:
             yield from find_ids(item, field)
-    elif ID_FIELDS.search(field) and str(value).isdecimal():
+    elif ID_FIELDS.search(field) and field not in TEXT_COLUMNS and str(value).isdecimal():
         yield int(value)
     elif isinstance(value, str):
         yield from map(int, NAMED_ID.findall(value))

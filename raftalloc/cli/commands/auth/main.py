@@ -16,6 +16,7 @@ from raftalloc.cli.commands.auth import roles, tokens
 from raftalloc.cli.commands.auth.calls import Principal, change, fetch
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.suggestions import closest_quota_names
+from raftalloc.core.model.access import describe_scope
 from raftalloc.errors import Forbidden, InvalidRequest
 
 if TYPE_CHECKING:
@@ -71,7 +72,7 @@ def bind(
     if max_priority is not None:
         binding.max_priority = max_priority.message
     request = pb.BindRequest(binding=binding)
-    text = f"{principal} has the role {role} for {_describe_scope(binding)}"
+    text = f"{principal} has the role {role} for {describe_scope(binding.quota, binding.pool)}"
     change(connection, lambda client: client.access.bind(request), text)
     for warning, hint in connection.call(lambda client: _check_scope(client, quota, pool)):
         output.print_line(f"warning: {warning}", note=hint, error=True)
@@ -264,9 +265,4 @@ def limit(
 
 def _binding_cells(binding: pb.Binding) -> tuple[str, str, str]:
     priority = types_pb2.Priority.Name(binding.max_priority).removeprefix("PRIORITY_")
-    return binding.role, _describe_scope(binding), priority
-
-
-def _describe_scope(binding: pb.Binding) -> str:
-    parts = (binding.quota and f"quota {binding.quota}", binding.pool and f"pool {binding.pool}")
-    return " in ".join(filter(None, parts)) or "the cluster"
+    return binding.role, describe_scope(binding.quota, binding.pool), priority
