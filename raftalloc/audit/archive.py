@@ -161,6 +161,13 @@ class Archive:
         if self.key_id(segment) != self._keyring.active_id:
             self._store(segment, self._load(segment))
 
+    def remove_unfinished(self, owner: str) -> None:
+        """Delete the owner's temporary files, which a crash can leave unencrypted."""
+        for name in os.listdir(self.path):
+            segment = Segment.parse(name.removesuffix(".tmp"))
+            if name.endswith(".tmp") and segment and segment.owner == owner:
+                (self.path / name).unlink()
+
     def _store(self, segment: Segment, content: bytes) -> None:
         path = self.path / segment.name
         try:

@@ -27,10 +27,11 @@ from tests.keys import (
     joined,
     secret_forms,
 )
+from tests.server.test_encryption import grants_in_rollups
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 SETTINGS = {
-    "storage": {"data_dir": "data", "snapshot_entries": 15},
+    "storage": {"data_dir": "data", "snapshot_entries": 15, "archive_dir": "archive"},
     "raft": {"tail_entries": 5},
     "logging": {"level": "debug"},
 }
@@ -116,6 +117,7 @@ def observable_output(cluster):
 def test_a_cluster_is_encrypted_rotated_backed_up_and_restored(tmp_path, run):
     async def story():
         async with Rollout.create(tmp_path / "old", any_ports=True, settings=SETTINGS) as cluster:
+            (cluster.directory / "archive").mkdir()
             cluster.start()
             await cluster.wait_responsive()
             async with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client:
@@ -131,7 +133,9 @@ def test_a_cluster_is_encrypted_rotated_backed_up_and_restored(tmp_path, run):
                 await lowest(cluster, name, 3)
             logs = await collect.fetch_logs(cluster, digests.index)
             assert len({len(log) for log in logs.values()}) == 1
-            _, report = await cluster.cli("keys status --key-file n1.keys")
+            code = 1
+            while code:  # Until each replica has rewritten its archive files.
+                code, report = await cluster.cli("keys status --key-file n1.keys")
             assert [key["used_by"] for key in report["keys"]] == [["n1", "n2"], ["n3"], []]
             assert (await cluster.cli(f"keys retire n1.keys {FIRST.active_id} --move-to old.keys"))[
                 0
@@ -140,7 +144,9 @@ def test_a_cluster_is_encrypted_rotated_backed_up_and_restored(tmp_path, run):
             output = observable_output(cluster)
             assert f'raftalloc_encryption_info{{key_id="{SECOND.active_id}"}} 1'.encode() in output
             assert [form for form in secret_forms(ALL_KEYS) if form in output] == []
-        for name in ("data", "backup"):
+        assert list(cluster.directory.glob("archive/*"))
+        assert list(cluster.directory.glob("data/*/rollups/*.db"))
+        for name in ("data", "archive", "backup"):
             assert files_with_plaintext(cluster.directory / name) == []
         await restore(cluster.directory)
 
@@ -157,6 +163,8 @@ def test_a_cluster_is_encrypted_rotated_backed_up_and_restored(tmp_path, run):
             assert (await cluster.cli(f"{line} --key-file {old}/old.keys"))[0] == 0
             cluster.start()
             assert (await cluster.status(await cluster.wait_leader())).allocations_live == 90
+            async with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client:
+                assert await grants_in_rollups(client) == 90
         assert key_ids(cluster.directory / "data/n1") == {SECOND.active_id}
         assert files_with_plaintext(cluster.directory / "data") == []
 

@@ -15,7 +15,8 @@ from rocksdict import Options, Rdict
 from typer.testing import CliRunner
 
 from raftalloc import SyncResourceManager
-from raftalloc.api.v1 import admin_pb2, allocator_pb2, fleet_pb2, quotas_pb2
+from raftalloc.api.v1 import admin_pb2, allocator_pb2, fleet_pb2, quotas_pb2, rollups_pb2
+from raftalloc.audit.archive import UNKNOWN_KEY, archive_key_ids
 from raftalloc.cli.main import app
 from raftalloc.client.client import Client
 from raftalloc.config import embedded_config
@@ -28,9 +29,11 @@ from raftalloc.server.wiring.rekey import rekey
 from raftalloc.storage.directory import mark_stopped, open_directory, read_stopped_index
 from raftalloc.storage.key_usage import key_ids
 from raftalloc.storage.rocks import RocksStore
+from raftalloc.storage.rollups import rekey_rollups
 from raftalloc.system import SystemDisk
 from tests.keys import FIRST, MARK, SECOND, THIRD, file_contents, files_with_plaintext, joined
 from tests.simulation.disk import Killed
+from tests.waiting import until
 
 AGENT = f"{MARK}_1"
 
@@ -44,7 +47,12 @@ def key_file(directory, keyring):
 @asynccontextmanager
 async def opened(directory, keyring):
     path = key_file(directory, keyring) if keyring.is_enabled else ""
-    config = embedded_config(directory, {"RAFTALLOC_ENCRYPTION_KEY_FILE": path})
+    archive = directory / "archive"  # Inside, so that every search covers it.
+    variables = {
+        "RAFTALLOC_ENCRYPTION_KEY_FILE": path,
+        "RAFTALLOC_STORAGE_ARCHIVE_DIR": str(archive),
+    }
+    config = embedded_config(directory, variables)
     replica = await open_embedded(directory, config=config)
     try:
         async with Client(transport=replica.transport, timeout=60) as client:
@@ -62,7 +70,11 @@ async def allocate(client, count):
 
 
 async def populate(directory, keyring):
-    """Leave 9 live allocations, two snapshots and events after the newer one."""
+    """Leave 9 live allocations, two snapshots, events after the newer one, rollups and an archive."""
+    open_directory(
+        SystemDisk(), str(directory), cluster_id="embedded", replica_id="local", keyring=keyring
+    ).close()
+    (directory / "archive").mkdir()
     async with opened(directory, keyring) as client:
         node = fleet_pb2.RegisterNodeRequest(node_id=MARK, capacity={"cpu": 1000}, static=True)
         await client.fleet.register_node(node)
@@ -73,6 +85,13 @@ async def populate(directory, keyring):
             await allocate(client, 3)
             await client.admin.snapshot()
         await allocate(client, 3)
+        assert await grants_in_rollups(client) == 9
+        await until(lambda: list(directory.glob("archive/*.archive")))
+
+
+async def grants_in_rollups(client):
+    request = rollups_pb2.RollupsRequest(measures=["grants"], from_ms=1, group_by=["agent"])
+    return sum(int(row.values[0]) for row in (await client.usage.rollups(request)).rows)
 
 
 @pytest.fixture(scope="module")
@@ -95,11 +114,14 @@ def encrypted(templates, tmp_path):
 
 async def start(directory, keyring):
     async with opened(directory, keyring) as client:
-        return await client.admin.status()
+        while UNKNOWN_KEY in (status := await client.admin.status()).archive_key_ids:  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        return status
 
 
 def test_a_new_encrypted_directory_shows_no_name(plain, encrypted):
-    assert len(files_with_plaintext(plain)) > 5
+    found = {name.partition("/")[0] for name in files_with_plaintext(plain)}
+    assert found == {"raft", "events", "rollups", "archive"}, "the search works"
     assert files_with_plaintext(encrypted) == []
     assert json.loads((plain / "identity.json").read_text()) == {
         "format": 1,
@@ -111,14 +133,15 @@ def test_a_new_encrypted_directory_shows_no_name(plain, encrypted):
 
 def test_a_restart_with_a_new_key_leaves_no_plaintext_and_no_need_for_the_old_key(plain, run):
     mark_stopped(SystemDisk(), str(plain), index=10_000, reason=f"KeyError: {AGENT}")
-    for name in ("stopped.json.tmp", "raft/incoming.tmp", f"raft/{9:020d}.wal.tmp"):
+    unfinished = f"archive/{next(plain.glob('archive/*')).name}.tmp".replace("local.0", "local.1")
+    for name in (unfinished, "stopped.json.tmp", "raft/incoming.tmp", f"raft/{9:020d}.wal.tmp"):
         (plain / name).write_text(AGENT)
     shutil.copytree(next((plain / "events/snapshots").iterdir()), plain / "events/snapshots/snap-1")
     for keyring in (FIRST, joined(SECOND, FIRST), SECOND):
         status = run(start(plain, keyring))
         assert (status.allocations_live, status.encryption_key_id) == (9, keyring.active_id)
         assert files_with_plaintext(plain) == []
-        assert key_ids(plain) == {keyring.active_id}
+        assert key_ids(plain) == archive_key_ids(plain / "archive") == {keyring.active_id}
     old_prefix = FIRST.seal(b"", b"")[:8]
     assert [path for path, content in file_contents(plain).items() if old_prefix in content] == []
     assert read_stopped_index(SystemDisk(), str(plain)) == 10_000
@@ -129,6 +152,7 @@ def test_a_manager_reads_history_and_past_states_after_a_rotation(encrypted, mon
     monkeypatch.setenv("RAFTALLOC_ENCRYPTION_KEYS", joined(SECOND, FIRST).export())
     with SyncResourceManager(data_dir=str(encrypted), timeout=60) as manager:
         assert len(manager.get_allocation_history(agent_id=AGENT)) == 9
+        assert manager.run(grants_in_rollups(manager.client)) == 9
         index = manager.run(manager.client.admin.status()).snapshot_index
         request = admin_pb2.ReadStateRequest(at_index=index)
         assert MARK.encode() in manager.run(manager.client.admin.read_state(request)).part
@@ -236,6 +260,7 @@ async def rewrite(directory, keyring, step=-1, fault=None):
     try:
         with suppress(Killed):
             await rekey(data, ports, 1 << 20)
+            rekey_rollups(data.path, keyring)
     finally:
         data.close()
     return next(steps) > step
@@ -266,7 +291,9 @@ def fill_disk():
 async def finish(directory, keyring, expected):
     await rewrite(directory, keyring)
     assert await stored(directory, keyring) == expected
-    assert files_with_plaintext(directory) == []
+    assert [
+        name for name in files_with_plaintext(directory) if not name.startswith("archive")
+    ] == []
     assert list(directory.rglob("rekey-*")) == []
     shutil.rmtree(directory)
 

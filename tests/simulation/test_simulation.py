@@ -12,8 +12,10 @@ from typing import Any
 
 import pytest
 
+from raftalloc.security.keyring import OVERHEAD_BYTES, Key
 from tests.simulation import directed, directed_snapshots, stock
 from tests.simulation.mutants import MUTANTS, applied
+from tests.simulation.world import World
 
 ROOT = Path(__file__).parents[2]
 BY_SWARM = {
@@ -191,3 +193,11 @@ def test_every_mutant_says_what_it_takes_away():
         assert mutant.says
         assert mutant.defect
         assert mutant.faults
+
+
+@pytest.mark.slow
+def test_the_plaintext_oracle_notices_a_log_that_is_not_sealed(monkeypatch):
+    monkeypatch.setattr(
+        Key, "seal", lambda _key, plain, _context: plain + bytes([1]) * OVERHEAD_BYTES
+    )
+    assert World(2, (), 0.5).run().oracle == "plaintext"

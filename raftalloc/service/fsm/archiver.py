@@ -8,6 +8,7 @@ runs in a thread, because the directory may be on a slow or stalled mount.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.audit.archive import UNKNOWN_KEY, Blocks, Segment, owner_name
@@ -167,6 +168,8 @@ class Archiver:
         """Bring older files under the active key. A failure does not hold back retention."""
         problems, key_ids = [], set[str]()
         try:
+            with suppress(PermissionError):  # A write-once volume.
+                await asyncio.to_thread(self._archive.remove_unfinished, self._owner)
             for segment in await asyncio.to_thread(self._archive.segments, self._owner):
                 try:
                     await asyncio.to_thread(self._archive.reseal, segment)
