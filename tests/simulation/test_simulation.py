@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 
 from raftalloc.security.keyring import OVERHEAD_BYTES, Key
-from tests.simulation import directed, directed_snapshots, stock
+from tests.simulation import directed, directed_snapshots, seed, stock
 from tests.simulation.mutants import MUTANTS, applied
-from tests.simulation.world import World
 
 ROOT = Path(__file__).parents[2]
 BY_SWARM = {
@@ -198,6 +197,8 @@ def test_every_mutant_says_what_it_takes_away():
 @pytest.mark.slow
 def test_the_plaintext_oracle_notices_a_log_that_is_not_sealed(monkeypatch):
     monkeypatch.setattr(
-        Key, "seal", lambda _key, plain, _context: plain + bytes([1]) * OVERHEAD_BYTES
+        Key, "seal", lambda key, plain, _: key._prefix.ljust(OVERHEAD_BYTES) + plain
     )
-    assert World(2, (), 0.5).run().oracle == "plaintext"
+    monkeypatch.setattr(Key, "open", lambda _key, sealed, _: sealed[OVERHEAD_BYTES:])
+    verdict = seed.simulate(2, (), fault_seconds=1.0)
+    assert verdict.oracle == "plaintext", verdict.story
