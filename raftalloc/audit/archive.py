@@ -136,19 +136,26 @@ class Archive:
                     yield entries.decode_block(data)
 
     def verify(self, segments: Sequence[Segment], trust: Trust) -> Verified:
-        """Check that one owner's files are authentic and leave no gap. Raises BrokenTrail."""
-        result, previous = Verified(), None
+        """Check that one owner's files are authentic and leave no gap. Raises BrokenTrail.
+
+        Files overlap if some were moved away while the replica still stored their events.
+        """
+        result = Verified()
         for segment in segments:
-            if previous is not None:
-                _check_adjacent(previous, segment)
+            if result.count and segment.after > result.log_index:
+                first = result.log_index + 1
+                problem = f"the entries from index {first} to {segment.after} are missing"
+                raise BrokenTrail("missing", f"{problem}, before {segment.name}", index=first)
             body, blocks = self._read(segment, trust)
-            if previous is None and segment.after:
+            if segment.last < result.log_index:
+                continue
+            if not result.count and segment.after:
                 result.complete_from = iso_time(entries.decode_block(blocks[0][1]).at_ms)
-            if previous is not None and body["chain_before"] not in ("", result.log_chain):
-                problem = f"{segment.name}: does not continue the hash chain of {previous.name}"
-                raise BrokenTrail("altered", problem, index=blocks[0][0])
-            result.add(body, len(blocks))
-            previous = segment
+            known = [data for index, data in blocks if index <= result.log_index]
+            chain = entries.decode_block(known[-1]).chain.hex() if known else body["chain_before"]
+            if result.count and chain not in ("", result.log_chain):
+                raise _altered(segment, "the file does not continue the hash chain of the others")
+            result.add(body, len(blocks) - len(known))
         return result
 
     def key_id(self, segment: Segment) -> str:
@@ -241,16 +248,6 @@ def select_period(segments: Sequence[Segment], since_ms: int, until_ms: int) -> 
 def find_gaps(segments: Sequence[Segment]) -> list[tuple[int, int]]:
     """Return the first and last index of each range between two files that neither holds."""
     return [(a.last + 1, b.after) for a, b in pairwise(segments) if b.after > a.last]
-
-
-def _check_adjacent(previous: Segment, segment: Segment) -> None:
-    if segment.after > previous.last:
-        first = previous.last + 1
-        problem = f"the entries from index {first} to {segment.after} are missing"
-        raise BrokenTrail("missing", f"{problem}, after {previous.name}", index=first)
-    if segment.after < previous.last:
-        problem = f"{segment.name} overlaps {previous.name}; verify them separately"
-        raise BrokenTrail("inserted", problem, index=segment.after + 1)
 
 
 def _context(segment: Segment) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 from raftalloc.core.codec import entries
@@ -36,14 +37,12 @@ class ChainHead:
 
     def check(self, index: int, data: bytes) -> entries.Block:
         """Decode the block that must come next. Raises BrokenTrail."""
-        try:
+        with suppress(ValueError):  # A block that cannot be decoded does not follow either.
             block = entries.decode_block(data)
             chain = entries.next_chain(self.chain, index, block.entry, block.events)
             is_linked = block.index == index and (not self.chain or chain == block.chain)
             if is_linked and _has_time_of_entry(block):
                 return block
-        except ValueError:
-            pass
         raise BrokenTrail(
             "altered",
             f"the entry at index {index} does not follow index {self.index} in the hash chain: "

@@ -491,6 +491,7 @@ class Metrics:
             "Log entries that are due for deletion but wait for a consumer, such as the archive.",
             "holder",
         )
+        self._retention_held.labels("archive")
         self._fast_path = self._counter(
             "raftalloc_fast_path_commands", "Commands decided by the compiled fast path."
         )

@@ -105,6 +105,24 @@ def test_lost_file_is_written_again_while_the_store_has_its_events(run, tmp_path
     assert archive.verify(archive.segments(), Trust(allow_unsigned=True)).count == 21
 
 
+def test_files_that_were_moved_away_verify_together_with_their_replacements(run, tmp_path):
+    (live := tmp_path / "live").mkdir()
+
+    def move_away():
+        for path in live.iterdir():
+            path.rename(tmp_path / path.name)
+
+    async def scene():
+        async with open_log(archive=Archive(live)) as log:
+            for _ in range(3):
+                await churn(log, 2)
+                move_away()
+
+    run(scene())
+    cold = Archive(tmp_path)
+    assert cold.verify(cold.segments(), Trust(allow_unsigned=True)).count == 31
+
+
 def test_files_of_an_earlier_cluster_with_the_same_id_do_not_count(run, tmp_path):
     assert run(fill(Archive(tmp_path))) > 10
     assert run(fill(Archive(tmp_path), by="bob")) == 1

@@ -16,6 +16,7 @@ from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import RaftallocError
 from raftalloc.memory import keep_freed_memory
 from tests.bench import (
+    audit,
     batch,
     catchup,
     failover,
@@ -81,6 +82,7 @@ BENCHES: Final[dict[str, Bench]] = {
         queue,
         preemption,
         quota,
+        audit,
         reservations,
         throttle,
         security,

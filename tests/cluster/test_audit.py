@@ -3,16 +3,21 @@
 import asyncio
 import json
 import shlex
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
-from raftalloc import ResourceManager
+from raftalloc import Client, ResourceManager
 from raftalloc.api.v1 import admin_pb2, events_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
 from raftalloc.client.rpc.transport import GrpcTransport
-from raftalloc.errors import Forbidden
+from raftalloc.errors import Forbidden, Unauthenticated
+from raftalloc.security.certificates import CertificateAndKey
+from raftalloc.server.rpc import ANONYMOUS
+from tests.certificates import Authority
 from tests.cluster.test_tls import files_of
 from tests.random_api.test_random_api import scrape
 from tests.waiting import PATIENCE_S
@@ -100,6 +105,20 @@ def test_denials_on_every_replica_are_recorded_and_counted(group, cli, run):
     run(scene())
 
 
+def test_certificate_of_another_cluster_is_recorded_as_a_denial(group, run, tmp_path):
+    authority, directory = Authority(tmp_path, "other"), Path(group.config.tls.directory)
+    ca = CertificateAndKey(*((directory / name).read_bytes() for name in ("ca.pem", "ca-key.pem")))
+    files = replace(authority.client("guest", ca=ca), ca=group.tls.ca)
+
+    async def scene():
+        async with Client(group.endpoints, tls=files) as guest:
+            with pytest.raises(Unauthenticated):
+                await guest.admin.status()
+        return await wait_for_records(group, bool, kinds="denial", principal=ANONYMOUS)
+
+    assert "other" in run(scene())[0].value["detail"]
+
+
 def test_replica_changes_and_backups_name_their_principal(group, cli, run, monkeypatch, free_ports):
     cli("auth bind olga --role admin")
     olga = files_of(group, "olga")
@@ -111,14 +130,21 @@ def test_replica_changes_and_backups_name_their_principal(group, cli, run, monke
     cli(f"replica add n4 --raft {raft} --grpc {grpc} --http {http} --wait 0")
     cli("replica remove n4")
     cli("backup state.backup")
-    records = run(wait_for_records(group, lambda found: len(found) >= 10, principal="olga"))
-    changes = {(each.action, each.name, each.outcome): each for each in records}
-    assert set(changes) >= {
+    expected = {
         ("Admin/TransferLeadership", "", "started"),
+        ("Admin/TransferLeadership", "", "ok"),
         ("Admin/RemoveReplica", "n9", "failed"),
+        ("Admin/AddReplica", "n4", "ok"),
+        ("Admin/RemoveReplica", "n4", "ok"),
         ("Admin/ReadState", "", "ok"),
         ("Events/ReadBlocks", "", "ok"),
     }
+
+    def by_call(records):
+        return {(each.action, each.name, each.outcome): each for each in records}
+
+    found = wait_for_records(group, lambda got: expected <= by_call(got).keys(), principal="olga")
+    changes = by_call(run(found))
     assert "membership.n4: (unset) -> learner" in changes["Admin/AddReplica", "n4", "ok"].summary
     assert "membership.n4: learner -> (unset)" in changes["Admin/RemoveReplica", "n4", "ok"].summary
     assert "leader -> voter" in changes["Admin/TransferLeadership", "", "ok"].summary

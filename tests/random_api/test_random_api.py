@@ -111,6 +111,21 @@ def check_log(events, acknowledged):
     assert len(triggered) == len(set(triggered))
 
 
+async def check_audit(manager, events):
+    """Every event has one record, and a changed setting has its previous value."""
+    log = await manager.audit_log(kinds="all", limit=len(events))
+    assert [(each.log_index, each.sequence, each.event) for each in log.records] == [
+        (event.index, event.sequence, event.type) for event in events
+    ]
+    latest = {}
+    for record in log.records:
+        if record.event in ("QuotaSet", "QuotaDeleted", "PoolSet", "RateLimitSet", "QueueSet"):
+            key = record.kind, record.name
+            if key in latest and record.previous is not None:
+                assert record.previous == latest[key], record
+            latest[key] = record.value
+
+
 def total(metrics, name):
     return sum(value for series, value in metrics.items() if series.partition("{")[0] == name)
 
@@ -147,6 +162,7 @@ async def exercise(world, rng, http_port):
         events = await read_log(world.client)
         check_metrics(before, events, await scrape(http_port))
         check_log(events, world.acknowledged)
+        await check_audit(world.manager, events)
         await until(lambda: watched and watched[-1].index >= events[-1].index)
         watcher.cancel()
     assert watched[: len(events)] == events

@@ -92,6 +92,10 @@ class Dispatcher:
         """Begin a graceful shutdown, so that interrupted streams fail with Unavailable."""
         self._closing = True
 
+    def record_denial(self, rpc: Rpc, call: Call, error: Exception) -> None:
+        """Record a call that the transport denied without dispatching it."""
+        self._auditor.record_denial(rpc, call, error)
+
     async def unary(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
         """Handle a serialized request, forwarding it to the leader if necessary."""
         return await self._interceptor.unary(

@@ -153,7 +153,7 @@ class GrpcServer:
         if self._accept_pool is not None:
             await self._accept_pool.wait_stopped()
 
-    async def _authenticate(self, context: _Context) -> Call:
+    async def _authenticate(self, rpc: Rpc, context: _Context) -> Call:
         """Identify the caller. Abort the call if its certificate is not for this cluster."""
         metadata = {str(key): value for key, value in context.invocation_metadata() or ()}
         seconds = context.time_remaining()
@@ -166,7 +166,9 @@ class GrpcServer:
         identity = _identity(uris)
         if identity is None or identity.cluster_id != self._cluster_id:
             problem = _explain_rejection(uris, self._cluster_id)
-            await _abort(context, Call(), Unauthenticated(problem))
+            call, error = Call(ANONYMOUS), Unauthenticated(problem)
+            self._dispatcher.record_denial(rpc, call, error)
+            await _abort(context, call, error)
             raise AssertionError("abort must raise")
         principal = identity.name
         serial, expires_ms = _serial_and_expiry(*peer[_PEER_CERTIFICATE_KEY])
@@ -208,7 +210,7 @@ class GrpcServer:
         """Build a handler without serializers, so that it receives and returns bytes."""
 
         async def unary(data: bytes, context: _Context) -> bytes:
-            call = await self._authenticate(context)
+            call = await self._authenticate(rpc, context)
             try:
                 response = await self._dispatcher.unary(rpc, data, call)
             except Exception as error:  # noqa: BLE001 - the RPC boundary; bugs were logged by the gate
@@ -218,7 +220,7 @@ class GrpcServer:
             return response
 
         async def stream(data: bytes, context: _Context) -> AsyncIterator[bytes]:
-            call = await self._authenticate(context)
+            call = await self._authenticate(rpc, context)
             try:
                 async with aclosing(self._dispatcher.stream(rpc, data, call)) as responses:
                     async for response in responses:
@@ -228,7 +230,7 @@ class GrpcServer:
             _set_trailing(context, call)
 
         async def duplex(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
-            call = await self._authenticate(context)
+            call = await self._authenticate(rpc, context)
             try:
                 async with aclosing(self._dispatcher.duplex(rpc, requests, call)) as responses:
                     async for response in responses:

@@ -88,6 +88,7 @@ class CallLog:
         self._clock, self._rng, self._batch_commands = clock, rng, batch_commands
         self._tally = CallTally()
         self._reporter: asyncio.Task[None] | None = None
+        self._attempt: asyncio.Task[bool] | None = None
         self._awaited: tuple[bytes, asyncio.Event] | None = None
         self._relays: dict[str, asyncio.Task[None]] = {}
         self._last_relayed: dict[str, bytes] = {}
@@ -120,7 +121,11 @@ class CallLog:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        if self._tally and not await self._deliver(self._rng.token(8), self._tally.take()):
+        attempt, self._attempt = self._attempt, None
+        is_complete = attempt is None or await attempt
+        if self._tally:
+            is_complete &= await self._deliver(self._rng.token(8), self._tally.take())
+        if not is_complete:
             logger.warning("stopping with calls that the audit trail has not recorded")
 
     async def _report_all(self) -> None:
@@ -134,7 +139,11 @@ class CallLog:
         self._reporter = None
 
     async def _report(self, report_id: bytes, envelopes: Sequence[CommandEnvelope]) -> None:
-        while not await self._deliver(report_id, envelopes):
+        while True:
+            # Shielded, so that `close` can let it finish.
+            self._attempt = asyncio.create_task(self._deliver(report_id, envelopes))
+            if await asyncio.shield(self._attempt):
+                return
             await self._clock.sleep(REPORT_SECONDS)
 
     @property

@@ -17,7 +17,7 @@ from raftalloc.audit.export import ExportCursor
 from raftalloc.audit.records import block_records
 from raftalloc.core.codec import entries
 from raftalloc.core.model.rules import RULES_2
-from raftalloc.errors import Compacted, InvalidRequest
+from raftalloc.errors import Compacted, Unavailable
 from raftalloc.service.fsm.event_log import INDEX_MAX
 from raftalloc.service.fsm.indexing import RULES_KEY
 from raftalloc.values.times import iso_time
@@ -102,6 +102,8 @@ class AuditTrail:
         start, coverage = page.position[0], page.coverage
         if cursor is None:
             head, chain = await self._head_before(coverage, start), export.CHAIN_START
+        elif cursor.head_index > page.head_index:
+            raise Unavailable("this replica has not reached the end of the export; try again")
         else:
             head, chain = ChainHead(cursor.log_index, cursor.log_chain), cursor.chain
             page.head_index = cursor.head_index
@@ -110,8 +112,10 @@ class AuditTrail:
             await self._scan(page, pages, wanted, PART_RECORDS, head=head)
         finally:  # Blocks that retention has just deleted also break the chain.
             await self._source.check_unchanged(coverage, start)
-        if not page.has_more and not wanted.until_ms:
-            await self._check_end(head, page.head_index)
+        # A missing last block breaks no link.
+        if head.chain and head.index < page.head_index < page.position[0]:
+            problem = f"the entries after index {head.index} are missing"
+            raise BrokenTrail("missing", problem, index=head.index + 1)
         chained = export.chain_records(page.records, chain)
         after = ExportCursor(*page.position, page.head_index, chained.chain, head.index, head.chain)
         body = {
@@ -182,15 +186,6 @@ class AuditTrail:
                 for found, data in page:
                     return ChainHead(found, entries.decode_block(data).chain)
         return ChainHead(0, b"") if coverage.first_index else ChainHead()
-
-    async def _check_end(self, head: ChainHead, head_index: int) -> None:
-        """A missing last block breaks no link, so it needs its own check."""
-        if head.index >= head_index or not head.chain:
-            return
-        if head_index > self._engine.index:
-            raise InvalidRequest("cursor", "is beyond the end of the log", "start a new export")
-        problem = f"the entries after index {head.index} are missing"
-        raise BrokenTrail("missing", problem, index=head.index + 1)
 
     async def _scan(
         self,
