@@ -23,7 +23,7 @@ _AMOUNTS: Final = frozenset(
 _OMITTED: Final = frozenset(
     (
         "version", "suppliers", "token", "wish", "again", "terms", "request_id", "called_ms",
-        "category", "method", "outcome",
+        "category", "method", "outcome", "numbers",
     )
 )  # fmt: skip
 """Fields that are shown only as part of a difference. The record's value has them all."""
