@@ -126,6 +126,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "policy": CommandSpec("policy", "app", "Compare scheduling policies on past requests."),
         "events": CommandSpec("events", "app", "Read and follow the event log."),
         "audit": CommandSpec("audit.main", "app", "Read, export and verify the audit trail."),
+        "export": CommandSpec("export", "app", "Keep cluster data in PostgreSQL or Redis."),
         "admin": CommandSpec(
             "admin",
             "app",

@@ -62,27 +62,40 @@ end $$;
 """
 
 
-@asynccontextmanager
-async def started(directory: Path) -> AsyncIterator[Running]:
-    """One server with the schema and the nodes."""
-    data, user = directory / "data", USER if os.geteuid() == 0 else None
-    _make(data, user)
+async def create_database(directory: Path) -> None:
+    """Run initdb for a server whose superuser needs no password."""
+    _make(directory / "data", system_user())
     made = await asyncio.create_subprocess_exec(
         program("initdb", *PLACES),
-        *("-D", str(data), "-A", "trust", "-U", USER, "--no-sync"),
+        *("-D", str(directory / "data"), "-A", "trust", "-U", USER, "--no-sync"),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
-        user=user,
+        user=system_user(),
         cwd="/",
     )
     said, _ = await made.communicate()
     if made.returncode:
         raise PeerFailed(f"initdb: {said.decode(errors='replace')[-500:]}")
-    (port,) = free_ports(1)
-    settings = (*_SETTINGS, f"port={port}", f"listen_addresses={HOST}", "unix_socket_directories=")
+
+
+def server_command(directory: Path, port: int, settings: Sequence[str]) -> list[str]:
+    """Return the command that serves the database of `create_database` on loopback."""
+    settings = (*settings, f"port={port}", f"listen_addresses={HOST}", "unix_socket_directories=")
     options = [part for setting in settings for part in ("-c", setting)]
-    server = [program("postgres", *PLACES), "-D", str(data), *options]
-    async with process(server, directory / "log", port, user=user) as pid:
+    return [program("postgres", *PLACES), "-D", str(directory / "data"), *options]
+
+
+def system_user() -> str | None:
+    return USER if os.geteuid() == 0 else None
+
+
+@asynccontextmanager
+async def started(directory: Path) -> AsyncIterator[Running]:
+    """One server with the schema and the nodes."""
+    await create_database(directory)
+    (port,) = free_ports(1)
+    server = server_command(directory, port, _SETTINGS)
+    async with process(server, directory / "log", port, user=system_user()) as pid:
         first = await _first_connection(port)
         await first.run(_SCHEMA)
         rows = ",".join(f"({row},{cpu},{memory})" for row, (cpu, memory) in enumerate(nodes()))

@@ -1,0 +1,102 @@
+"""The loop that drives an exporter through outages of the cluster and the destination.
+
+An exporter keeps no state of its own. Each step reads the cursor from the destination, reads the
+cluster, and writes the data with the new cursor atomically, provided that the cursor is unchanged.
+A step can therefore be interrupted anywhere, and several exporters can run side by side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Protocol
+
+from raftalloc.errors import Compacted, OutcomeUnknown, RaftallocError, ReplicaFailed, Unavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+BACKOFF_MAX_SECONDS: Final = 5.0
+CLUSTER_ERRORS: Final = (Unavailable, OutcomeUnknown, ReplicaFailed, Compacted)
+"""Errors to retry. `Compacted` gets this far only if retention overtakes a step."""
+
+
+class DestinationUnavailable(RaftallocError):
+    """The destination failed in a way that a retry may fix."""
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """A message for the operator. `status` is current, resynchronized or retrying."""
+
+    status: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The result of a step.
+
+    Attributes:
+        index: The last exported log index.
+        is_current: Whether everything from before the step is exported.
+        resyncs: A message for each part of the export that had to start again.
+        error: The reason that a part was left out. The rest was written.
+    """
+
+    index: int
+    is_current: bool
+    resyncs: tuple[str, ...] = ()
+    error: RaftallocError | None = None
+
+
+CONFLICT: Final = Progress(0, is_current=False)
+"""The result of a step that wrote nothing, because another exporter wrote first."""
+
+
+class Exporter(Protocol):
+    """Copies cluster data to one destination."""
+
+    async def step(self) -> Progress:
+        """Export a bounded amount of data atomically."""
+
+    async def close(self) -> None:
+        """Close the connection to the destination."""
+
+
+async def catch_up(exporter: Exporter, report: Callable[[Report], None]) -> Report:
+    """Export until the destination is current."""
+    while True:
+        progress = await exporter.step()
+        for message in progress.resyncs:
+            report(Report("resynchronized", message))
+        if progress.error:
+            raise progress.error
+        if progress.is_current:
+            return Report("current", f"current at log index {progress.index}")
+
+
+async def follow(exporter: Exporter, interval: float, report: Callable[[Report], None]) -> None:
+    """Export every `interval` seconds until cancelled. Only changes of status are reported.
+
+    Raises:
+        InvalidRequest: The destination refuses the exporter, or holds another cluster's data.
+        Forbidden: The cluster refuses the exporter.
+    """
+    last: Report | None = None
+    delay = interval
+    while True:
+        try:
+            result = await catch_up(exporter, report)
+        except (DestinationUnavailable, *CLUSTER_ERRORS) as error:
+            source = "" if isinstance(error, DestinationUnavailable) else "cluster: "
+            result = Report("retrying", f"{source}{error}; retrying")
+            delay = max(interval, min(2 * delay, BACKOFF_MAX_SECONDS))
+            is_news = result != last
+        else:
+            delay = interval
+            is_news = last is None or last.status != result.status
+        if is_news:
+            report(result)
+        last = result
+        await asyncio.sleep(delay)

@@ -1,0 +1,1 @@
+"""Export to PostgreSQL. Needs the `postgres` extra."""

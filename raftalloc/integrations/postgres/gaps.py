@@ -1,0 +1,22 @@
+"""Record the periods that retention removed before they were exported."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.integrations.postgres.times import format_time
+
+if TYPE_CHECKING:
+    from raftalloc.integrations.postgres.database import Transaction
+
+
+async def record_gap(
+    transaction: Transaction, table: str, from_ms: int, until_ms: int
+) -> list[str]:
+    """Add a row to `export_gaps`, and return a message if it is new. `from_ms` is 0 at first."""
+    start, end = format_time(from_ms), format_time(until_ms)
+    insert = "INSERT INTO export_gaps VALUES (%s, %s, %s) ON CONFLICT DO NOTHING RETURNING 1"
+    if not await transaction.execute(insert, table, start, end):
+        return []
+    period = f"between {start} and {end}" if start else f"before {end}"
+    return [f"{table}: the cluster has no history {period}; resynchronized, see export_gaps"]

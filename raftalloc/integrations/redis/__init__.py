@@ -1,0 +1,1 @@
+"""Export to Redis. Needs the `redis` extra."""

@@ -1,0 +1,269 @@
+"""The Redis exporter, between an embedded replica and a real server."""
+
+import asyncio
+import json
+import shutil
+
+import pytest
+
+from raftalloc.errors import InvalidRequest
+from raftalloc.integrations.export import log
+from raftalloc.integrations.export.runner import CONFLICT, DestinationUnavailable
+from raftalloc.integrations.redis import exporter as redis_module
+from scripts.reference import DOCS
+from tests.integrations.export.scenarios import (
+    HOSTILE_NAMES,
+    allocate,
+    check_stream,
+    export,
+    positions,
+    prune,
+    read_log,
+    redis_exporter,
+    register,
+    release,
+    replica,
+    set_quota,
+    until,
+)
+from tests.test_docs import code_blocks
+
+
+def document(redis, key, name):
+    return json.loads(redis.client.hget(f"raftalloc:{key}", name))
+
+
+def test_availability_follows_the_cluster(run, tmp_path, redis):
+    async def story():
+        async with replica(tmp_path) as client:
+            await register(client, pool="batch")
+            await set_quota(client, "team", cpu=3000)
+            await set_quota(client, "etl", "team", cpu=8000)
+            held = await allocate(client, resources={"cpu": 2500, "memory": 512})
+            await export(redis_exporter(client, redis))
+            memory = {"unit": "GB", "capacity": 64, "used": 0.5, "reserved": 0, "available": 63.5}
+            assert document(redis, "pools", "batch")["resources"]["memory"] == memory
+            assert json.loads(redis.client.get("raftalloc:fleet"))["resources"]["memory"] == memory
+            cpu = document(redis, "quotas", "etl")["resources"]["cpu"]
+            assert (cpu["max"], cpu["used"], cpu["available"]) == (8, 2.5, 0.5)
+
+            await release(client, held)
+            await register(client, pool="other")
+            assert await export(redis_exporter(client, redis)) == []
+            assert redis.client.hkeys("raftalloc:pools") == ["other"]
+            assert document(redis, "quotas", "etl")["resources"]["cpu"]["available"] == 3
+            await check_stream(client, redis)
+
+    run(story())
+
+
+def test_the_stream_is_capped_and_keeps_the_latest_events(run, tmp_path, redis):
+    async def story():
+        async with replica(tmp_path) as client:
+            await register(client)
+            for count in (20, 3, 30):
+                await allocate(client, count=count)
+                await export(redis_exporter(client, redis, events_max=10))
+                assert len(redis.events()) == 10
+                exported = positions(redis.events())
+                assert (
+                    exported
+                    == [(e.index, e.sequence) for e in await read_log(client)][-len(exported) :]
+                )
+
+    run(story())
+
+
+def test_the_fresh_key_expires_without_an_exporter(run, tmp_path, redis, monkeypatch):
+    async def story():
+        async with replica(tmp_path) as client:
+            await export(redis_exporter(client, redis, interval=100))
+            assert redis.client.get("raftalloc:fresh") == redis.client.hget(
+                "raftalloc:status", "index"
+            )
+            assert 0 < redis.client.ttl("raftalloc:fresh") <= 300
+            monkeypatch.setattr(redis_module, "FRESH_SECONDS_MIN", 0.1)
+            await export(redis_exporter(client, redis, interval=0.1))
+        await until(lambda: not redis.client.exists("raftalloc:fresh"))
+        assert redis.client.hexists("raftalloc:quotas", "root")
+
+    run(story())
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        "FLUSHALL",
+        "DEL raftalloc:events",
+        "DEL raftalloc:status",
+        "HSET raftalloc:status events_index x",
+    ],
+)
+def test_lost_keys_are_rebuilt(run, tmp_path, redis, loss):
+    async def story():
+        async with replica(tmp_path) as client:
+            await register(client, pool="batch")
+            await allocate(client, count=3)
+            exporter = redis_exporter(client, redis)
+            await exporter.step()
+            pools = redis.client.hgetall("raftalloc:pools")
+            redis.client.execute_command(*loss.split())
+            assert len(await export(exporter)) == 1
+            assert redis.client.hgetall("raftalloc:pools") == pools
+            assert [e["reason"] for e in redis.events() if e["type"] == "Resynchronized"] == [
+                "EMPTY"
+            ]
+            await check_stream(client, redis)
+
+    run(story())
+
+
+def test_a_flush_during_a_step_leaves_no_partial_export(run, tmp_path, redis, monkeypatch):
+    async def story():
+        async with replica(tmp_path) as client:
+            await register(client)
+            exporter = redis_exporter(client, redis)
+            await exporter.step()
+            await allocate(client)
+            status = client.admin.status
+            with monkeypatch.context() as patch:
+                patch.setattr(client.admin, "status", lambda: redis.client.flushall() and status())
+                assert await exporter.step() is CONFLICT
+            assert redis.client.keys() == []
+            await export(exporter)
+            await check_stream(client, redis)
+
+    run(story())
+
+
+def test_concurrent_exporters_add_each_event_once(run, tmp_path, redis, monkeypatch):
+    monkeypatch.setattr(log, "PAGE_EVENTS", 2)
+
+    async def story():
+        async with replica(tmp_path) as client:
+            await register(client)
+            for _ in range(3):
+                for _ in range(5):
+                    await release(client, await allocate(client))
+                await asyncio.gather(*(export(redis_exporter(client, redis)) for _ in range(3)))
+            await check_stream(client, redis)
+
+    run(story())
+
+
+def test_names_stay_text(run, tmp_path, redis):
+    async def story():
+        async with replica(tmp_path) as client:
+            for name in HOSTILE_NAMES:
+                await register(client, name, pool=name)
+                await allocate(client, name, agent_type=name)
+            await export(redis_exporter(client, redis))
+
+    run(story())
+    for name in HOSTILE_NAMES:
+        assert document(redis, "pools", name)["name"] == name
+        assert document(redis, "quotas", name)["allocations"] == 1
+    assert [e["agent_id"] for e in redis.events() if e["type"] == "Granted"] == HOSTILE_NAMES
+
+
+@pytest.mark.parametrize("entries_since", [0, 20])
+def test_a_log_that_went_back_is_rebuilt(run, tmp_path, redis, entries_since):
+    async def story():
+        async with replica(tmp_path / "old") as client:
+            await register(client)
+        shutil.copytree(tmp_path / "old", tmp_path / "restored")
+        async with replica(tmp_path / "old") as client:
+            for _ in range(5):
+                await allocate(client, "lost_1")
+            await export(redis_exporter(client, redis))
+        redis.client.xgroup_create("raftalloc:events", "readers")
+        async with replica(tmp_path / "restored") as client:
+            for _ in range(entries_since):
+                await allocate(client)
+            (message,) = await export(redis_exporter(client, redis))
+            assert "restored" in message
+            await check_stream(client, redis)
+        assert not redis.client.hexists("raftalloc:quotas", "lost")
+        ((_, entries),) = redis.client.xreadgroup("readers", "me", {"raftalloc:events": ">"})
+        assert entries[0][1]["reason"] == "DIVERGED"
+
+    run(story())
+
+
+def test_a_cursor_that_retention_has_passed_is_reported(run, tmp_path, redis):
+    async def story():
+        async with replica(tmp_path) as client:
+            await register(client)
+            await export(redis_exporter(client, redis))
+            await allocate(client)
+        async with replica(tmp_path, hours_later=8 * 24) as client:
+            await prune(client)
+            (message,) = await export(redis_exporter(client, redis))
+            assert "retention" in message
+            assert redis.events()[0]["reason"] == "COMPACTED"
+            assert document(redis, "quotas", "etl")["allocations"] == 1
+            await check_stream(client, redis)
+
+    run(story())
+
+
+@pytest.mark.parametrize(
+    ("command", "problem"),
+    [
+        ("HSET raftalloc:status cluster_id other", "belong to cluster 'other'"),
+        ("SET raftalloc:events mine", "another program"),
+    ],
+)
+def test_foreign_keys_are_left_alone(run, tmp_path, redis, command, problem):
+    async def story():
+        async with replica(tmp_path) as client:
+            with pytest.raises(InvalidRequest, match=problem):
+                await export(redis_exporter(client, redis))
+            assert len(redis.client.keys()) == 1
+            await export(redis_exporter(client, redis, prefix="second"))
+            assert redis.client.exists("second:fresh")
+
+    redis.client.execute_command(*command.split())
+    run(story())
+
+
+def test_a_frozen_full_or_killed_server_is_retried(run, tmp_path, redis):
+    async def story():
+        async with replica(tmp_path) as client:
+            await register(client)
+            exporter = redis_exporter(client, redis, timeout=0.3)
+            with redis.frozen(), pytest.raises(DestinationUnavailable):
+                await exporter.step()
+            await exporter.close()
+            exporter = redis_exporter(client, redis)
+            await exporter.step()
+            await allocate(client)
+            redis.client.config_set("maxmemory", 1)
+            with pytest.raises(DestinationUnavailable, match="maxmemory"):
+                await exporter.step()
+            redis.client.config_set("maxmemory", 0)
+            await exporter.step()
+            await check_stream(client, redis)
+            redis.kill()
+            with pytest.raises(DestinationUnavailable):
+                await exporter.step()
+            redis.start()
+            await export(exporter)
+            await check_stream(client, redis)
+
+    run(story())
+
+
+def test_the_reader_in_the_guide(run, tmp_path, redis):
+    async def story():
+        async with replica(tmp_path) as client:
+            await register(client, pool="batch")
+            await allocate(client)
+            await export(redis_exporter(client, redis, interval=100))
+
+    run(story())
+    example = {}
+    exec(code_blocks(DOCS / "guides/export.md", "python")[0], example)
+    assert example["free_cores"](redis.client, "batch") == 999
+    redis.client.delete("raftalloc:fresh")
+    assert example["free_cores"](redis.client, "batch") is None
