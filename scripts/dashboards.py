@@ -534,11 +534,34 @@ def cluster_health() -> Json:
             ),
         ],
     ]
+    history = [
+        Panel(
+            "Denied calls",
+            "By reason. `raftalloc audit log --kind denial` names the principals.",
+            {"{{reason}}": f"sum by (reason) ({rate('denials_total')})"},
+            "reqps",
+        ),
+        Panel(
+            "Archive failures",
+            "1 while a replica cannot write its archive. Retention then deletes nothing.",
+            {replica: metric("audit_archive_failing")},
+        ),
+        Panel(
+            "Held from deletion",
+            "Expired log entries that the archive or the rollups have yet to read.",
+            {f"{replica} {{{{holder}}}}": metric("retention_held_entries")},
+        ),
+    ]
     return dashboard(
         "Cluster health",
         "Consensus, API traffic and the resources of each replica.",
         {},
-        {"Consensus": consensus, "API": calls, "Replicas": processes},
+        {
+            "Consensus": consensus,
+            "API": calls,
+            "Replicas": processes,
+            "Audit and history": [history],
+        },
     )
 
 

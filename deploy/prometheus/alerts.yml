@@ -338,3 +338,21 @@ groups:
         annotations:
           summary: A billing error blocks {{ $labels.provider }} until an operator resumes it.
           runbook: docs/guides/runbook.md#raftallocproviderblocked
+
+  - name: raftalloc-audit
+    rules:
+      - alert: RaftallocAccessDenials
+        expr: sum by (job, reason) (rate(raftalloc_denials_total[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} keeps denying calls ({{ $labels.reason }})."
+          runbook: docs/guides/runbook.md#raftallocaccessdenials
+
+      - alert: RaftallocArchiveFailing
+        expr: raftalloc_audit_archive_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Replica {{ $labels.instance }} cannot write its archive, so it deletes no events.
+          runbook: docs/guides/runbook.md#raftallocarchivefailing

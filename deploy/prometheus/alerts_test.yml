@@ -618,3 +618,33 @@ tests:
             exp_annotations:
               summary: A billing error blocks openai until an operator resumes it.
               runbook: docs/guides/runbook.md#raftallocproviderblocked
+
+  - name: RaftallocAccessDenials
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_denials_total{job="raftalloc-a",instance="n1",reason="forbidden"}', values: 0+60x20}
+      - {series: 'raftalloc_denials_total{job="raftalloc-b",instance="n1",reason="forbidden"}', values: 0+1x20}
+    alert_rule_test:
+      - {alertname: RaftallocAccessDenials, eval_time: 10m, exp_alerts: []}
+      - alertname: RaftallocAccessDenials
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, reason: forbidden}
+            exp_annotations:
+              summary: raftalloc-a keeps denying calls (forbidden).
+              runbook: docs/guides/runbook.md#raftallocaccessdenials
+
+  - name: RaftallocArchiveFailing
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_audit_archive_failing{job="raftalloc-a",instance="n1"}', values: 1+0x60}
+      - {series: 'raftalloc_audit_archive_failing{job="raftalloc-b",instance="n1"}', values: 1 1 0+0x9}
+    alert_rule_test:
+      - {alertname: RaftallocArchiveFailing, eval_time: 4m, exp_alerts: []}
+      - alertname: RaftallocArchiveFailing
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, instance: n1}
+            exp_annotations:
+              summary: Replica n1 cannot write its archive, so it deletes no events.
+              runbook: docs/guides/runbook.md#raftallocarchivefailing

@@ -104,6 +104,7 @@ async def populate(manager):
     await manager.reserve_resources("audit", start, "1h", {"disk": 8})
     await manager.client.fleet.drain(fleet_pb2.DrainRequest(node_id="m2"))
     await manager.set_rate_limit("llm", requests="60/min", burst={"requests": 1})
+    await manager.client.admin.snapshot()  # Retention runs after a snapshot.
 
 
 async def send_traffic(manager):

@@ -89,6 +89,7 @@ def everything() -> Metrics:
     metrics.rpc_done("Allocator/Allocate", "OK", 0.003)
     metrics.rpc_forwarded("Allocator/Allocate")
     metrics.record_handshake()
+    metrics.record_retention_hold("archive", 0)
     metrics.record_encryption_key("")
     metrics.record_invalid_request()
     metrics.record_shed("LOW")
