@@ -109,15 +109,16 @@ def allocate(
         return _granted_outcome(state, queued.request_id, started)
     throttled = check_throttled_alternatives(state, queued)
     shortage = throttled or build_rejection(state, demand, blocker)
-    rejection = check_held(state, queued, demand) or shortage
+    held = check_held(state, queued, demand)
+    rejection = held or shortage
     if not started:
         impossible = check_satisfiable(state, queued, demand)
         if impossible is not None and sharing.find_suitable(state, queued):
             impossible = None
         if impossible is not None or not command.wait_ms:
-            cause = attribute(state, demand, impossible or shortage)
+            cause = attribute(state, demand, impossible or shortage, held)
             return replace(impossible or rejection, blocker=cause)
-    queued = replace(queued, blocker=attribute(state, demand, shortage))
+    queued = replace(queued, blocker=attribute(state, demand, shortage, held))
     return (yield from _enqueue(state, queued, started, rejection, may_wait=command.wait_ms > 0))
 
 

@@ -15,6 +15,7 @@ from raftalloc.core.model import blockers, rejections
 from raftalloc.core.model.blockers import Blocker
 from raftalloc.core.model.commands import IN
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
+from raftalloc.core.model.quantities import GPU
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
@@ -24,18 +25,28 @@ from raftalloc.core.state.matrix import exact_sum
 from raftalloc.core.state.root import State
 
 
-def attribute(state: State, demand: Demand, rejection: Rejection) -> str:
-    """Return the encoded blocker behind a rejection. Rules 1 record none."""
+def attribute(
+    state: State, demand: Demand, rejection: Rejection, held: Rejection | None = None
+) -> str:
+    """Return the encoded blocker behind a rejection. Rules 1 record none.
+
+    `held` names the pending request for which the free capacity is kept, if only that is in the way.
+    """
     blocker = blockers.classify_rejection(rejection) if state.rules_version >= RULES_2 else None
     if blocker is None:
         return ""
-    if rejection.code == rejections.NO_CAPACITY:
-        blocker = _capacity_blocker(state, demand)
-    return blocker.encode()
+    if rejection.code != rejections.NO_CAPACITY:
+        return blocker.encode()
+    ahead = state.queue.requests.get(held.number("request")) if held else None
+    # Other types of blocker could name another tenant's quota or pool.
+    if ahead and Blocker.decode(ahead.queued.blocker).type == blockers.RESOURCE:
+        return ahead.queued.blocker
+    if rejection.field == "gpu_models":  # Enough is free in total, but not on suitable devices.
+        return _capacity_blocker(state, demand, state.kinds.column(GPU), demand.gpu).encode()
+    return _capacity_blocker(state, demand, *_scarcest_part(state, demand)).encode()
 
 
-def _capacity_blocker(state: State, demand: Demand) -> Blocker:
-    column, amount = _scarcest_part(state, demand)
+def _capacity_blocker(state: State, demand: Demand, column: int, amount: int) -> Blocker:
     kind = state.kinds.names[column]
     pool = _required_pool(demand)
     if (column, amount) in demand.provider_parts:

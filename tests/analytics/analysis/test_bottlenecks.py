@@ -146,6 +146,21 @@ def test_the_scarcest_kind_is_blamed_when_several_are_short():
     assert [each.description for each in rank(log)] == ["gpu capacity"]
 
 
+def test_a_shortage_of_one_gpu_model_is_blamed_on_gpus():
+    log = Recorded(node("n", ("A100", *["T4"] * 8), cpu=3000))
+    log.at(1, *[allocate(cpu=1000, gpu=1000, gpu_models=("A100",))] * 2)
+    assert [each.description for each in rank(log)] == ["gpu capacity"]
+
+
+def test_a_request_behind_a_planned_start_shares_its_cause():
+    log, waits = Recorded(node("n", ("T4",), cpu=4000)), {"wait_ms": HOUR * 1000}
+    log.at(1, allocate(gpu=1000, duration_ms=60_000), allocate(cpu=4000, gpu=1000, **waits))
+    (behind,) = log.at(2, allocate(cpu=1000, **waits))
+    assert behind.rejection is not None
+    log.at(30)
+    assert [(each.kind, each.wait_seconds) for each in rank(log)] == [("gpu", 29 + 28)]
+
+
 def test_a_subtree_sees_only_its_own_causes():
     log = replay_trace(cluster(gpus=2))
     (found,) = rank(log, view=View("noise", has_fleet=False))
