@@ -118,8 +118,8 @@ def allocate(
         if impossible is not None or not command.wait_ms:
             cause = attribute(state, demand, impossible or shortage, held)
             return replace(impossible or rejection, blocker=cause)
-    queued = replace(queued, blocker=attribute(state, demand, shortage, held))
-    return (yield from _enqueue(state, queued, started, rejection, may_wait=command.wait_ms > 0))
+    queued = replace(queued, started=started, blocker=attribute(state, demand, shortage, held))
+    return (yield from _enqueue(state, queued, rejection, may_wait=command.wait_ms > 0))
 
 
 def _known_blocker(state: State, queued: Queued, demand: Demand) -> Blocked | None:
@@ -141,17 +141,16 @@ def _known_blocker(state: State, queued: Queued, demand: Demand) -> Blocked | No
     return quota_blocker(state, queued, demand, members) or Blocked(queue_buckets.CAPACITY, members)
 
 
-def _enqueue(
-    state: State, queued: Queued, started: int, rejection: Rejection, *, may_wait: bool
-) -> Decision:
+def _enqueue(state: State, queued: Queued, rejection: Rejection, *, may_wait: bool) -> Decision:
     """Queue the unstarted members. An array that cannot wait keeps its partial grant."""
+    started = queued.started
     full = check_queue_limits(state, queued.principal)
     if started and (full or not may_wait):
         return _granted_outcome(state, queued.request_id, started)
     if full:
         return full
     yield from ensure_quota(state, queued.agent_type)
-    yield replace(queued, started=started)
+    yield queued
     if started:
         return _granted_outcome(state, queued.request_id, started)
     return Outcome(QUEUED, queued.request_id, rejection=rejection)

@@ -21,7 +21,6 @@ from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.state.matrix import exact_sum
 from raftalloc.core.state.root import State
 
 
@@ -63,19 +62,19 @@ def _capacity_blocker(state: State, demand: Demand, column: int, amount: int) ->
 
 
 def _scarcest_part(state: State, demand: Demand) -> tuple[int, int]:
-    """Return the part that fits the fewest times, and then has the least free for its size."""
+    """Return the part with the least free for its size, preferring one that fits nowhere."""
     if len(demand.parts) == 1:
         return demand.parts[0]
     nodes = np.flatnonzero(eligible_nodes(state, demand))
     work.spend(len(demand.parts) * (10 + len(nodes) // 64))
 
-    def supply(part: tuple[int, int]) -> tuple[int, int]:
+    def supply(part: tuple[int, int]) -> tuple[bool, int]:
         column, amount = part
         rows = nodes
         if part in demand.provider_parts:
             rows = np.array(ready_providers(state, demand, column), np.int64)
-        free = np.maximum(state.fleet.matrix.free[rows, column], 0)
-        return exact_sum(free // amount), exact_sum(free) * 1000 // amount
+        free = state.fleet.matrix.free[:, column].take(rows)
+        return int(free.max(initial=0)) >= amount, int(free.sum()) * 1000 // amount
 
     return min(demand.parts, key=supply)
 
