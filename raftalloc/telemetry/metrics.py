@@ -87,6 +87,7 @@ class GaugeSample:
     reservations_at_risk: int = 0
     reservations_unbooked: int = 0
     pools: tuple[PoolView, ...] = ()
+    rollup_lag_entries: int = 0
 
 
 # Unlabelled gauges: (name, help, `GaugeSample` field).
@@ -127,6 +128,11 @@ _UNLABELLED_GAUGES: Final = (
         "raftalloc_store_backlog_blocks",
         "Event blocks waiting to be stored. Sustained growth means the disk is too slow.",
         "store_backlog_blocks",
+    ),
+    (
+        "raftalloc_rollup_lag_entries",
+        "Log indices that the usage rollups have yet to fold. Reports wait for them. 0 until their worker starts.",
+        "rollup_lag_entries",
     ),
     (
         "raftalloc_submit_waiting_commands",

@@ -16,6 +16,7 @@ from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import RaftallocError
 from raftalloc.memory import keep_freed_memory
 from tests.bench import (
+    analytics,
     audit,
     batch,
     catchup,
@@ -87,6 +88,7 @@ BENCHES: Final[dict[str, Bench]] = {
         throttle,
         security,
         ui,
+        analytics,
         stalls,
         telemetry,
         guard,
@@ -191,8 +193,8 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
         "--case",
         action="append",
         default=[],
-        choices=stall_cases.CASES,
-        help="run only this case of `stalls`; repeatable",
+        choices=(*stall_cases.CASES, *analytics.CASES),
+        help="run only this case of `stalls` or `analytics`; repeatable",
     )
     parser.add_argument("--quick", action="store_true", help="one short run of each")
     parser.add_argument("--runs", type=int, default=RUNS, help=f"of each case (default {RUNS})")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 
-from raftalloc.analytics.rollups.measures import MEASURES, Measure
+from raftalloc.analytics.rollups.measures import ALLOCATED, CAPACITY, MEASURES, NODE, Measure
 
 DETAIL: Final = 0
 """Single facts. They make a period exact when it starts or ends inside a slice."""
@@ -72,22 +72,30 @@ class ChunkStore(Protocol):
 
 
 class Table(NamedTuple):
-    """A measure by its narrow dimensions and one wide dimension, or none if `wide` is empty."""
+    """A measure by its narrow dimensions and one wide dimension, or none if `wide` is empty.
+
+    A table that is `supply_only` has only the dimensions of capacity, and so far fewer rows.
+    """
 
     measure: Measure
     wide: str = ""
+    supply_only: bool = False
 
     @property
     def name(self) -> str:
-        return f"{self.measure.name}/{self.wide}"
+        return f"{self.measure.name}/{self.wide}{'/supply' * self.supply_only}"
 
     @property
-    def dimensions(self) -> tuple[str, ...]:
-        return (*self.measure.dimensions, self.wide) if self.wide else self.measure.dimensions
+    def narrow(self) -> tuple[str, ...]:
+        return (CAPACITY if self.supply_only else self.measure).dimensions
+
+
+NODE_TOTALS: Final = Table(ALLOCATED, NODE, supply_only=True)
 
 
 def measure_tables(measure: Measure) -> list[Table]:
-    return [Table(measure, wide) for wide in ("", *measure.wide)]
+    tables = [Table(measure, wide) for wide in ("", *measure.wide)]
+    return [*tables, NODE_TOTALS] if measure is ALLOCATED else tables
 
 
 TABLES: Final = tuple(table for measure in MEASURES.values() for table in measure_tables(measure))

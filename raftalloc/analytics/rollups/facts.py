@@ -84,7 +84,7 @@ class Admission:
 
     def admit(self, value: Value) -> Value:
         """Return the value, or `OTHERS` if there is no room for it."""
-        if value not in self.admitted:
+        if value not in self.admitted and value != OTHERS:
             if not self.has_room(1):
                 return OTHERS
             self.admitted[value] = None

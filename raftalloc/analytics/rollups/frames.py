@@ -53,9 +53,14 @@ class Frame:
         codes, inverse = _compress(self.columns[name], len(self.values[name]))
         return list(map(self.values[name].__getitem__, codes.tolist())), inverse
 
+    def listed(self, name: str) -> tuple[Sequence[Value], Array]:
+        """Like `used`, but faster because it keeps a short list as it is, with any unused values."""
+        values, codes = self.values[name], self.columns[name]
+        return (values, codes) if len(values) <= len(codes) else self.used(name)
+
     def where(self, name: str, is_wanted: Callable[[Value], bool]) -> Array:
         """Return a mask of the rows whose value passes a test, which runs once per value."""
-        values, inverse = self.used(name)
+        values, inverse = self.listed(name)
         mask: Array = np.fromiter(map(is_wanted, values), np.bool_, len(values))[inverse]
         return mask
 

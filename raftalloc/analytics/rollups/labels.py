@@ -42,7 +42,8 @@ class Labels:
         return self.sites.get(supplier) or (supplier, "", "")
 
     def locate(self, suppliers: Iterable[str]) -> tuple[Site, ...]:
-        return tuple(map(self.site, suppliers))
+        sites = self.sites
+        return tuple([sites.get(supplier) or self.site(supplier) for supplier in suppliers])
 
     def owner(self, agent_type: str, agent_id: str, workflow_id: str) -> dict[str, Value]:
         """Return the dimensions that name the owner of some work."""

@@ -182,7 +182,7 @@ class Reader:
 
     def _days(self, measure: Measure, selection: Selection, period: Period) -> Iterator[Frame]:
         """Yield the values of each day in the period, by group and step."""
-        table = Table(measure, selection.wide if selection.wide in measure.wide else "")
+        table = selection.table(measure)
         # An event that has just happened belongs to a period that ends now.
         until_ms = period.until_ms + (period.ends_now and not measure.is_level)
         open_ms = self._writer.day_ms

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import copy
 
 import numpy as np
 
+from raftalloc.analytics.rollups.chunks import NODE_TOTALS, Table
 from raftalloc.analytics.rollups.frames import AMOUNT, AT, MOMENT, Array, Columns, Frame, Value
 from raftalloc.analytics.rollups.measures import (
     AGENT_TYPE,
     BLOCKER,
     CAPACITY,
+    CAUSE,
     OTHERS,
     PATH,
     POOL,
     TEAM,
     WIDE_DIMENSIONS,
+    Measure,
 )
 from raftalloc.analytics.rollups.query import Query, Tenancy
 from raftalloc.core.model.blockers import hide_foreign_pool
@@ -69,7 +72,7 @@ class Selection:
     def __init__(self, query: Query, visibility: Visibility) -> None:
         self._query = query
         self._visibility = visibility
-        self._hidden: tuple[str, ...] = ()
+        self._is_supply = False
         self.group_by = query.group_by
         used = (*query.group_by, *query.filters)
         self.wide = next((name for name in WIDE_DIMENSIONS if name in used), "")
@@ -78,13 +81,25 @@ class Selection:
     def of_supply(self) -> Selection:
         """Return a selection to which rows have only the dimensions of capacity."""
         supply = copy(self)
-        supply._hidden = (PATH,)
+        supply._is_supply = True
         return supply
+
+    def table(self, measure: Measure) -> Table:
+        """Return the smallest of a measure's tables that has the dimensions in use."""
+        query, table = self._query, Table(measure, self.wide if self.wide in measure.wide else "")
+        used = (*query.group_by, *query.filters)
+        needs_owner = (
+            query.under
+            or not self._visibility.is_cluster_wide
+            or any(name in used for name in (AGENT_TYPE, TEAM, CAUSE))
+        )
+        is_enough = table[:2] == NODE_TOTALS[:2] and (self._is_supply or not needs_owner)
+        return NODE_TOTALS if is_enough else table
 
     def apply(self, frame: Frame) -> Frame:
         """Return the selected rows, with the numeric columns and those of `group_by`."""
         query = self._query
-        if self._hidden:
+        if self._is_supply:
             kept = (AT, AMOUNT, MOMENT, *CAPACITY.dimensions, *CAPACITY.wide)
             frame = Frame(
                 {name: frame.columns[name] for name in kept if name in frame.columns}, frame.values
@@ -115,7 +130,7 @@ class Selection:
             mask &= np.fromiter(map(wanted.__contains__, values), np.bool_, len(values))[inverse]
         return mask
 
-    def _dimension(self, frame: Frame, name: str) -> tuple[list[Value], Array]:
+    def _dimension(self, frame: Frame, name: str) -> tuple[Sequence[Value], Array]:
         """Return a dimension's values, and each row's index into them."""
         derived: dict[str, Callable[[Path], str]] = {
             AGENT_TYPE: lambda path: path[-1] if path else "",
@@ -124,7 +139,7 @@ class Selection:
         stored = PATH if name in derived else name
         if stored not in frame.columns:
             return [""], np.zeros(len(frame), np.int64)
-        values, inverse = frame.used(stored)
+        values, inverse = frame.listed(stored)
         if name == BLOCKER and not self._visibility.is_cluster_wide:
             return [hide_foreign_pool(str(each)) for each in values], inverse
         return list(map(derived[name], values)) if name in derived else values, inverse

@@ -30,6 +30,7 @@ from raftalloc.analytics.rollups.frames import (
     AMOUNT,
     AT,
     MOMENT,
+    Array,
     Columns,
     Frame,
     Names,
@@ -39,7 +40,6 @@ from raftalloc.analytics.rollups.frames import (
     factorize,
     multiply,
     pack,
-    take,
 )
 from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MEASURES, MINUTE_MS, Measure
 
@@ -160,16 +160,17 @@ class Writer:
         summed = {AMOUNT: facts[AMOUNT]}
         if measure.is_level:
             summed[MOMENT] = multiply(facts[AMOUNT], times - span[0])
-        samples, groups = factorize([facts[name] for name in measure.dimensions], len(times))
-        labels = {name: facts[name][samples] for name in measure.dimensions}
+        groupings: dict[tuple[str, ...], tuple[Array, Array]] = {}
         for table in measure_tables(measure):
-            keys = (
-                {"group": groups, table.wide: facts[table.wide]}
-                if table.wide
-                else {"group": groups}
-            )
-            rows = aggregate(keys | summed, list(summed))
-            rows |= take(labels, rows.pop("group"))
+            if table.narrow not in groupings:
+                groupings[table.narrow] = factorize(
+                    map(facts.__getitem__, table.narrow), len(times)
+                )
+            samples, groups = groupings[table.narrow]
+            wide = {table.wide: facts[table.wide]} if table.wide else {}
+            rows = aggregate({"group": groups, **wide, **summed}, list(summed))
+            origins = samples[rows.pop("group")]
+            rows |= {name: facts[name][origins] for name in table.narrow}
             self._put(Chunk(SLICE, table.name, *span), names.frame(rows))
 
     def _write_history(self, ended: Frame) -> None:

@@ -102,6 +102,7 @@ class RunningReplica:
         self._proposer = components.proposer
         self._ticker = components.ticker
         self._watches = components.watches
+        self._rollups = components.rollups
         self._gossip = components.gossip
         self._digests = components.digests
         self._quarantine = components.quarantine
@@ -175,6 +176,7 @@ class RunningReplica:
             stored_index=engine.stored_index,
             snapshot_index=engine.snapshot_index,
             store_backlog_blocks=engine.backlog,
+            rollup_lag_entries=self._rollups.lag,
             submit_waiting_commands=self._proposer.pending_commands,
             allocations_live=usage.allocations_live,
             requests_waiting=usage.requests_waiting,

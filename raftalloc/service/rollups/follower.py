@@ -68,6 +68,13 @@ class RollupFollower:
         engine.on_snapshot_install(self._wake.set)
         self._schedule()
 
+    @property
+    def lag(self) -> int:
+        """The log indices that are not folded yet, or 0 while the worker has not been needed."""
+        if not (self.worker.is_running or self._failures):
+            return 0
+        return max(0, self._engine.index - self.worker.position.folded_index)
+
     async def reach(self, index: int) -> None:
         """Wait until the rollups include an entry. Raises `Unavailable` if folding fails."""
         failures = self._failures
