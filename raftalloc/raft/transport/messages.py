@@ -113,6 +113,13 @@ SCHEMAS: Final[Mapping[str, Mapping[str, Field]]] = {
         "data": BLOB,
         "is_all": FLAG,
     },
+    "rollups_wanted": {"request": COUNT, "step": NAME, "export": COUNT, "offset": COUNT},
+    "rollups": {
+        "request": COUNT,
+        "position": optional(LIST),
+        "export": optional(COUNT),
+        "data": optional(BLOB),
+    },
     "snapshot_answer": {
         "term": COUNT,
         "digest": BLOB,

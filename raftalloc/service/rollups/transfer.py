@@ -1,12 +1,12 @@
 """Copy the rollups from another replica, because they reach further back than any event log.
 
-Messages, each answered by a `rollups` message with the same `request` number and a `result`:
+A `rollups_wanted` message names a `step`. The `rollups` message with the same `request` number has its result:
 
-- `rollups_wanted` with `step` = `offer`: the position of the sender's rollups.
-- `step` = `begin`: the number of a new export.
-- `step` = `read`, with that number and a byte offset: the next part.
+- `offer`: the `position` of the sender's rollups.
+- `begin`: the number of a new `export`.
+- `read`: the `data` at a byte `offset` of an `export`, which is empty at the end.
 
-The result is nil if the step failed. Replicas that predate the rollups do not answer.
+The result is absent if the step failed. Replicas that predate the rollups do not answer.
 """
 
 from __future__ import annotations
@@ -29,7 +29,12 @@ if TYPE_CHECKING:
 
 RESPONSE_TIMEOUT_SECONDS: Final = 10.0
 ATTEMPTS_MAX: Final = 3
-_METHODS: Final = {"offer": "offer", "begin": "begin_export", "read": "read_export"}
+_STEPS: Final = {
+    "offer": ("offer", "position"),
+    "begin": ("begin_export", "export"),
+    "read": ("read_export", "data"),
+}
+"""The worker's method and the result's field for each step."""
 logger = get_logger(__name__)
 
 
@@ -86,10 +91,16 @@ class RollupTransfer:
                 return True
         return False
 
-    async def _request(self, peer: str, step: str, *arguments: int) -> Any:
+    async def _request(self, peer: str, step: str, export: int = 0, offset: int = 0) -> Any:
         """Return a peer's result, or None if it failed or did not answer in time."""
         number = next(self._numbers)
-        message = {"type": "rollups_wanted", "request": number, "step": step, "with": arguments}
+        message = {
+            "type": "rollups_wanted",
+            "request": number,
+            "step": step,
+            "export": export,
+            "offset": offset,
+        }
         if not self._peers.send_message(peer, message):
             return None
         response = self._responses[peer, number] = asyncio.get_running_loop().create_future()
@@ -97,7 +108,7 @@ class RollupTransfer:
             RESPONSE_TIMEOUT_SECONDS, lambda: self._on_response(peer, {"request": number})
         )
         try:
-            return await response
+            return (await response).get(_STEPS[step][1])
         finally:
             timer.cancel()
             del self._responses[peer, number]
@@ -105,19 +116,21 @@ class RollupTransfer:
     def _on_response(self, peer: str, message: dict[str, Any]) -> None:
         response = self._responses.get((peer, message["request"]))
         if response is not None and not response.done():
-            response.set_result(message.get("result"))
+            response.set_result(message)
 
     def _on_request(self, peer: str, message: dict[str, Any]) -> None:
         """Serve one request at a time per peer, dropping any that overlap."""
-        if peer not in self._send_tasks and message["step"] in _METHODS:
+        if peer not in self._send_tasks and message["step"] in _STEPS:
             self._send_tasks[peer] = asyncio.create_task(self._respond(peer, message))
 
     async def _respond(self, peer: str, message: dict[str, Any]) -> None:
-        response = {"type": "rollups", "request": message["request"], "result": None}
+        response = {"type": "rollups", "request": message["request"]}
+        method, field = _STEPS[message["step"]]
+        arguments = (message["export"], message["offset"]) if field == "data" else ()
         try:
             with suppress(ReaderError, RaftallocError, OSError):
-                method = _METHODS[message["step"]]
-                response["result"] = await self._worker.call(method, *message["with"])
+                if (result := await self._worker.call(method, *arguments)) is not None:
+                    response[field] = result
             self._peers.send_message(peer, response)
         finally:
             del self._send_tasks[peer]
