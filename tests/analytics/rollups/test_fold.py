@@ -208,7 +208,11 @@ def test_groups_beyond_the_limit_are_combined_and_reported(monkeypatch):
     jump(cluster, HOUR_MS, allocate("later", cpu=1))
     jump(cluster, 5)
     rollups = read(cluster)
-    assert totals(rollups, "allocated", "agent", until_ms=HOUR_MS) == {"a1": 10, "a2": 20, OTHERS: 70}
+    assert totals(rollups, "allocated", "agent", until_ms=HOUR_MS) == {
+        "a1": 10,
+        "a2": 20,
+        OTHERS: 70,
+    }
     assert totals(rollups, "allocated", "agent", from_ms=HOUR_MS) == {"later": 5}
     [warning] = rollups.query(Query(("allocated",), 0, filters={"agent": ("a4",)})).warnings
     assert "too many agents" in warning
