@@ -15,7 +15,7 @@ from __future__ import annotations
 import fcntl
 import sqlite3
 import zlib
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -60,8 +60,10 @@ class RollupStore:
         self._file = _file_name(self._directory, keyring.active_id)
         self._lock = _lock(self._directory)
         _remove(self._directory / _INCOMING)
-        with self._reporting_damage():
+        with ExitStack() as on_failure, self._reporting_damage():
+            on_failure.callback(self._lock.close)
             self._db = _connect(self._file)
+            on_failure.pop_all()
 
     def put(self, key: Key, data: bytes) -> None:
         value = self._keyring.seal(zlib.compress(data, 1), _context(key))
@@ -244,10 +246,12 @@ def _encode_records(rows: sqlite3.Cursor, keyring: Keyring) -> Iterator[bytes]:
 
 
 def _connect(file: Path) -> sqlite3.Connection:
-    db = sqlite3.connect(file)
-    [(found,)] = db.execute("PRAGMA user_version").fetchall()
-    _check_format(str(file), found)
-    db.executescript(f"{_SCHEMA} PRAGMA user_version = {FORMAT};")
+    with ExitStack() as on_failure:
+        db = on_failure.enter_context(closing(sqlite3.connect(file)))
+        [(found,)] = db.execute("PRAGMA user_version").fetchall()
+        _check_format(str(file), found)
+        db.executescript(f"{_SCHEMA} PRAGMA user_version = {FORMAT};")
+        on_failure.pop_all()
     return db
 
 

@@ -13,7 +13,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.errors import RaftallocError, Unavailable
+from raftalloc.errors import RaftallocError, ReplicaFailed, Unavailable
 from raftalloc.service.fsm.event_log import INDEX_MAX
 from raftalloc.service.reads.past_states import ReaderError
 from raftalloc.service.rollups.transfer import RollupTransfer
@@ -33,8 +33,8 @@ REPAIR_POLL_SECONDS: Final = 0.5
 IMPROVE_SECONDS: Final = 600.0
 """Interval at which incomplete rollups look for a more complete copy."""
 PAGE_BLOCKS: Final = 256
-FAILURES_MAX: Final = 20
-"""Failures in a row after which retention stops waiting, so that the log cannot fill the disk."""
+FAILING_SECONDS_MAX: Final = 3600.0
+"""Time without a success after which retention stops waiting, so that the log cannot fill the disk."""
 logger = get_logger(__name__)
 
 
@@ -60,8 +60,8 @@ class RollupFollower:
         self._wake = asyncio.Event()
         self._progress = asyncio.Event()
         self._timer: Timer | None = None
-        self._failures = 0
-        self._failure = ""
+        self._failure: RaftallocError | None = None
+        self._failing_since: float | None = None
         self._tasks = [asyncio.create_task(self._run(), name="rollups")]
         retention.hold(HOLD, self._lowest_needed)
         engine.observe("rollups", lambda _entry: self._schedule())
@@ -71,18 +71,18 @@ class RollupFollower:
     @property
     def lag(self) -> int:
         """The log indices that are not folded yet, or 0 while the worker has not been needed."""
-        if not (self.worker.is_running or self._failures):
+        if not (self.worker.is_running or self._failure):
             return 0
         return max(0, self._engine.index - self.worker.position.folded_index)
 
     async def reach(self, index: int) -> None:
-        """Wait until the rollups include an entry. Raises `Unavailable` if folding fails."""
-        failures = self._failures
+        """Wait until the rollups include an entry. Raises `Unavailable` or `ReplicaFailed`."""
+        earlier = self._failure
         while self.worker.position.folded_index < index:
             self._wake.set()
             await self._progress.wait()
-            if self._failures > failures:
-                raise Unavailable(f"the rollups cannot be updated: {self._failure}")
+            if self._failure is not None and self._failure is not earlier:
+                raise type(self._failure)(str(self._failure))
 
     async def close(self) -> None:
         """Stop following, and stop the worker. Idempotent."""
@@ -93,7 +93,7 @@ class RollupFollower:
         await asyncio.wait(self._tasks)
         await self._transfer.close()
         await self.worker.close()
-        self._failures, self._failure = self._failures + 1, "this replica is stopping"
+        self._failure = Unavailable("this replica is stopping")
         self._progress.set()
 
     def _schedule(self) -> None:
@@ -103,9 +103,10 @@ class RollupFollower:
 
     def _lowest_needed(self) -> int:
         asyncio.get_running_loop().call_soon(self._wake_if_holding)
-        return (
-            INDEX_MAX if self._failures >= FAILURES_MAX else self.worker.position.durable_index + 1
-        )
+        since = self._failing_since
+        if since is not None and self._clock.monotonic() - since > FAILING_SECONDS_MAX:
+            return INDEX_MAX
+        return self.worker.position.durable_index + 1
 
     def _wake_if_holding(self) -> None:
         if self._retention.held_entries[HOLD]:
@@ -120,19 +121,22 @@ class RollupFollower:
                 self._timer = None
             try:
                 await self._catch_up()
-                self._failures = 0
+                self._failure = self._failing_since = None
             except Exception as error:  # noqa: BLE001 - an observer must not stop the replica
                 self._record_failure(error)
             self._notify()
 
     def _record_failure(self, error: Exception) -> None:
-        self._failures += 1
-        self._failure = error.detail[0] if isinstance(error, ReaderError) else str(error)
-        error.add_note(f"in the rollup worker: {self._failure}")
+        if self._failing_since is None:
+            self._failing_since = self._clock.monotonic()
         self._schedule()
         if isinstance(error, Unavailable):
-            logger.warning("the rollups were interrupted", why=self._failure)
+            self._failure = error
+            logger.warning("the rollups were interrupted", why=str(error))
             return
+        reason = error.detail[0] if isinstance(error, ReaderError) else str(error)
+        self._failure = ReplicaFailed(f"the rollups cannot be updated: {reason}")
+        error.add_note(f"in the rollup worker: {reason}")
         with suppress(Exception):  # A strict guard stops the replica, and then raises.
             self._engine.guard.report("rollups", error)
 

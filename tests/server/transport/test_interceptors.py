@@ -188,6 +188,8 @@ def test_what_changes_something_goes_to_the_leader_and_reads_may_be_asked_for_el
         "Reservations/List",
         "Simulation/WhatIf",
         "Usage/Report",
+        "Usage/RollupProgress",
+        "Usage/Rollups",
         "Usage/Utilization",
     }
     assert by_route(Route.LOCAL) == {
@@ -198,6 +200,7 @@ def test_what_changes_something_goes_to_the_leader_and_reads_may_be_asked_for_el
         "Events/ReadBlocks",
         "Events/Watch",
         "Events/WatchMany",
+        "Usage/ExportRollups",
     }
 
 

@@ -1,0 +1,42 @@
+"""Usage that is older than the event log survives a restore and the replacement of a replica."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.cli.commands.backup import _write_backup
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.client.client import Client
+from raftalloc.security.keyring import NO_ENCRYPTION
+from tests.cluster.test_backup import SHORT, raftalloc
+from tests.cluster.test_members import lose_and_replace
+from tests.service.rollups.support import age, allocate, history, opened, used
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
+
+
+def test_rollups_survive_a_restore_and_a_replacement(tmp_path, run):
+    async def story() -> None:
+        await age(tmp_path / "embedded")
+        async with opened(tmp_path / "embedded") as client:
+            before, expected = await used(client)
+            await _write_backup(client, tmp_path / "backup", NO_ENCRYPTION)
+        assert "early" in expected
+        async with LocalCluster.create(tmp_path / "new", any_ports=True, settings=SHORT) as cluster:
+            code, _, said = await raftalloc(
+                cluster, "restore", tmp_path / "backup", "--config", cluster.config.path
+            )
+            assert code == 0, said
+            cluster.start()
+            await cluster.wait_leader()
+            async with Client(cluster.endpoints, tls=cluster.tls) as client:
+                assert (await used(client, 0, before.until_ms))[1] == expected
+                await allocate(client, "restored", 1)
+                await lose_and_replace(client, cluster, cluster.directory)
+            async with Client([cluster.endpoint("n3")], tls=cluster.tls, stale=True) as client:
+                report, usage = await used(client, 0, before.until_ms)
+                assert (report.complete_from_ms, usage) == (0, expected)
+                assert len((await history(client, "restored")).rows) == 1
+            assert "copied the rollups of another replica" in cluster.log("n3").read_text()
+
+    run(story(), timeout=230)
