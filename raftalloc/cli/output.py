@@ -240,11 +240,6 @@ def format_amounts(resources: Mapping[str, int]) -> str:
     )
 
 
-def csv_cell(text: str) -> str:
-    """Escape a name that a spreadsheet would evaluate as a formula (CSV injection)."""
-    return f"'{text}" if text.startswith(("=", "+", "-", "@", "\t")) else text
-
-
 def csv_time(at_ms: int) -> str:
     """Format Unix milliseconds in RFC 3339, or as an empty cell for 0."""
     return format_time(at_ms).replace(" ", "T") if at_ms else ""

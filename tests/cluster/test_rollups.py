@@ -20,7 +20,7 @@ def test_rollups_survive_a_restore_and_a_replacement(tmp_path, run):
         await age(tmp_path / "embedded")
         async with opened(tmp_path / "embedded") as client:
             before, expected = await used(client)
-            await _write_backup(client, tmp_path / "backup", NO_ENCRYPTION)
+            await _write_backup(client, "", tmp_path / "backup", NO_ENCRYPTION)
         assert "early" in expected
         async with LocalCluster.create(tmp_path / "new", any_ports=True, settings=SHORT) as cluster:
             code, _, said = await raftalloc(

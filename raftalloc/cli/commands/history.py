@@ -13,6 +13,7 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, report_command
 from raftalloc.cli.rollup_wait import query_rollups
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.text import csv_cell
 
 if TYPE_CHECKING:
     from raftalloc.cli.progress import ProgressBar
@@ -138,7 +139,7 @@ def _write_csv(response: events_pb2.HistoryResponse) -> None:
         writer.writerow(
             (
                 row.allocation_id,
-                *map(output.csv_cell, names),
+                *map(csv_cell, names),
                 output.format_amounts(row.resources),
                 row.waited_ms,
                 output.csv_time(row.granted_ms),

@@ -22,7 +22,7 @@ from raftalloc.client.model.usage import UsageReport, build_report_request, pars
 from raftalloc.config.document import Document
 from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.errors import ConfigError, InvalidRequest, Rejected
-from raftalloc.values.text import show
+from raftalloc.values.text import csv_cell, show
 
 if TYPE_CHECKING:
     from fractions import Fraction
@@ -208,10 +208,10 @@ def _write_csv(by: str, response: ledger_pb2.ReportResponse) -> None:
     for line in report.lines:
         writer.writerow(
             (
-                output.csv_cell(line.group),
+                csv_cell(line.group),
                 line.account,
                 line.kind,
-                output.csv_cell(line.node_class),
+                csv_cell(line.node_class),
                 line.unit_ms,
                 _format_hours(line.hours),
                 line.unit,
@@ -221,7 +221,7 @@ def _write_csv(by: str, response: ledger_pb2.ReportResponse) -> None:
         )
     for (group, account), cost in report.costs.items():
         writer.writerow(
-            (output.csv_cell(group), account, "cost", "", "", f"{cost:f}", "", f"{cost:f}", *period)
+            (csv_cell(group), account, "cost", "", "", f"{cost:f}", "", f"{cost:f}", *period)
         )
 
 
