@@ -112,7 +112,7 @@ async def _begin_rollups(client: Client, leader: str) -> rollups_pb2.ExportRollu
             rollups_pb2.ExportRollupsRequest(), endpoint=leader
         )
     except UnknownMethod:  # The replica predates the rollups.
-        pass
+        return rollups_pb2.ExportRollupsResponse()
     except ReplicaFailed as error:
         output.print_line(f"warning: the backup has no usage rollups: {error}", error=True)
     return rollups_pb2.ExportRollupsResponse()

@@ -137,7 +137,7 @@ class RollupFollower:
         reason = error.detail[0] if isinstance(error, ReaderError) else str(error)
         self._failure = ReplicaFailed(f"the rollups cannot be updated: {reason}")
         error.add_note(f"in the rollup worker: {reason}")
-        with suppress(Exception):  # A strict guard stops the replica, and then raises.
+        with suppress(type(error)):  # A strict guard stops the replica, and then raises it again.
             self._engine.guard.report("rollups", error)
 
     async def _catch_up(self) -> None:
