@@ -547,6 +547,11 @@ def cluster_health() -> Json:
             {replica: metric("audit_archive_failing")},
         ),
         Panel(
+            "Rollup lag",
+            "Log entries that reports and history do not include yet.",
+            {replica: metric("rollup_lag_entries")},
+        ),
+        Panel(
             "Held from deletion",
             "Expired log entries that the archive or the rollups have yet to read.",
             {f"{replica} {{{{holder}}}}": metric("retention_held_entries")},

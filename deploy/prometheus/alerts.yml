@@ -356,3 +356,14 @@ groups:
         annotations:
           summary: Replica {{ $labels.instance }} cannot write its archive, so it deletes no events.
           runbook: docs/guides/runbook.md#raftallocarchivefailing
+
+      # A rebuild starts far behind, but its lag falls.
+      - alert: RaftallocRollupsLagging
+        expr: |
+          raftalloc_rollup_lag_entries > 10000
+          and deriv(raftalloc_rollup_lag_entries[15m]) >= 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The rollups of replica {{ $labels.instance }} are not catching up.
+          runbook: docs/guides/runbook.md#raftallocrollupslagging

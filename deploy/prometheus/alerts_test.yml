@@ -648,3 +648,19 @@ tests:
             exp_annotations:
               summary: Replica n1 cannot write its archive, so it deletes no events.
               runbook: docs/guides/runbook.md#raftallocarchivefailing
+
+  - name: RaftallocRollupsLagging
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_rollup_lag_entries{job="raftalloc-a",instance="n1"}', values: 20000+100x60}
+      - {series: 'raftalloc_rollup_lag_entries{job="raftalloc-b",instance="n1"}', values: 900000-9000x60}
+      - {series: 'raftalloc_rollup_lag_entries{job="raftalloc-b",instance="n2"}', values: 500+0x60}
+    alert_rule_test:
+      - {alertname: RaftallocRollupsLagging, eval_time: 29m, exp_alerts: []}
+      - alertname: RaftallocRollupsLagging
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftalloc-a, instance: n1}
+            exp_annotations:
+              summary: The rollups of replica n1 are not catching up.
+              runbook: docs/guides/runbook.md#raftallocrollupslagging
