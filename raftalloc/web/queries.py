@@ -73,7 +73,7 @@ _QUERIES: Final = {
     "nodes": Query(rpc(lambda c: c.fleet.list_nodes, fleet_pb2.ListNodesRequest)),
     "pools": Query(rpc(lambda c: c.pools.list_pools, pools_pb2.ListPoolsRequest), DETAIL_SECONDS),
     "queue": Query(scheduling.list_pending),
-    "queue_estimates": Query(scheduling.list_pending, DETAIL_SECONDS),
+    "queue_estimates": Query(scheduling.estimate_pending, DETAIL_SECONDS),
     "queue_reasons": Query(scheduling.explain_pending, DETAIL_SECONDS),
     "queue_settings": Query(rpc(lambda c: c.queue.get_queue, queue_pb2.GetQueueRequest)),
     "try_request": Query(scheduling.try_request, DETAIL_SECONDS),

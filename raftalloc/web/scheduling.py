@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from raftalloc.web.arguments import Arguments
 
 ROWS: Final = 25
+ESTIMATE_CALLS_MAX: Final = 6
 EXPLAIN_SECONDS: Final = 2.0
 SEARCH_PAGE_SIZE: Final = 1000
 SEARCH_PAGES_MAX: Final = 10
@@ -49,6 +50,15 @@ async def list_pending(client: Client, arguments: Arguments) -> queue_pb2.ListQu
 def _matches(request: types_pb2.Allocation, search: str) -> bool:
     texts = (str(request.id), request.agent_id, request.agent_type, request.workflow_id)
     return any(search in text.casefold() for text in (*texts, *request.resources))
+
+
+async def estimate_pending(client: Client, arguments: Arguments) -> queue_pb2.ListQueueResponse:
+    """Return `list_pending` with start estimates, asking again while a long forecast runs."""
+    for _ in range(ESTIMATE_CALLS_MAX):
+        page = await list_pending(client, dict(arguments))
+        if all(row.request.estimate.unknown != "NOT_READY" for row in page.rows):
+            break
+    return page
 
 
 async def explain_pending(client: Client, arguments: Arguments) -> dict[int, object]:

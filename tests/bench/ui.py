@@ -32,7 +32,7 @@ NODES: Final = 10_000
 LIVE: Final = 100_000
 WAITING: Final = 100
 CALLERS: Final = 64
-WINDOW_FACTOR: Final = 4
+WINDOW_FACTOR: Final = 3
 OPEN_PAGES: Final = (
     "", "fleet", "node?id=node-7", "queue", "allocations", "quotas", "reservations", "limits",
     "trends", "audit",
