@@ -134,5 +134,5 @@ def test_the_changelog_has_the_current_version():
     assert f"## [{version}]" in read(ROOT / "CHANGELOG.md")
 
 
-def test_the_readme_warns_about_missing_access_control():
-    assert "no role-based access control" in read(README)
+def test_the_readme_warns_about_the_default_role():
+    assert "until the default role" in read(README)

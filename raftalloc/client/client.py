@@ -118,6 +118,8 @@ class Client:
                 'for example, ["127.0.0.1:7001"]',
             )
         if transport is not None:
+            if token:
+                raise InvalidRequest("token", "cannot be added to a transport", "pass endpoints")
             single_transport = traced(transport)
             router = Router(["in-process"], lambda _: single_transport, loop_time)
         else:

@@ -5,6 +5,7 @@ from contextlib import aclosing
 
 import pytest
 
+from raftalloc import ResourceManager
 from raftalloc.api.v1 import access_pb2, allocator_pb2, events_pb2, types_pb2
 from raftalloc.client.client import Client
 from raftalloc.client.handles.access import issue_token
@@ -12,7 +13,14 @@ from raftalloc.config.options import Roles
 from raftalloc.core.codec.entries import content_digest, decode_state, encode_state
 from raftalloc.core.model import access
 from raftalloc.core.state.access import Access
-from raftalloc.errors import Forbidden, Overloaded, Rejected, Unauthenticated, Unavailable
+from raftalloc.errors import (
+    Forbidden,
+    InvalidRequest,
+    Overloaded,
+    Rejected,
+    Unauthenticated,
+    Unavailable,
+)
 from raftalloc.server.auth.policy import AccessPolicy
 from raftalloc.server.validation import token_digest
 from tests.server.auth.support import HOUR_MS, TokenTransport, request, run
@@ -90,6 +98,13 @@ def test_an_open_stream_sends_nothing_after_it_loses_its_rights(change, error):
                 await anext(stream)
 
     run(scenario)
+
+
+def test_a_token_is_never_silently_ignored(tmp_path):
+    with pytest.raises(InvalidRequest, match="token"):
+        Client(transport=object(), token="x" * 32)
+    with pytest.raises(InvalidRequest, match="token"):
+        asyncio.run(ResourceManager(data_dir=str(tmp_path), token="x" * 32).initialize())
 
 
 def permissions(roles, principal, tables=None):
