@@ -579,3 +579,29 @@ def _read_exactly(descriptor: int, count: int) -> bytes | None:
         parts.append(part)
         count -= len(part)
     return b"".join(parts)
+
+
+class CpuPressure:
+    """Tells whether work of normal priority keeps over half of the machine's CPUs busy."""
+
+    TICKS_MIN = 20 * (os.cpu_count() or 1)
+    """The shortest sample, about 0.2 s. Until it has passed, the previous answer stands."""
+
+    def __init__(self, path: str = "/proc/stat") -> None:
+        self._path = path
+        self._busy_ticks = self._total_ticks = 0
+        self._is_busy = False
+
+    def is_busy(self) -> bool:
+        """Judge by the time since the previous sample. Without /proc, return False."""
+        try:
+            with open(self._path, encoding="ascii") as file:
+                user, nice, system, idle, iowait, *others = map(int, file.readline().split()[1:9])
+        except (OSError, ValueError):
+            return False
+        busy = user + system + sum(others)
+        total = busy + nice + idle + iowait
+        if total - self._total_ticks >= self.TICKS_MIN:
+            self._is_busy = 2 * (busy - self._busy_ticks) > total - self._total_ticks
+            self._busy_ticks, self._total_ticks = busy, total
+        return self._is_busy

@@ -11,9 +11,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Hashable
 
 ENTRIES_MAX: Final = 128
-LIFETIME_FACTOR: Final = 100
-"""A result lives this many times as long as it took, so a query runs at most 1% of the time."""
-EXTENSION_MAX: Final = 20
+LIFETIME_FACTOR: Final = 200
+"""A result lives this many times as long as it took, so a query runs at most 0.5% of the time."""
+EXTENSION_MAX: Final = 30
 """The longest lifetime, as a multiple of the query's normal interval."""
 STALE_SECONDS: Final = 2.0
 

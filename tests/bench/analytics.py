@@ -17,7 +17,7 @@ import psutil
 
 from raftalloc.api.v1 import events_pb2, ledger_pb2
 from raftalloc.client.client import Client
-from raftalloc.service.rollups.follower import PAGE_BLOCKS
+from raftalloc.service.rollups.pacing import PAGE_BLOCKS
 from raftalloc.service.rollups.worker import RollupWorker
 from raftalloc.storage.key_pipe import KeyedSpawner
 from raftalloc.system import SystemSpawn

@@ -9,7 +9,7 @@ PINNED = {
     "SetQueue": "f542bbdfb4724d39",
     "SetPrices": "2a37c17dd49e96bb",
     "ReportUse": "9949d6009962b43b",
-    "Terminate": "815f682f3e35a036",
+    "Terminate": "02afd9faf584b7b1",
     "SetRateLimit": "67632eecc7a3b77e",
     "DeleteRateLimit": "6d228b19369382db",
     "ResumeProvider": "ea25e68a80730e74",

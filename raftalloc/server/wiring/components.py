@@ -56,7 +56,7 @@ from raftalloc.storage.key_pipe import KeyedSpawner
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.rollups import rekey_rollups
-from raftalloc.system import SystemClock, SystemDisk, SystemNet, SystemRng, SystemSpawn
+from raftalloc.system import CpuPressure, SystemClock, SystemDisk, SystemNet, SystemRng, SystemSpawn
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -451,6 +451,7 @@ class ComponentBuilder:
             retention=retention,
             peers=consensus,
             clock=self.ports.clock,
+            is_busy=CpuPressure().is_busy,
         )
         self.exit_stack.push_async_callback(rollups.close)
         return rollups

@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 from contextlib import suppress
+from time import process_time
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
@@ -75,6 +76,7 @@ class RollupHost:
             "seed": self._seed,
             "checkpoint": self.checkpoint,
             "run": self._run,
+            "cpu_seconds": process_time,
             "offer": lambda: self._durable if self._durable.folded_index else None,
             "begin_export": self._begin_export,
             "read_export": self._read_export,

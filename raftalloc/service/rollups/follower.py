@@ -1,7 +1,7 @@
 """Feed the event log to the rollup worker, and hold back retention until it has folded each block.
 
 The event loop only forwards pages of blocks, and the next page waits for the worker, which runs at low priority.
-Under a load that leaves it no CPU, the rollups therefore fall behind and catch up later.
+On a busy machine it is also paced, so under a heavy load the rollups fall behind and catch up later.
 
 If blocks are missing, the rollups come from another replica. Failing that, they continue from a snapshot, and
 answers say from when they are complete.
@@ -16,10 +16,13 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.errors import RaftallocError, ReplicaFailed, Unavailable
 from raftalloc.service.fsm.event_log import INDEX_MAX
 from raftalloc.service.reads.past_states import ReaderError
+from raftalloc.service.rollups.pacing import PAGE_BLOCKS, Pacer
 from raftalloc.service.rollups.transfer import RollupTransfer
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftalloc.ports import Clock, Peers, Timer
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.fsm.retention import Retention
@@ -32,7 +35,6 @@ POLL_SECONDS: Final = 2.0
 REPAIR_POLL_SECONDS: Final = 0.5
 IMPROVE_SECONDS: Final = 600.0
 """Interval at which incomplete rollups look for a more complete copy."""
-PAGE_BLOCKS: Final = 256
 FAILING_SECONDS_MAX: Final = 3600.0
 """Time without a success after which retention stops waiting, so that the log cannot fill the disk."""
 logger = get_logger(__name__)
@@ -49,6 +51,7 @@ class RollupFollower:
         retention: Retention,
         peers: Peers,
         clock: Clock,
+        is_busy: Callable[[], bool],
     ) -> None:
         """Start following. Do this before Raft starts, since any entry may trigger retention."""
         self.worker = worker
@@ -57,6 +60,7 @@ class RollupFollower:
         self._peers = peers
         self._clock = clock
         self._transfer = RollupTransfer(worker=worker, peers=peers, clock=clock)
+        self._pacer = Pacer(clock, lambda: not retention.held_entries[HOLD] and is_busy())
         self._wake = asyncio.Event()
         self._progress = asyncio.Event()
         self._timer: Timer | None = None
@@ -78,11 +82,12 @@ class RollupFollower:
     async def reach(self, index: int) -> None:
         """Wait until the rollups include an entry. Raises `Unavailable` or `ReplicaFailed`."""
         earlier = self._failure
-        while self.worker.position.folded_index < index:
-            self._wake.set()
-            await self._progress.wait()
-            if self._failure is not None and self._failure is not earlier:
-                raise type(self._failure)(str(self._failure))
+        with self._pacer.suspended():
+            while self.worker.position.folded_index < index:
+                self._wake.set()
+                await self._progress.wait()
+                if self._failure is not None and self._failure is not earlier:
+                    raise type(self._failure)(str(self._failure))
 
     async def close(self) -> None:
         """Stop following, and stop the worker. Idempotent."""
@@ -147,15 +152,25 @@ class RollupFollower:
         if not worker.is_running:
             await worker.call("offer")
         while (after := worker.position.folded_index) < target:
-            page = await engine.history.read(after + 1, PAGE_BLOCKS)
-            if not page or not await worker.call("fold", after, page):
-                await self._bridge_gap()
-            self._notify()
+            await (self._fold_paced(after) if self._pacer.is_active else self._fold(after))
         if self._retention.held_entries[HOLD]:
             await worker.call("checkpoint")
             await self._retention.prune(engine.now_ms)
         if worker.position.complete_from_ms and len(self._tasks) == 1:
             self._tasks.append(asyncio.create_task(self._improve(), name="rollup-repair"))
+
+    async def _fold(self, after: int, blocks_max: int = PAGE_BLOCKS) -> int:
+        """Fold the next page, and return its number of blocks."""
+        page = await self._engine.history.read(after + 1, blocks_max)
+        if not page or not await self.worker.call("fold", after, page):
+            await self._bridge_gap()
+        self._notify()
+        return len(page)
+
+    async def _fold_paced(self, after: int) -> None:
+        started = await self.worker.call("cpu_seconds")
+        blocks = await self._fold(after, self._pacer.page_blocks)
+        await self._pacer.pause(blocks, await self.worker.call("cpu_seconds") - started)
 
     async def _bridge_gap(self) -> None:
         """Get past blocks that this replica does not have, or wait until they have been repaired."""

@@ -158,7 +158,7 @@ COMMANDS: tuple[Command, ...] = (
         half_life_ms=3_600_000, reset=1, past_weight=500, reclaim=commands.RECLAIM_FAIR,
         cpu_threshold=80, memory_threshold=85, lost_timeout_ms=600_000,
     ),
-    commands.Terminate(7, "stuck"),
+    commands.Terminate(7, "stuck", pending_only=True),
     costs.SetPrices(*PRICES),
     costs.ReportUse(7, 12, "a_1", 60_000, (("cpu", 250),), (("cpu", 500),)),
     throttle.SetRateLimit("llm", "quota:team", RATE_LIMIT),
