@@ -73,6 +73,25 @@ def test_every_way_to_allocate_is_confined(denied, field):
     run(scenario)
 
 
+def test_a_guessed_id_ends_nothing_and_names_no_owner():
+    async def scenario(world):
+        await two_teams(world)
+        red, blue = [await world.as_principal(t, "agent", quota=t) for t in ("red", "blue")]
+        (held,) = (await blue.allocator.allocate(request("blue"))).granted.allocations
+        key = {"allocation_id": held.id, "fencing_token": held.fencing_token}
+        for call, message in (
+            (red.allocator.release, allocator_pb2.ReleaseRequest(agent_id=held.agent_id, **key)),
+            (red.allocator.renew, allocator_pb2.RenewRequest(agent_id=held.agent_id, **key)),
+        ):
+            with pytest.raises(Rejected) as caught:
+                await call(message)
+            assert caught.value.code == "WRONG_OWNER"
+            assert "blue" not in caught.value.message + caught.value.remedy
+        assert (await blue.allocator.list(allocator_pb2.ListRequest())).allocations == [held]
+
+    run(scenario)
+
+
 def test_a_ceiling_applies_only_within_its_own_binding():
     async def scenario(world):
         await two_teams(world)
