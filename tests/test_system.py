@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.storage.key_pipe import KeyedSpawner
 from raftalloc.system import (
     SystemClock,
     SystemDisk,
@@ -242,7 +243,9 @@ async def _send_much(child: SystemChild) -> None:
 
 def test_a_child_speaks_in_frames_and_ends_with_its_input(tmp_path: Path, run: Run):
     async def story() -> None:
-        child = await SystemSpawn().start_child("raftalloc.storage.process", [str(tmp_path)])
+        child = await KeyedSpawner(SystemSpawn()).start_child(
+            "raftalloc.storage.process", [str(tmp_path), "g"]
+        )
         assert await child.receive()
         assert child.pid != os.getpid()
         await child.stop()

@@ -61,7 +61,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "backup": CommandSpec(
             "backup",
             "backup",
-            "Back up the state and events of a running cluster to a file.",
+            "Back up the state, events and usage rollups of a running cluster to a file.",
         ),
         "restore": CommandSpec(
             "backup",

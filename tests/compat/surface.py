@@ -104,7 +104,7 @@ def event_rendering():
     return [
         [
             list(event_attributes(item.event)),
-            " ".join(build_index_keys([item])),
+            dict.fromkeys(build_index_keys([item]), True),
             json.loads(detail_json(item.event)),
         ]
         for item in decode_events(_input("events"))

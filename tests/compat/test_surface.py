@@ -55,10 +55,26 @@ def test_released_exports_resolve():
     assert [name for name in surface.load("exports") if not hasattr(raftalloc, name)] == []
 
 
+SPAN_NAMESPACES = (
+    "apply",
+    "batch",
+    "cancelled",
+    "commit",
+    "entry",
+    "get",
+    "log",
+    "outcome",
+    "rejection",
+    "request",
+)
+"""Tracing names that look like module paths."""
+
+
 def test_module_paths_in_strings_resolve():
     """Lazy imports and child processes name modules in strings, which import checks do not see."""
     literals = surface.string_literals(surface.syntax_nodes(surface.PACKAGE))
     paths = [text for text in literals if re.fullmatch(r"raftalloc(?!\.api\.)(\.\w+)+", text)]
     assert paths
     for path in paths:
-        resolve_name(path)
+        if path.split(".")[1] not in SPAN_NAMESPACES:
+            resolve_name(path)

@@ -136,7 +136,7 @@ class ClusterSource:
         if page.from_the_first:
             return StartingPoint(State.genesis(), entries.CHAIN_START)
         try:
-            return await self._download_state(page.lowest_index, 0)
+            return await self._download_state(max(1, page.lowest_index - 1), 0)
         except Compacted as compacted:
             # No snapshot precedes the oldest events, so start at the oldest snapshot.
             return await self._download_state(compacted.lowest_index, 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -394,8 +395,10 @@ def test_of_a_log_whose_beginning_is_gone_all_that_is_left_is_evaluated(
             await register(transport, cpu=4_000)
             for _ in range(60):
                 await ask(transport, "Allocator/Allocate", allocate_request())
-            history = ClusterSource(Client(transport=transport))
-            report = await evaluate(history, Overrides())
+            client = Client(transport=transport)
+            while (await client.admin.status()).lowest_index <= 10:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)  # Retention waits for the rollups.
+            report = await evaluate(ClusterSource(client), Overrides())
         return report, SnapshotStore(SystemDisk(), f"{tmp_path}/data/events/snapshots").indices()
 
     report, snapshots = run(lived())

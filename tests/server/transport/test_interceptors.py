@@ -170,6 +170,10 @@ def by_route(route: Route) -> set[str]:
 
 def test_what_changes_something_goes_to_the_leader_and_reads_may_be_asked_for_elsewhere():
     assert by_route(Route.READ) == {
+        *(f"Access/{name}" for name in ("CanI", "ListAccess", "WhoAmI")),
+        *(f"Analytics/{name}" for name in ("Bottlenecks", "Cost", "Efficiency", "Forecast")),
+        *(f"Analytics/{name}" for name in ("GetPrices", "Trends")),
+        *(f"Audit/{name}" for name in ("Export", "GetDigest", "Read")),
         "Allocator/Explain",
         "Allocator/Get",
         "Allocator/List",
