@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.audit import CallRecorded
 from raftalloc.core.model.event_enums import enum_names
-from raftalloc.core.model.events import DelegationEnded, Ended, NodeContactChanged, Withdrawn
+from raftalloc.core.model.events import (
+    DelegationEnded,
+    Ended,
+    NodeContactChanged,
+    RulesSwitched,
+    Withdrawn,
+)
 from raftalloc.core.model.pools import NodeMoved
 
 if TYPE_CHECKING:
@@ -86,6 +92,8 @@ def _membership(value: Value) -> tuple[Value, Value | None]:
 
 
 IMPLIED_CHANGES: Final[dict[type[Event], Callable[[Value], tuple[Value, Value | None]]]] = {
+    # This block stores no previous value, so that an older release can read why it must stop.
+    RulesSwitched: lambda value: (value, {"version": value["version"] - 1}),
     Ended: _transition("ACTIVE", "ENDED"),
     DelegationEnded: _transition("ACTIVE", "ENDED"),
     Withdrawn: _transition("PENDING", "WITHDRAWN"),

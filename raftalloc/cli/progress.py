@@ -29,8 +29,8 @@ class ProgressBar:
     The first Ctrl-C sets `stopped` and calls `on_stop`.
     """
 
-    def __init__(self, log_seconds: float = _LOG_INTERVAL_S) -> None:
-        self._log_seconds = log_seconds
+    def __init__(self, log_seconds: float | None = None) -> None:
+        self._log_seconds = _LOG_INTERVAL_S if log_seconds is None else log_seconds
         self.stopped = False
         self.on_stop: Callable[[], object] | None = None
         console = output.console(error=True)

@@ -70,7 +70,10 @@ TABLE: Final = {
     # The use cases around a decision: watchers, time, digests.
     "raftalloc.service": "other",
     "raftalloc.analytics": "other",
+    "raftalloc.audit": "other",
     "raftalloc.config": "other",
+    "raftalloc.listener": "other",
+    "raftalloc.tracing": CALLER,
     "raftalloc.telemetry": "other",
     "raftalloc.errors": CALLER,
     "raftalloc.memory": CALLER,

@@ -37,9 +37,7 @@ def previous_value(state: State, event: Event) -> Event | None:
     read = PREVIOUS_READERS.get(type(event))
     if read is None:
         return None
-    # Every replica supports the rules of an entry that switches to them.
-    rules = event.version if isinstance(event, events.RulesSwitched) else state.rules_version
-    return read(state, event) if rules >= RULES_2 else None
+    return read(state, event) if state.rules_version >= RULES_2 else None
 
 
 def _quota(state: State, event: events.QuotaSet | events.QuotaDeleted) -> Event | None:
@@ -165,5 +163,4 @@ PREVIOUS_READERS: Final[dict[type[Event], Callable[[State, Any], Event | None]]]
     access.DefaultRoleSet: lambda state, _: access.DefaultRoleSet(state.access.default_role),
     access.TokenRevoked: lambda state, event: state.access.find_token(event.token_id),
     access.PrincipalLimitsSet: _principal_limits,
-    events.RulesSwitched: lambda state, _: events.RulesSwitched(state.rules_version),
 }

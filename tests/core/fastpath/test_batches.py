@@ -39,7 +39,7 @@ KNOWN = {
     State: {
         "access", "allocations", "backfill_cache_key", "budgets", "deadlines", "delegations", "demand_cache",
         "demand_mix", "feasibility_cache", "fleet", "fragmentation_cache", "freed", "index",
-        "kinds", "label_index", "next_id", "now_ms", "planned_starts", "pools", "preemptions",
+        "kinds", "label_index", "next_id", "now_ms", "planned_starts", "pools", "preemptions", "prices",
         "queue", "quotas", "reservations", "rules_version", "sessions", "shares", "spare_cache", "released_cache",
         "strings", "templates",
         "throttle", "timeline_cache", "token", "unplannable", "weights_fleet_version",

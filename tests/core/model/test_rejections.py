@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftalloc.core.decide import admin, idempotency
-from raftalloc.core.model import commands, pools, rejections, throttle
+from raftalloc.core.model import access, commands, pools, rejections, throttle
 from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin, ReturnBudget
 from raftalloc.core.model.costs import ReportUse
 from raftalloc.core.model.events import Refused
@@ -393,8 +393,30 @@ def test_pool_and_reservation_rejections(talk, check_wording, name):
     check_wording(name, refused.rejection)
 
 
+ACCESS_CASES = {
+    "UNKNOWN_ROLE": [access.Bind("alice", "agnet", "", "", commands.HIGH)],
+    "UNKNOWN_BINDING": [access.Unbind("alice")],
+    "UNKNOWN_TOKEN": [access.RevokeToken(7)],
+    "ROLE_IN_USE": [
+        access.SetRole("r", (access.VIEW,)),
+        access.SetDefaultRole("r"),
+        access.DeleteRole("r"),
+    ],
+    "LAST_ADMIN": [access.Unbind("local")],
+    "PRINCIPAL_LIMIT": [access.SetPrincipalLimits("local", sessions=1), commands.OpenSession()],
+}
+
+
+@pytest.mark.parametrize("name", ACCESS_CASES)
+def test_access_rejections(talk, check_wording, name):
+    refused = talk.ask(1000, RULES_2, *ACCESS_CASES[name])
+    assert refused.rejection.code == name
+    check_wording(name, refused.rejection)
+
+
 def test_every_code_is_shown_here():
-    shown = {name.split()[0] for name in (*CASES, *LATER, *THROTTLE_CAPS, *POOL_CASES)}
+    cases = (*CASES, *LATER, *THROTTLE_CAPS, *POOL_CASES, *ACCESS_CASES)
+    shown = {name.split()[0] for name in cases}
     assert shown | {"LIMIT_REACHED", "KEYS_EXHAUSTED"} == set(CODES)
 
 
