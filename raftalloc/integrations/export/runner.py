@@ -67,6 +67,9 @@ class Exporter(Protocol):
 async def catch_up(exporter: Exporter, report: Callable[[Report], None]) -> Report:
     """Export until the destination is current."""
     while True:
+        # Before Python 3.12, the `wait_for` in database drivers can swallow a cancellation.
+        if (task := asyncio.current_task()) and task.cancelling():
+            raise asyncio.CancelledError
         progress = await exporter.step()
         for message in progress.resyncs:
             report(Report("resynchronized", message))
