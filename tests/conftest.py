@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 
 from raftalloc.cli import local_cluster
 from tests.chaos.power import NoPowerDisk, PowerDisk, why_not
+from tests.namespaces import require as require_namespaces
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -108,6 +109,12 @@ def program() -> Callable[[str], str]:
         return found
 
     return path
+
+
+@pytest.fixture(scope="session")
+def namespaces() -> None:
+    """Skip the test if network namespaces cannot be created. In CI, fail it."""
+    require_namespaces()
 
 
 @pytest.fixture

@@ -73,7 +73,10 @@ class PowerDisk:
                     raise
                 time.sleep(_UNMOUNT_PAUSE_SECONDS)
             else:
-                return
+                break
+        # A mount namespace that was created meanwhile still holds the file system. Removing the mount point frees it.
+        self.mount.rmdir()
+        self.mount.mkdir()
 
 
 def run(*command: str) -> None:
