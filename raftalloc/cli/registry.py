@@ -53,6 +53,9 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "autoscale": CommandSpec(
             "autoscale", "autoscale", "Create and delete the machines of elastic pools."
         ),
+        "kubernetes": CommandSpec(
+            "kubernetes", "kubernetes", "Discover Kubernetes nodes and schedule gated pods."
+        ),
         "demo": CommandSpec(
             "demo.command",
             "demo",

@@ -86,16 +86,17 @@ def get_logger(name: str) -> Logger:
     return cast("Logger", logger)
 
 
-def configure(level: str, style: str, replica_id: str, stream: TextIO | None = None) -> None:
+def configure(level: str, style: str, replica_id: str = "", stream: TextIO | None = None) -> None:
     """Log at `level` and above to `stream` (default stderr), in `json` or `console` style.
 
-    Each record includes the replica id. This replaces the root handlers and captures other
-    libraries' warnings, so only the daemon should call it.
+    Each record includes the replica id, if any. This replaces the root handlers and captures other
+    libraries' warnings, so only a daemon should call it.
     """
     stream = sys.stderr if stream is None else stream
 
     def add_replica(_: object, __: str, fields: _Fields) -> _Fields:
-        fields.setdefault("replica", replica_id)
+        if replica_id:
+            fields.setdefault("replica", replica_id)
         return fields
 
     handler = logging.StreamHandler(stream)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -13,14 +12,14 @@ from raftalloc.cli import output
 from raftalloc.cli.arguments import seconds_parser
 from raftalloc.cli.commands.events import BOOKKEEPING
 from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.extras import needs_extra
 from raftalloc.cli.signals import run_until_signal
-from raftalloc.errors import ConfigError
 from raftalloc.integrations.export.credentials import redact_arguments
 from raftalloc.integrations.export.runner import Exporter, Report, catch_up, follow
 from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from raftalloc.client.client import Client
 
@@ -71,7 +70,7 @@ def postgres(
     Creates the tables if needed, and resumes from the cursor stored with them.
     Needs the auditor role. Runs until Ctrl-C or SIGTERM.
     """
-    with _needs_extra("postgres", "psycopg"):
+    with needs_extra("export postgres", "postgres", "psycopg"):
         from raftalloc.integrations.postgres.exporter import PostgresExporter
 
     def create(client: Client) -> Exporter:
@@ -107,7 +106,7 @@ def redis(
     The key PREFIX:fresh expires when the data is stale. Everything is rebuilt after a
     flush. Needs the viewer role. Runs until Ctrl-C or SIGTERM.
     """
-    with _needs_extra("redis", "redis"):
+    with needs_extra("export redis", "redis", "redis"):
         from raftalloc.integrations.redis.exporter import RedisExporter
 
     def create(client: Client) -> Exporter:
@@ -122,18 +121,6 @@ def redis(
         )
 
     _export(connection, create, interval, once=once)
-
-
-@contextmanager
-def _needs_extra(extra: str, module: str) -> Iterator[None]:
-    try:
-        yield
-    except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] != module:
-            raise
-        raise ConfigError(
-            f"export {extra} needs {module}; install it with: pip install 'raftalloc[{extra}]'"
-        ) from None
 
 
 def _export(

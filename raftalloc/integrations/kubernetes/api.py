@@ -1,0 +1,174 @@
+"""The Kubernetes API: the lightkube adapter. Objects are decoded JSON.
+
+lightkube supplies the kubeconfig, credentials, TLS and error decoding. This module uses the request
+layer below its typed client, whose watch has no bookmarks or read timeout and splits a line at U+0085,
+which any user can put in an annotation.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final
+
+import httpx2
+import msgspec
+from lightkube import KubeConfig, exceptions
+from lightkube.config.client_adapter import ConnectionParams
+from lightkube.core.generic_client import BasicRequest, GenericAsyncClient
+
+from raftalloc.errors import ConfigError, RaftallocError
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
+    from pathlib import Path
+
+Object = dict[str, Any]
+
+FIELD_MANAGER: Final = "raftalloc"
+PAGE_SIZE: Final = 500
+REQUEST_SECONDS: Final = 30.0
+WATCH_SECONDS: Final = 120
+"""The server ends a watch after this long, so a longer silence means that the connection is dead."""
+
+
+class ApiError(RaftallocError):
+    """A request failed. `status` is the HTTP status, or 0 if there was no response."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+@dataclass(frozen=True, slots=True)
+class Resource:
+    """A collection, such as `Resource("apis/batch/v1", "jobs")`."""
+
+    prefix: str
+    plural: str
+
+    def path(self, namespace: str = "", name: str = "", subresource: str = "") -> str:
+        """Return the URL path. Without a namespace, it is cluster-wide."""
+        scope = f"namespaces/{namespace}" if namespace else ""
+        return "/".join(filter(None, (self.prefix, scope, self.plural, name, subresource)))
+
+
+NODES: Final = Resource("api/v1", "nodes")
+PODS: Final = Resource("api/v1", "pods")
+EVENTS: Final = Resource("api/v1", "events")
+
+
+class Api:
+    """A connection to one API server. Methods take a `Resource.path` and raise `ApiError`."""
+
+    def __init__(self, kubeconfig: Path | None = None) -> None:
+        """Use `kubeconfig`, else the pod's service account, else ~/.kube/config."""
+        try:
+            config = KubeConfig.from_file(kubeconfig) if kubeconfig else KubeConfig.from_env()
+            parameters = ConnectionParams(timeout=httpx2.Timeout(REQUEST_SECONDS))
+            self._client = GenericAsyncClient(parameters, config)
+        except Exception as error:  # noqa: BLE001 - lightkube does not validate the file
+            is_safe = isinstance(error, exceptions.ConfigError | OSError)  # Others may quote a key.
+            problem = error if is_safe else "not a valid kubeconfig"
+            raise ConfigError(
+                f"cannot load {kubeconfig or 'the Kubernetes credentials'}: {problem}; "
+                "pass --kubeconfig a file that works with kubectl"
+            ) from None
+        self.server: str = self._client.config.cluster.server
+
+    async def aclose(self) -> None:
+        await self._client.close()  # type: ignore[no-untyped-call]
+
+    async def get(self, path: str) -> Object | None:
+        """Return the current object, or None if it does not exist."""
+        try:
+            return await self._call(BasicRequest("GET", path))
+        except ApiError as error:
+            if error.status == HTTPStatus.NOT_FOUND:
+                return None
+            raise
+
+    async def create(self, path: str, body: Object) -> Object:
+        return await self._write("POST", path, body, "application/json")
+
+    async def patch(self, path: str, body: Object) -> Object:
+        """Apply a strategic merge patch. `metadata.resourceVersion` in it is a precondition."""
+        return await self._write("PATCH", path, body, "application/strategic-merge-patch+json")
+
+    async def apply(self, path: str, body: Object) -> Object:
+        """Create or update an object by server-side apply, taking over conflicting fields."""
+        return await self._write("PATCH", path, body, "application/apply-patch+yaml", force="true")
+
+    async def delete(self, path: str, *, uid: str = "", **options: object) -> None:
+        """Delete an object, if it has `uid`. `options` are fields of `DeleteOptions`."""
+        body = {**options, "preconditions": {"uid": uid}} if uid else options
+        await self._call(BasicRequest("DELETE", path, data=body))
+
+    async def list(self, path: str, selectors: Mapping[str, str]) -> AsyncIterator[Object]:
+        """Yield the pages of a consistent list. `selectors` are query parameters."""
+        params = {**selectors, "limit": str(PAGE_SIZE)}
+        while True:
+            page = await self._call(BasicRequest("GET", path, params=params))
+            yield page
+            if not (token := page["metadata"].get("continue")):
+                return
+            params["continue"] = token
+
+    async def watch(
+        self, path: str, selectors: Mapping[str, str], version: str
+    ) -> AsyncGenerator[tuple[str, Object]]:
+        """Yield the type and object of each event after `version`, until the server ends the watch."""
+        params = {
+            **selectors,
+            "watch": "true",
+            "allowWatchBookmarks": "true",
+            "resourceVersion": version,
+            "timeoutSeconds": str(WATCH_SECONDS),
+        }
+        timeout = httpx2.Timeout(REQUEST_SECONDS, read=WATCH_SECONDS + REQUEST_SECONDS)
+        request = BasicRequest("GET", path, params=params, timeout=timeout)
+        with self._translate_errors():
+            response = await self._send(request, stream=True)
+            try:
+                if not response.is_success:
+                    await response.aread()
+                    self._client.raise_for_status(response)  # type: ignore[no-untyped-call]
+                rest = b""
+                async for chunk in response.aiter_bytes():
+                    *lines, rest = (rest + chunk).split(b"\n")
+                    for event in map(msgspec.json.decode, lines):
+                        body = event["object"]
+                        if event["type"] == "ERROR":
+                            raise ApiError(body["code"], body["message"])
+                        yield event["type"], body
+            finally:
+                await response.aclose()
+
+    async def _write(self, method: str, path: str, body: Object, media: str, **more: str) -> Object:
+        params, headers = {"fieldManager": FIELD_MANAGER, **more}, {"Content-Type": media}
+        return await self._call(BasicRequest(method, path, None, params, body, headers))
+
+    async def _call(self, request: BasicRequest) -> Object:
+        with self._translate_errors():
+            response = await self._send(request, stream=False)
+            self._client.raise_for_status(response)  # type: ignore[no-untyped-call]
+            return msgspec.json.decode(response.content, type=Object)
+
+    async def _send(self, request: BasicRequest, *, stream: bool) -> httpx2.Response:
+        built = self._client.build_adapter_request(request)
+        return await self._client.send(built, stream)  # type: ignore[no-any-return, no-untyped-call]
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except exceptions.ApiError as error:
+            causes = error.status.details.causes if error.status.details else None
+            is_invalid = error.response.status_code == HTTPStatus.UNPROCESSABLE_ENTITY
+            details = [] if is_invalid else [cause.message for cause in causes or ()]
+            message = " ".join(filter(None, [error.status.message, *details]))
+            raise ApiError(error.response.status_code, message) from None
+        except (httpx2.HTTPError, OSError, msgspec.DecodeError, exceptions.ConfigError) as error:
+            problem = str(error) or type(error).__name__
+            raise ApiError(0, f"no usable response from {self.server}: {problem}") from None

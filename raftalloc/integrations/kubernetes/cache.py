@@ -1,0 +1,114 @@
+"""A local copy of a Kubernetes collection, kept current by listing and watching."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from raftalloc.integrations.kubernetes.api import ApiError
+from raftalloc.integrations.kubernetes.workqueue import backoff_seconds
+from raftalloc.telemetry.logs import get_logger
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftalloc.integrations.kubernetes.api import Api, Object, Resource
+
+T = TypeVar("T")
+
+_EXPIRED: Final = (HTTPStatus.GONE, HTTPStatus.GATEWAY_TIMEOUT)  # 504: the version is too new.
+_log = get_logger(__name__)
+
+
+class Cache(Generic[T]):
+    """Holds `project(object)` for each object of a resource, in all namespaces.
+
+    Attributes:
+        items: The values by "namespace/name", or by name for a cluster-wide resource.
+        synced: Set once the first list is complete.
+        problem: The reason why the copy may be stale, or "".
+        lists: The number of complete lists so far.
+    """
+
+    def __init__(
+        self,
+        api: Api,
+        resource: Resource,
+        project: Callable[[Object], T],
+        *,
+        labels: str = "",
+        fields: str = "",
+    ) -> None:
+        """`project` keeps the fields of interest and must not raise. Selectors are as in kubectl."""
+        self._api, self._resource, self._project = api, resource, project
+        selectors = {"labelSelector": labels, "fieldSelector": fields}
+        self._selectors = {name: value for name, value in selectors.items() if value}
+        self._listeners: list[Callable[[str, T | None, T | None], None]] = []
+        self._version = ""
+        self.items: dict[str, T] = {}
+        self.synced = asyncio.Event()
+        self.problem = f"{resource.plural} are not listed yet"
+        self.lists = 0
+
+    def subscribe(self, listener: Callable[[str, T | None, T | None], None]) -> None:
+        """Call `listener(key, old, new)` after each change of a value. None means absent."""
+        self._listeners.append(listener)
+
+    async def run(self) -> None:
+        """Follow the collection until cancelled."""
+        failures = 0
+        while True:
+            try:
+                if not self._version:
+                    await self._list()
+                await self._watch()
+                failures, self.problem = 0, ""
+            except ApiError as error:
+                # After an outage the server may have lost changes, so always list again.
+                self._version = ""
+                failures = failures + 1 if self.problem else 1
+                self.problem = f"cannot watch {self._resource.plural}: {error}"
+                log = _log.info if error.status in _EXPIRED else _log.warning
+                log("watch interrupted", resource=self._resource.plural, error=str(error))
+            await asyncio.sleep(backoff_seconds(failures))
+
+    async def _list(self) -> None:
+        listed: dict[str, T] = {}
+        async for page in self._api.list(self._resource.path(), self._selectors):
+            listed.update((object_key(each), self._project(each)) for each in page["items"])
+            self._version = page["metadata"]["resourceVersion"]
+        for key in self.items.keys() - listed.keys():
+            self._store(key, None)
+        for key, value in listed.items():
+            self._store(key, value)
+        self.lists += 1
+        self.problem = ""
+        self.synced.set()
+
+    async def _watch(self) -> None:
+        watch = self._api.watch(self._resource.path(), self._selectors, self._version)
+        async with aclosing(watch) as events:
+            async for kind, body in events:
+                self._version = body["metadata"]["resourceVersion"]
+                if kind != "BOOKMARK":
+                    self._store(
+                        object_key(body), None if kind == "DELETED" else self._project(body)
+                    )
+
+    def _store(self, key: str, new: T | None) -> None:
+        old = self.items.get(key)
+        if new is None:
+            self.items.pop(key, None)
+        else:
+            self.items[key] = new
+        if new != old:
+            for listener in self._listeners:
+                listener(key, old, new)
+
+
+def object_key(body: Object) -> str:
+    """Return "namespace/name", or the name of a cluster-wide object."""
+    metadata = body["metadata"]
+    return "/".join(filter(None, (metadata.get("namespace"), metadata["name"])))

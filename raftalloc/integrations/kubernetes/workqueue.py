@@ -1,0 +1,98 @@
+"""A queue of keys to reconcile, with retries, after client-go's workqueue."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.errors import RaftallocError
+from raftalloc.telemetry.logs import get_logger
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+BACKOFF_MAX_SECONDS: Final = 5.0
+_log = get_logger(__name__)
+
+
+def backoff_seconds(failures: int) -> float:
+    """Return the delay after a number of consecutive failures."""
+    return min(0.05 * (1 << min(failures, 10)), BACKOFF_MAX_SECONDS)
+
+
+class WorkQueue:
+    """Calls `reconcile(key)` for each added key, never twice at once for the same key.
+
+    A key that is added several times before its turn is reconciled once. A failure affects only its
+    key, which is retried with back-off.
+
+    Attributes:
+        errors: The number of failed calls so far.
+    """
+
+    def __init__(self, name: str, reconcile: Callable[[str], Awaitable[None]], workers: int = 1):
+        self.name, self._reconcile, self._workers = name, reconcile, workers
+        self._ready: asyncio.Queue[str] = asyncio.Queue()
+        self._dirty: set[str] = set()
+        self._active: set[str] = set()
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._failures: dict[str, int] = {}
+        self.errors = 0
+
+    def __len__(self) -> int:
+        """Return the number of keys that are waiting or in progress."""
+        return len(self._dirty | self._active)
+
+    def add(self, key: str) -> None:
+        if key not in self._dirty:
+            self._dirty.add(key)
+            if key not in self._active:
+                self._ready.put_nowait(key)
+
+    def add_after(self, key: str, seconds: float) -> None:
+        """Add `key` later, unless it is reconciled first."""
+        loop = asyncio.get_running_loop()
+        timer = self._timers.get(key)
+        if timer is None or timer.when() > loop.time() + seconds:
+            self._cancel_timer(key)
+            self._timers[key] = loop.call_later(seconds, self.add, key)
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for _ in range(self._workers):
+                    tasks.create_task(self._work())
+        finally:
+            for key in list(self._timers):
+                self._cancel_timer(key)
+
+    def _cancel_timer(self, key: str) -> None:
+        if timer := self._timers.pop(key, None):
+            timer.cancel()
+
+    async def _work(self) -> None:
+        task = asyncio.current_task()
+        # An HTTP client may turn a cancellation into an error, so check for one explicitly.
+        while task and not task.cancelling():
+            key = await self._ready.get()
+            self._dirty.remove(key)
+            self._active.add(key)
+            self._cancel_timer(key)
+            try:
+                await self._reconcile(key)
+                self._failures.pop(key, None)
+            except Exception as error:  # noqa: BLE001 - one object must not stop the others
+                self._retry(key, error)
+            self._active.remove(key)
+            if key in self._dirty:
+                self._ready.put_nowait(key)
+            await asyncio.sleep(0)  # A call with nothing to do never yields.
+
+    def _retry(self, key: str, error: Exception) -> None:
+        self.errors += 1
+        failures = self._failures[key] = self._failures.get(key, 0) + 1
+        if failures.bit_count() == 1:  # A lasting failure is logged ever more rarely.
+            log = _log.warning if isinstance(error, RaftallocError) else _log.exception
+            log("reconcile failed", queue=self.name, key=key, error=str(error), attempt=failures)
+        self.add_after(key, backoff_seconds(failures))
