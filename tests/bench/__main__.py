@@ -21,6 +21,7 @@ from tests.bench import (
     batch,
     catchup,
     failover,
+    fleet,
     floor,
     guard,
     idle,
@@ -62,6 +63,7 @@ BENCHES: Final[dict[str, Bench]] = {
     each.BENCH.name: each.BENCH
     for each in (
         floor,
+        fleet,
         unary,
         batch,
         stream,
@@ -95,8 +97,8 @@ BENCHES: Final[dict[str, Bench]] = {
     )
 }
 STANDARD: Final = (
-    "kernel", "raft", "unary", "batch", "stream", "mixed", "watch", "steady", "restart", "catchup", "scale", "replay",
-    "reads", "memory", "security",
+    "fleet", "kernel", "raft", "unary", "batch", "stream", "mixed", "watch", "steady", "restart", "catchup", "scale",
+    "replay", "reads", "memory", "security",
 )  # fmt: skip
 """What is measured where nothing is named; `floor` comes with most of them."""
 FAILURES: Final = (RaftallocError, ChildFailed, AssertionError, OSError)

@@ -46,19 +46,16 @@ class TimedCluster(LocalCluster):
         return *stopwatch, *wrapper, *super().program(replica_id)
 
 
-class Probe:
-    """Calls the leader and records the longest step and the CPU time of each named operation."""
+class Caller:
+    """Calls the leader by RPC name, with the request's fields as arguments."""
 
-    def __init__(self, cluster: TimedCluster, leader: str) -> None:
-        self.step_ms: dict[str, float] = {}
-        self.cpu_ms: dict[str, float] = {}
-        self.elections = 0
-        self._cluster, self._leader = cluster, leader
+    def __init__(self, cluster: LocalCluster, leader: str) -> None:
+        self._transport = cluster.transport(leader)
 
     async def call(self, rpc: str, /, **fields: Any) -> Any:
         service, name = f"raftalloc.api.v1.{rpc}".split("/")
         method = SERVICES[service].methods_by_name[name]
-        response, _ = await self._cluster.transport(self._leader).unary(
+        response, _ = await self._transport.unary(
             f"/{service}/{name}",
             GetMessageClass(method.input_type)(**fields),
             GetMessageClass(method.output_type),
@@ -76,6 +73,17 @@ class Probe:
                 await self.call(rpc, **fields)
 
         await asyncio.gather(*(work() for _ in range(concurrency)))
+
+
+class Probe(Caller):
+    """Calls the leader and records the longest step and the CPU time of each named operation."""
+
+    def __init__(self, cluster: TimedCluster, leader: str) -> None:
+        super().__init__(cluster, leader)
+        self.step_ms: dict[str, float] = {}
+        self.cpu_ms: dict[str, float] = {}
+        self.elections = 0
+        self._cluster, self._leader = cluster, leader
 
     @asynccontextmanager
     async def measure(self, operation: str) -> AsyncIterator[None]:
