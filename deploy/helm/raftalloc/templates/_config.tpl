@@ -1,0 +1,43 @@
+{{/* The replicas' configuration file. */}}
+{{- define "raftalloc.config" -}}
+{{- $name := include "raftalloc.name" . -}}
+{{- $listen := ternary "[::]" "0.0.0.0" (eq .Values.listenHost "::") -}}
+{{- $replicas := dict -}}
+{{- range $ordinal := until (int .Values.replicas) -}}
+  {{- $id := printf "%s-%d" $name $ordinal -}}
+  {{- $host := printf "%s.%s" $id (include "raftalloc.replicaDomain" $) -}}
+  {{- $_ := set $replicas $id (dict
+    "grpc" (print $host ":7001") "grpc_listen" (print $listen ":7001")
+    "raft" (print $host ":7101") "raft_listen" (print $listen ":7101")
+    "http" (print (ternary $listen "127.0.0.1" $.Values.prometheus.enabled) ":7201")
+    "token_grpc" (print $listen ":7301")) -}}
+{{- end -}}
+{{- $fixed := dict
+  "cluster" (dict "id" $name)
+  "replicas" $replicas
+  "tls" (dict "directory" "/etc/raftalloc/certs")
+  "storage" (dict "data_dir" "/var/lib/raftalloc") -}}
+{{- if .Values.prometheus.enabled -}}
+  {{- $_ := set $fixed "http" (dict "beyond_loopback" "allow") -}}
+{{- end -}}
+{{- if .Values.encryption.secret -}}
+  {{- $_ := set $fixed "encryption" (dict "key_file" "/etc/raftalloc/encryption/keys") -}}
+{{- end -}}
+{{- $defaults := dict "roles" (dict "default" "none") -}}
+{{- mergeOverwrite $defaults (deepCopy (.Values.config | default dict)) $fixed | toYaml -}}
+{{- end }}
+
+{{/* Requests a path of the HTTP port, which the kubelet cannot reach while it is on loopback. */}}
+{{- define "raftalloc.probe" -}}
+exec:
+  command:
+    - python
+    - -ISc
+    - |
+      import socket, sys
+      connection = socket.create_connection(("localhost", 7201))
+      connection.sendall(b"GET {{ . }} HTTP/1.0\r\n\r\n")
+      head, _, reason = connection.makefile("rb").read().partition(b"\r\n\r\n")
+      sys.exit(0 if head.split()[1:2] == [b"200"] else reason.decode())
+timeoutSeconds: 5
+{{- end }}

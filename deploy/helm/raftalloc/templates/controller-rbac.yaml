@@ -1,0 +1,59 @@
+{{- if .Values.controller.enabled }}
+{{- $account := print (include "raftalloc.name" .) "-controller" }}
+{{- $role := print (include "raftalloc.globalName" .) ":controller" }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "raftalloc.metadata" (list . "controller" "-controller") | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $role }}
+  labels:
+    {{- include "raftalloc.labels" (list . "controller") | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [get, list, watch]
+  - apiGroups: [""]
+    resources: [namespaces, resourcequotas]
+    verbs: [list, watch]
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [get, list, watch, patch, delete]
+  - apiGroups: [""]
+    resources: [pods/status]
+    verbs: [patch]
+  - apiGroups: [""]
+    resources: [pods/eviction]
+    verbs: [create]
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create]
+  # Only the ResourceQuota that publishes a raftalloc quota can be changed.
+  - apiGroups: [""]
+    resources: [resourcequotas]
+    resourceNames: [raftalloc]
+    verbs: [create, patch, delete]
+  {{- if .Values.externalMetrics.enabled }}
+  # The metrics server authenticates the API server, and lets it authorize each caller.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [extension-apiserver-authentication]
+    verbs: [get]
+  - apiGroups: [authorization.k8s.io]
+    resources: [subjectaccessreviews]
+    verbs: [create]
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $role }}
+  labels:
+    {{- include "raftalloc.labels" (list . "controller") | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ quote $role }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $account }}, namespace: {{ quote .Release.Namespace }}}
+{{- end }}

@@ -1,0 +1,112 @@
+# See docs/guides/helm.md. Unknown keys are rejected.
+
+# No image is published. Build deploy/Dockerfile and push it to your registry.
+image:
+  repository: raftalloc
+  tag: ""  # Default: the chart's appVersion.
+  pullPolicy: IfNotPresent
+  pullSecrets: []  # Names of Secrets.
+
+# The prefix of all object names, and the cluster ID. Default: the release name, with "-raftalloc"
+# unless it contains that word. It cannot change after the first install.
+fullnameOverride: ""
+clusterDomain: cluster.local
+# The address that the servers bind. Use "::" in an IPv6 cluster.
+listenHost: 0.0.0.0
+
+# Raft members. After the first install, a change also needs `raftalloc replica add` or `remove`.
+replicas: 3
+resources:
+  requests: {cpu: "1", memory: 1Gi}
+# Each replica's volume, which outlives the release. Events and rollups take up to 10 GiB each.
+storage:
+  size: 30Gi
+  className: ""  # Default: the cluster's default class.
+
+# Replica options, quotas and providers; see docs/reference/configuration.md.
+# `queue`, `limits` and `providers` apply only to a new cluster.
+config:
+  logging: {format: json}
+  queue: {preemption: lower_priority}
+# Further environment variables of the replicas, such as OTEL_EXPORTER_OTLP_ENDPOINT.
+env: []
+
+# Placement of all pods. `affinity` applies to the replicas, and replaces the default preference for
+# separate nodes and zones.
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+affinity: {}
+podAnnotations: {}
+# The image's user. Set the IDs to null on a platform that assigns its own.
+podSecurityContext:
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+
+# The Service for clients: port 7001 takes certificates, and 7301 bearer tokens.
+service:
+  type: ClusterIP
+  annotations: {}
+
+certificates:
+  # An existing Secret with ca.pem and ca-key.pem. Default: a new CA.
+  caSecret: ""
+  # Further DNS names and IP addresses that lead to the replicas, such as a load balancer's.
+  hosts: []
+  # Principals that each get a Secret NAME-client-PRINCIPAL. `raftalloc auth bind` gives them a role.
+  clients: []
+  # When to renew certificates that expire within 30 days.
+  schedule: "17 3 * * *"
+
+encryption:
+  # An existing Secret whose entry `keys` encrypts the volumes and backups.
+  secret: ""
+
+prometheus:
+  # Serve /metrics on the pod network, at port 7201. It has no TLS or authentication.
+  enabled: false
+
+# `raftalloc kubernetes`: node discovery, pod scheduling and ResourceQuotas.
+controller:
+  enabled: true
+  replicas: 1
+  args: []
+  resources:
+    requests: {cpu: 250m, memory: 384Mi}
+
+# The controller's metrics for HorizontalPodAutoscalers. A Kubernetes cluster can have only one
+# provider of external metrics, so leave this off beside KEDA or another adapter.
+externalMetrics:
+  enabled: false
+
+ui:
+  enabled: true
+  # Further names for the UI's certificate. It refuses requests for any other host.
+  hosts: []
+  # An existing kubernetes.io/tls Secret to use instead of a certificate from the cluster's CA.
+  tlsSecret: ""
+  service:
+    type: ClusterIP
+    annotations: {}
+  resources:
+    requests: {cpu: 50m, memory: 192Mi}
+
+backup:
+  enabled: true
+  schedule: "0 */6 * * *"
+  # The number of backups to keep.
+  keep: 8
+  # An existing PersistentVolumeClaim to use instead of a new one.
+  existingClaim: ""
+  storage:
+    size: 50Gi
+    className: ""
+
+# The certificate, role and backup Jobs.
+jobs:
+  resources:
+    requests: {cpu: 100m, memory: 192Mi}
+
+# Run idle containers instead of the replicas and suspend backups, to repair or restore the volumes.
+maintenance: false
