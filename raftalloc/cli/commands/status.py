@@ -325,8 +325,8 @@ def _print_rules_notice(current: int, responses: Sequence[admin_pb2.StatusRespon
     )
 
 
-def _print_default_role_warning(responses: Sequence[admin_pb2.StatusResponse]) -> None:
-    for role in sorted({each.default_role for each in responses} - {"", "none"}):
+def _print_default_role_warning(role: str) -> None:
+    if role not in ("", "none"):
         rights = ", which can change nodes, quotas and replicas" if role == "legacy" else ""
         output.print_line(
             f"warning: every certificate without a binding has the role {role}{rights}",
@@ -369,7 +369,7 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
             note=f"clock {output.format_time(latest.clock_ms)}",
         )
         _print_rules_notice(latest.rules_version, responses)
-        _print_default_role_warning(responses)
+        _print_default_role_warning(latest.default_role)
     refusing = [
         each for each in statuses.values() if isinstance(each, RaftallocError) and _is_up(each)
     ]

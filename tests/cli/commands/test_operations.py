@@ -333,6 +333,15 @@ def test_strict_status_detects_lost_redundancy(group, raftalloc, third, is_degra
     assert strict.exit_code == (Exit.FAILURE if is_degraded else Exit.OK)
 
 
+@pytest.mark.parametrize(("old", "new"), [("legacy", "none"), ("none", "legacy")])
+def test_status_takes_the_default_role_from_the_most_current_replica(group, raftalloc, old, new):
+    others = [admin_pb2.Replica(replica_id="n2", address="n2:1")]
+    leader = status("n1", replicas=others, applied_index=9, default_role=new)
+    answers = iter([leader, status("n2", applied_index=8, default_role=old)])
+    group.answer("Status", lambda _: next(answers))
+    assert ("without a binding" in raftalloc("status").stderr) == (new == "legacy")
+
+
 def test_status_without_a_leader_is_unavailable(group, raftalloc):
     group.answer("Status", admin_pb2.StatusResponse(replica_id="n1", role="candidate"))
     assert raftalloc("status").exit_code == Exit.UNAVAILABLE
