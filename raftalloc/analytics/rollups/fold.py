@@ -259,7 +259,7 @@ class Fold:
         return not is_harmless
 
     def _stop_overdue(self, now_ms: int) -> None:
-        """Charge nobody beyond an end that could not be recorded because there was no leader."""
+        """Stop charging at the end times that passed while there was no leader to record them."""
         self.flush()
         rows, ends = self.allocations.overdue(now_ms)
         ends = np.maximum(ends, self.now_ms)

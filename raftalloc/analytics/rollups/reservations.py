@@ -1,4 +1,4 @@
-"""Fold the capacity that open reservations hold but nobody has drawn."""
+"""Fold the unused capacity of open reservations."""
 
 from __future__ import annotations
 
