@@ -46,6 +46,7 @@ class QueryWorker:
 
     def __init__(self, snapshots: SnapshotDirectory, *, default_policy: DefaultPolicy) -> None:
         self._replayer = StateCursor(snapshots)
+        self._received: list[bytes] = []
         self._reads = ReadOnlyDispatcher(default_policy=default_policy)
 
     async def handle(self, method: str, arguments: Sequence[Any]) -> tuple[str, object]:
@@ -54,6 +55,7 @@ class QueryWorker:
             return REPLY_OK, await self._dispatch(method, *arguments)
         except MemoryError as error:
             self._replayer.reset()
+            self._received.clear()
             return "MemoryError", (str(error), b"")
         except Exception as error:  # noqa: BLE001 - the boundary of the process: the other side raises it
             return serialize_error(error)
@@ -64,6 +66,12 @@ class QueryWorker:
                 return self._replayer.rewind(*arguments)
             case "fold":
                 return self._fold(*arguments)
+            case "receive":
+                self._received.append(*arguments)
+                return None
+            case "load":
+                state, self._received = b"".join(self._received), []
+                return self._replayer.replace(state, *arguments)
             case "read":
                 self._reads.view.state = self._replayer.state
                 self._reads.view.chain = self._replayer.chain

@@ -204,7 +204,6 @@ def _apply_assumptions(state: State) -> None:
     leased = (table.columns["id"][: table.high_water] > 0) & (
         table.columns["expires_ms"][: table.high_water] > 0
     )
-    for row in np.flatnonzero(leased).tolist():
-        allocations.set(row, "expires_ms", 0)
-        allocations.set(row, "lease_ttl_ms", 0)
-        allocations.update_deadline(row)
+    rows = np.flatnonzero(leased)
+    table.columns["expires_ms"][rows] = table.columns["lease_ttl_ms"][rows] = 0
+    allocations.deadline_index.refresh(rows)

@@ -25,6 +25,7 @@ from raftalloc.errors import (
     Unavailable,
 )
 from raftalloc.service.fsm.retention import first_index_since
+from raftalloc.service.reads.live_copy import LiveCopier
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ class _Query:
 
     name: str
     arguments: tuple[object, ...]
+    accepts_later_state: bool
 
 
 class ReaderError(Exception):
@@ -101,6 +103,7 @@ class PastStates:
         self._program = program
         self._seconds_max = seconds_max
         self._idle_seconds = idle_seconds
+        self._copier = LiveCopier(engine)
         self._workers: list[_Worker] = []
         self._waiting = 0
         self._worker_available = asyncio.Condition()
@@ -119,7 +122,7 @@ class PastStates:
             ReaderError: The worker returned an error.
         """
         index = await self._resolve_index(at)
-        return await self._dispatch(index, _Query(method, arguments))
+        return await self._dispatch(index, _Query(method, arguments, at.is_now))
 
     async def _dispatch(self, index: int, query: _Query) -> bytes:
         worker = await self._acquire(index)
@@ -131,6 +134,7 @@ class PastStates:
     async def close(self) -> None:
         """Stop all workers. Idempotent."""
         self._closed = True
+        self._copier.close()
         for worker in list(self._workers):
             self._stop_worker(worker)
         async with self._worker_available:
@@ -230,7 +234,9 @@ class PastStates:
             if worker.child is None:
                 module, *arguments = self._program
                 worker.child = await self._spawn.start_child(module, arguments)
-            if worker.index != index:
+            if worker.index != index and query.accepts_later_state:
+                await self._catch_up(worker, index)
+            elif worker.index != index:
                 await self._rewind(worker, index)
             result: bytes = await worker.call(query.name, *query.arguments)
             return result
@@ -251,9 +257,24 @@ class PastStates:
             timer.cancel()
             await self._release(worker)
 
+    async def _catch_up(self, worker: _Worker, index: int) -> None:
+        """Bring the worker's state to `index` or later, by the cheaper of replaying and copying."""
+        self._check_open()
+        events = self._copier.events
+        copy = await self._copier.copy_if_cheaper(worker.events)
+        if copy is None:
+            await self._rewind(worker, index)
+            worker.events = events
+            return
+        worker.index, worker.events = -1, None
+        for part in copy.parts():
+            await worker.call("receive", part)
+        await worker.call("load", copy.chain)
+        worker.index, worker.events = copy.serialized.index, copy.events
+
     async def _rewind(self, worker: _Worker, index: int) -> None:
         """Bring the worker's state to `index`."""
-        worker.index = -1
+        worker.index, worker.events = -1, None
         reached = int(await worker.call("rewind", index))
         await self._advance(worker, reached, index)
 
@@ -292,6 +313,8 @@ class _Worker:
     def __init__(self) -> None:
         self.child: ChildProcess | None = None
         self.index = -1
+        self.events: int | None = None
+        """`LiveCopier.events` when the state was current, or None if it never was."""
         self.is_busy = False
         self.timed_out = False
         self.idle_timer: Timer | None = None

@@ -81,6 +81,12 @@ class StateCursor:
                 self.reset()
                 raise
 
+    def replace(self, state: bytes, chain: bytes) -> int:
+        """Move to a serialized state from the replica, and return its index."""
+        self.reset()
+        self.state, self.chain = entries.decode_state(state), chain
+        return self.state.index
+
     def reset(self) -> None:
         """Discard the state and return to genesis."""
         self.state, self.chain = State.genesis(), entries.CHAIN_START

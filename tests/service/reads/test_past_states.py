@@ -306,3 +306,31 @@ def is_state(data: bytes) -> bool:
     except (ValueError, KeyError, TypeError):
         return False
     return True
+
+
+def test_the_present_is_copied_to_a_worker_that_is_far_behind_and_replayed_otherwise(run):
+    async def story():
+        store = MemoryStore()
+        entries = few(60)
+        replica, digests = await replica_after(store, entries[:5])
+        engine = replica.engine
+        past, spawn = past_of(replica, store)
+
+        async def frames_after(count):
+            for entry in entries[engine.index : engine.index + count]:
+                engine.apply(engine.index + 1, entry)
+            spawn.frames.clear()
+            digest = await past.query(LogPosition(), "digest")
+            assert digest.decode() == content_digest(engine.state)
+            return spawn.frames[:-1]
+
+        assert await frames_after(0) == ["receive", "load"]
+        assert await frames_after(0) == []
+        assert await frames_after(50) == ["receive", "load"]
+        assert await frames_after(1) == ["rewind", "fold"]
+        assert (await past.query(LogPosition(3), "digest")).decode() == digests[3]
+        assert await frames_after(0) == ["receive", "load"]
+        await past.close()
+        await replica.close()
+
+    run(story())
