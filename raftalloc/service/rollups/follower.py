@@ -24,13 +24,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftalloc.ports import Clock, Peers, Timer
-    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.fsm.retention import Retention
     from raftalloc.service.rollups.worker import RollupWorker
 
 HOLD: Final = "rollups"
 START_SECONDS: Final = 30.0
 """Delay before the worker starts by itself, so that a short-lived embedded replica needs none."""
+START_EVENTS: Final = 50_000
+"""A backlog that starts the worker sooner, so that the first query does not wait for all of it."""
 POLL_SECONDS: Final = 2.0
 REPAIR_POLL_SECONDS: Final = 0.5
 IMPROVE_SECONDS: Final = 600.0
@@ -64,11 +66,12 @@ class RollupFollower:
         self._wake = asyncio.Event()
         self._progress = asyncio.Event()
         self._timer: Timer | None = None
+        self._events_to_start = START_EVENTS
         self._failure: RaftallocError | None = None
         self._failing_since: float | None = None
         self._tasks = [asyncio.create_task(self._run(), name="rollups")]
         retention.hold(HOLD, self._lowest_needed)
-        engine.observe("rollups", lambda _entry: self._schedule())
+        engine.observe("rollups", self._on_applied)
         engine.on_snapshot_install(self._wake.set)
         self._schedule()
 
@@ -100,6 +103,13 @@ class RollupFollower:
         await self.worker.close()
         self._failure = Unavailable("this replica is stopping")
         self._progress.set()
+
+    def _on_applied(self, applied: AppliedEntry) -> None:
+        if self._events_to_start > 0:
+            self._events_to_start -= len(applied.events)
+            if self._events_to_start <= 0:
+                self._wake.set()
+        self._schedule()
 
     def _schedule(self) -> None:
         if self._timer is None:

@@ -7,8 +7,9 @@ import shutil
 
 import pytest
 
-from raftalloc.api.v1 import allocator_pb2, ledger_pb2
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, ledger_pb2
 from raftalloc.errors import Rejected, ReplicaFailed, Unavailable
+from raftalloc.service.rollups import follower
 from raftalloc.storage.key_usage import key_ids
 from raftalloc.storage.rollups import key_ids as rollup_key_ids
 from tests.keys import FIRST, MARK, SECOND, files_with_plaintext, joined
@@ -22,6 +23,7 @@ from tests.service.rollups.support import (
     used,
     worker_of,
 )
+from tests.waiting import until
 
 
 @pytest.fixture(scope="module")
@@ -139,3 +141,19 @@ def test_encryption_covers_the_rollups_and_follows_rotation(aged, tmp_path, run)
         assert not files_with_plaintext(aged)
 
     run(story(), timeout=120)
+
+
+def test_a_large_backlog_starts_the_worker_without_a_query(tmp_path, run, monkeypatch):
+    monkeypatch.setattr(follower, "START_EVENTS", 20)
+    monkeypatch.setattr(follower, "START_SECONDS", 3600.0)
+
+    async def story() -> None:
+        async with opened(tmp_path) as client:
+            node = fleet_pb2.RegisterNodeRequest(node_id="n", capacity={"cpu": 100})
+            await client.fleet.register_node(node)
+            assert not (tmp_path / "rollups").exists()
+            for number in range(20):
+                await allocate(client, f"agent{number}", 1)
+            await until((tmp_path / "rollups").exists)
+
+    run(story())
