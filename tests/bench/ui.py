@@ -32,7 +32,9 @@ NODES: Final = 10_000
 LIVE: Final = 100_000
 WAITING: Final = 100
 CALLERS: Final = 64
-WINDOW_FACTOR: Final = 3
+DURATION_FACTOR: Final = 6
+WINDOW_SECONDS: Final = 2.0
+SLICE_SECONDS: Final = 1.0
 OPEN_PAGES: Final = (
     "", "fleet", "node?id=node-7", "queue", "allocations", "quotas", "reservations", "limits",
     "trends", "audit",
@@ -112,39 +114,62 @@ async def _load_pages(context: Context, ui: UiProcess, executable: str) -> tuple
     return session, queries
 
 
+class _OpenPages:
+    """Polls queries on the browser's schedule, by a clock that runs only during `poll`."""
+
+    def __init__(self, http: aiohttp.ClientSession, queries: list[tuple[str, str]]) -> None:
+        self._http, self._queries = http, queries
+        self._due_in = [0.0] * len(queries)
+
+    async def poll(self, seconds: float) -> None:
+        """Poll for a while, and wait for the last replies."""
+        end = time.perf_counter() + seconds
+        await asyncio.gather(*(self._poll_one(number, end) for number in range(len(self._due_in))))
+
+    async def _poll_one(self, number: int, end: float) -> None:
+        url, body = self._queries[number]
+        due = time.perf_counter() + self._due_in[number]
+        while due < end:
+            await asyncio.sleep(due - time.perf_counter())
+            async with self._http.post(url, data=body) as response:
+                reply = await response.json()
+            assert "error" not in reply, (url, reply)
+            due = time.perf_counter() + reply["lifetime_ms"] / 1000 + 0.125
+        self._due_in[number] = due - end
+        await asyncio.sleep(end - time.perf_counter())
+
+
 async def _compare_throughput(
     context: Context, group: ours.Group, ui: UiProcess, session: str, queries: Queries
 ) -> None:
-    seconds = context.seconds * WINDOW_FACTOR
+    """Alternate short windows, because the machine's speed drifts by more than the difference."""
     caller = await group.caller("client")
     headers = {"Origin": ui.origin, "Authorization": f"Session {session}"}
-    polled = [query for path in OPEN_PAGES for query in queries[path]]
 
-    async def poll(url: str, body: str) -> None:
-        while True:
-            async with http.post(url, data=body) as response:
-                reply = await response.json()
-            assert "error" not in reply, (url, reply)
-            await asyncio.sleep(reply["lifetime_ms"] / 1000 + 0.125)
-
-    async def measure_window(case: str) -> None:
-        context.say(f"throughput with {case}")
-        before = cpu_seconds(ui.process.pid)
-        found = await caller.ask("drive", callers=CALLERS, seconds=seconds)
-        context.figures.add(NAME, f"rate, {case}", found["grants"] / seconds, "1/s")
-        used = (cpu_seconds(ui.process.pid) - before) / seconds
-        context.figures.add(NAME, f"UI server, {case}", used * 100, "% of a core")
+    async def drive() -> int:
+        return (await caller.ask("drive", callers=CALLERS, seconds=SLICE_SECONDS))["grants"]
 
     try:
         await caller.ask("drive", callers=CALLERS, seconds=context.seconds)
         async with aiohttp.ClientSession(headers=headers) as http:
-            for _ in range(context.runs):
-                await measure_window("no pages")
-                async with asyncio.TaskGroup() as tasks:
-                    pollers = [tasks.create_task(poll(*query)) for query in polled]
-                    await measure_window("ten pages")
-                    for poller in pollers:
-                        poller.cancel()
+            pages = _OpenPages(http, [query for path in OPEN_PAGES for query in queries[path]])
+            for run in range(context.runs):
+                context.say(f"throughput with and without open pages, run {run + 1}")
+                opened, closed = [], []
+                before = cpu_seconds(ui.process.pid)
+                while len(opened) * SLICE_SECONDS < context.seconds * DURATION_FACTOR:
+                    polling = asyncio.create_task(pages.poll(WINDOW_SECONDS))
+                    while not polling.done():
+                        opened.append(await drive())
+                    await polling
+                    while len(closed) < len(opened):
+                        closed.append(await drive())
+                seconds = len(opened) * SLICE_SECONDS
+                used = (cpu_seconds(ui.process.pid) - before) / seconds
+                context.figures.add(NAME, "rate, no pages", sum(closed) / seconds, "1/s")
+                context.figures.add(NAME, "rate, ten pages", sum(opened) / seconds, "1/s")
+                context.figures.add(NAME, "ten pages / no pages", sum(opened) / sum(closed), "")
+                context.figures.add(NAME, "UI server, ten pages", used * 100, "% of a core")
     finally:
         await caller.stop()
 
