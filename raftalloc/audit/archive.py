@@ -199,12 +199,13 @@ class Archive:
             line += newline
             body = trust.verify(line, FORMAT) if trust else checkpoints.parse(line, FORMAT)[0]
             blocks = [(index, data) for index, data in msgpack.unpackb(payload)]
-            is_intact = sha256(payload).hexdigest() == body["sha256"]
-            if not is_intact:  # The chain names the entry, unless it was recomputed.
-                head = ChainHead(segment.after, bytes.fromhex(body["chain_before"]))
-                for index, data in blocks:
-                    head.advance(head.check(index, data))
-            is_intact = is_intact and body["name"] == segment.name and bool(blocks)
+            # The digest alone would neither name a bad entry nor protect an unsigned file.
+            head = ChainHead(segment.after, bytes.fromhex(body["chain_before"]))
+            for index, data in blocks:
+                head.advance(head.check(index, data))
+            found = (segment.name, sha256(payload).hexdigest(), head.index, head.chain.hex())
+            stated = (body["name"], body["sha256"], body["log_index"], body["log_chain"])
+            is_intact = found == stated and bool(blocks)
         except BrokenTrail as error:
             message = f"{segment.name}: {error}"
             raise BrokenTrail(error.problem, message, index=error.index) from error

@@ -39,7 +39,7 @@ class ChainHead:
         """Decode the block that must come next. Raises BrokenTrail."""
         with suppress(ValueError):  # A block that cannot be decoded does not follow either.
             block = entries.decode_block(data)
-            chain = entries.next_chain(self.chain, index, block.entry, block.events)
+            chain = entries.next_chain(self.chain, block.index, block.entry, block.events)
             is_linked = block.index == index and (not self.chain or chain == block.chain)
             if is_linked and _has_time_of_entry(block):
                 return block

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 import msgpack
 
+from raftalloc.decoded import checked
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
 from raftalloc.ports import RaftMember
 
@@ -63,7 +64,7 @@ def decode(data: bytes) -> Configuration:
     """
     try:
         _, rows, *_ = msgpack.unpackb(data)
-        return tuple(RaftMember(*row[:6]) for row in rows)
+        return tuple(checked(RaftMember(*row[:6])) for row in rows)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise DataDirectoryError(
             "cannot decode a cluster configuration in the Raft log; "

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import msgpack
 from google_crc32c import value
 
+from raftalloc.decoded import checked
 from raftalloc.errors import DataDirectoryError
 from raftalloc.security.keyring import (
     NO_ENCRYPTION,
@@ -187,9 +188,9 @@ def backup_key_id(path: Path) -> str:
 def parse_header(content: Any) -> BackupHeader:
     """Parse the content of a "head" frame. Raises `DataDirectoryError` if it is invalid."""
     try:
-        return BackupHeader(**content)
+        return checked(BackupHeader(**content))
     except TypeError as error:
-        raise DataDirectoryError(f"invalid backup header ({error})") from error
+        raise DataDirectoryError(f"invalid backup header ({error!s:.200})") from error
 
 
 def _frame_context(preceding: hashlib.blake2b) -> bytes:
@@ -223,7 +224,18 @@ def _read_frame(
         kind, content = msgpack.unpackb(keyring.open(data, context))
     except (ValueError, TypeError, DataDirectoryError) as error:
         raise _corruption_error(path, offset, str(error)) from error
+    if not _has_valid_content(kind, content):
+        raise _corruption_error(path, offset, f"invalid {kind!s:.20} frame")
     return header + data, str(kind), content
+
+
+def _has_valid_content(kind: object, content: Any) -> bool:
+    if kind == "blocks":
+        return type(content) is list and all(
+            type(pair) is list and list(map(type, pair)) == [int, bytes] and pair[0] >= 0
+            for pair in content
+        )
+    return kind not in ("state", "rollups") or type(content) is bytes
 
 
 def _check_trailer(path: Path, file: BinaryIO, content: Any, digest: bytes) -> None:

@@ -183,15 +183,25 @@ class Import:
         self._is_complete = False
 
     def write(self, part: bytes) -> None:
-        self._records.feed(part)
-        for record in self._records:
-            if record is None:
-                self._is_complete = True
-            elif isinstance(record, int):
-                _check_format("the copy of the rollups", record)
-            else:
-                key, value = record
-                self._db.execute(_INSERT, (*key, self._keyring.seal(value, _context(key))))
+        try:
+            self._records.feed(part)
+            for record in self._records:
+                self._add(record)
+        except (ValueError, TypeError, OverflowError, msgpack.UnpackException) as error:
+            raise DataDirectoryError(
+                f"the copy of the rollups is damaged: {error!r:.100}"
+            ) from error
+
+    def _add(self, record: Any) -> None:
+        if record is None:
+            self._is_complete = True
+        elif isinstance(record, int):
+            _check_format("the copy of the rollups", record)
+        else:
+            key, value = record
+            if list(map(type, [*key, value])) != [*map(type, _CHECKPOINT), bytes]:
+                raise TypeError("a row has the wrong types")
+            self._db.execute(_INSERT, (*key, self._keyring.seal(value, _context(key))))
 
     def finish(self) -> None:
         """Make the file durable and close it."""

@@ -101,31 +101,31 @@ class SnapshotStore:
         )
         return sorted((int(name) for name in names if name.isdigit()), reverse=True)
 
-    def _read_manifest(self, index: int) -> dict[str, object] | None:
+    def _read_manifest(self, index: int) -> tuple[str, bytes] | None:
+        """Return the state's digest and the caller's manifest, or None if the file is invalid."""
         content = self._disk.read(f"{self._directory(index)}/{_MANIFEST}")
         if content is None:
             return None
         body, _, digest = content.rpartition(b"\n")
         if hashlib.sha256(body).hexdigest().encode() != digest:
             return None
-        manifest = json.loads(body)
-        if (
-            not isinstance(manifest, dict)
-            or manifest.get("format") != FORMAT
-            or manifest.get("index") != index
-        ):
+        try:
+            fields = json.loads(body)
+            if (fields["format"], fields["index"]) != (FORMAT, index):
+                return None
+            return fields["state_sha256"], base64.b64decode(fields["manifest"])
+        except (ValueError, TypeError, KeyError, RecursionError):
             return None
-        return manifest
 
     def _load(self, index: int) -> tuple[bytes, bytes] | None:
         manifest = self._read_manifest(index)
         state = self._disk.read(f"{self._directory(index)}/{_STATE}")
         if manifest is None or state is None:
             return None
-        if hashlib.sha256(state).hexdigest() != manifest["state_sha256"]:
+        if hashlib.sha256(state).hexdigest() != manifest[0]:
             return None
         try:
-            return self._open(index, state, base64.b64decode(str(manifest["manifest"])))
+            return self._open(index, state, manifest[1])
         except DataDirectoryError as error:
             raise DataDirectoryError(
                 f"{self._directory(index)}: the snapshot is refused: {error}; "

@@ -114,7 +114,7 @@ def decode_entry(data: bytes) -> Entry:
         decoded = COMMANDS.unpack(packed_commands, strings)
         decoded_origins = ORIGINS.unpack(origins, strings, len(decoded))
     except DECODE_ERRORS as error:
-        raise ValueError(f"corrupt entry: {error!r}") from error
+        raise ValueError(f"corrupt entry: {error!r:.200}") from error
     return Entry(at_ms, proposer, tuple(map(CommandEnvelope, decoded, decoded_origins)))
 
 
@@ -152,7 +152,7 @@ def decode_events(data: bytes) -> tuple[EventRecord, ...]:
         decoded_causes = unpack_numbers(causes, len(decoded))
         previous = _decode_previous(extra, strings, len(decoded))
     except DECODE_ERRORS as error:
-        raise ValueError(f"corrupt event block: {error!r}") from error
+        raise ValueError(f"corrupt event block: {error!r:.200}") from error
     return tuple(build_records(decoded, decoded_causes, previous))
 
 
@@ -184,7 +184,7 @@ def decode_events_lazily(data: bytes) -> Sequence[EventRecord]:
         previous = _decode_previous(extra, strings, count)
         return EventColumns(rows, unpack_column(causes, count), previous)
     except DECODE_ERRORS as error:
-        raise ValueError(f"corrupt event block: {error!r}") from error
+        raise ValueError(f"corrupt event block: {error!r:.200}") from error
 
 
 def count_events(data: bytes, event_type: type[Event]) -> int:
@@ -197,7 +197,7 @@ def event_type_ids(data: bytes) -> bytes:
     try:
         return memoryview(_unpack_events(data)[2][0]).tobytes()
     except DECODE_ERRORS as error:
-        raise ValueError(f"corrupt event block: {error!r}") from error
+        raise ValueError(f"corrupt event block: {error!r:.200}") from error
 
 
 def unpack_events(data: bytes) -> tuple[list[str], bytes, dict[int, list[Any]]]:

@@ -71,7 +71,7 @@ def decode_state(data: bytes) -> State:
         check_list("texts", strings, str)
         return _decode(strings, body)
     except (AssertionError, *DECODE_ERRORS) as error:
-        raise ValueError(f"corrupt state snapshot: {error!r}") from error
+        raise ValueError(f"corrupt state snapshot: {error!r:.200}") from error
 
 
 def _decode(strings: list[str], body: dict[str, Any]) -> State:
@@ -92,6 +92,7 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
         state.fleet.enable_lenient_matching()
     _unpack_quotas(state, body["quotas"])
     state.strings = StringPool(*body["names"])
+    assert body["leases"][0] <= state.next_id, "there are more allocation rows than IDs"
     state.allocations.table.restore(*body["leases"])
     state.allocations.rebuild_indexes()
     for record in _unpack_records(EndedRecord, body["ended"], strings):

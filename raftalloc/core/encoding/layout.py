@@ -33,6 +33,9 @@ ITEMS_MAX = 1 << 20
 RECORDS_MAX = 1 << 26
 """Maximum records per block. Input size is no bound: a constant column is always short."""
 
+UNIFORM_RECORDS_MAX = 1 << 20
+"""Maximum records that take no space of their own, such as a full queue of equal requests."""
+
 _BULK_BUILD_MIN = 8
 
 Record = Any
@@ -143,6 +146,9 @@ class Layout:
     def unpack(self, columns: Sequence[Any], strings: Sequence[str], count: int) -> list[Record]:
         """Decode `count` records. Raise ValueError if the block has unknown columns."""
         self.check(len(columns), count)
+        excess = count - UNIFORM_RECORDS_MAX - len(strings)
+        if excess > 0 and excess > len(pack(columns)):
+            raise ValueError(f"the block is too short for {count} records")
         if count == 1 and columns:
             return [self._unpack_one(columns, strings)]
         values: list[list[Any]] = []
@@ -243,7 +249,8 @@ def unpack(data: bytes, length: int, label: str, *, optional: int = 0) -> list[A
     try:
         fields = msgpack.unpackb(data, raw=False, strict_map_key=False)
     except (msgpack.UnpackException, ValueError, *DECODE_ERRORS) as error:
-        raise ValueError(f"invalid {label}: {error!r}") from error
+        # The repr of a msgpack error holds the decoded data.
+        raise ValueError(f"invalid {label}: {type(error).__name__}: {error}") from error
     if not isinstance(fields, list) or not fields or not isinstance(fields[0], int):
         raise ValueError(f"invalid {label}: missing format version")
     if not 0 <= fields[0] <= FORMAT:

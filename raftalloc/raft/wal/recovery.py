@@ -228,7 +228,7 @@ class _SegmentScanner:
         try:
             records = open_batch(records, header, number, self._keyring)
             self._contents.apply_records(records)
-        except (Impossible, DataDirectoryError) as error:
+        except (Impossible, UnicodeDecodeError, DataDirectoryError) as error:
             # The checksums are valid, so this is not a torn write and must not be discarded.
             raise self.error(Damage(offset, str(error))) from error
         if self._visit is not None:

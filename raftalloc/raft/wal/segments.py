@@ -20,6 +20,7 @@ from typing import Final
 import msgpack
 from google_crc32c import value
 
+from raftalloc.decoded import checked
 from raftalloc.raft.wal.records import (
     BATCH_HEADER_BYTES,
     NONCE_BYTES,
@@ -149,7 +150,7 @@ def decode_header(data: bytes) -> Header:
     if data[body_end + _CRC.size : HEADER_BYTES].strip(b"\0"):
         raise Damage(body_end + _CRC.size, "non-zero padding in the segment header")
     try:
-        return Header(**msgpack.unpackb(body))
+        return checked(Header(**msgpack.unpackb(body)))
     except (ValueError, TypeError) as error:
         raise Damage(_BODY_AT, f"cannot decode the segment header ({error})") from error
 

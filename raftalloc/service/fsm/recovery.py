@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.codec.entries import CHAIN_START, decode_block, decode_state
 from raftalloc.core.state.root import State
+from raftalloc.decoded import checked
 from raftalloc.errors import DataDirectoryError
 from raftalloc.memory import gc_paused
 from raftalloc.ports import RaftSnapshot
@@ -65,7 +66,10 @@ class Manifest:
         fields = json.loads(data)
         if fields["format"] > FORMAT:
             raise ValueError(f"format {fields['format']}; this build reads up to {FORMAT}")
-        return cls(**fields)
+        manifest = checked(cls(**fields))
+        if len(bytes.fromhex(manifest.chain)) != len(CHAIN_START):
+            raise ValueError("the manifest's chain hash has the wrong length")
+        return manifest
 
 
 @dataclass(frozen=True, slots=True)

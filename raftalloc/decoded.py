@@ -1,0 +1,18 @@
+"""Check the field types of a dataclass that was built from stored or received data."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from typing import Any, TypeVar
+
+Record = TypeVar("Record", bound=Any)
+
+
+def checked(record: Record) -> Record:
+    """Return the record, or raise TypeError. Its annotations must be built-in types or unions."""
+    for field in fields(record):
+        value = getattr(record, field.name)
+        found = "None" if value is None else type(value).__name__
+        if found not in field.type.split(" | "):  # type: ignore[union-attr]  # Postponed, so text.
+            raise TypeError(f"{field.name}: expected {field.type}, got {found}")
+    return record
