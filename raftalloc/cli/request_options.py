@@ -22,7 +22,8 @@ ON_PREEMPT_UNSPECIFIED = allocator_pb2.AllocateRequest.ON_PREEMPT_UNSPECIFIED
 
 _TERM_HINT: Final = (
     "use label:app=web  tolerate:key=a,b  spread:zone:app=web  near:rack:app=db  away:rack:app=db  "
-    "else:gpu=2,cpu=4;T4|P100  scorer:fgd=2  min:3  layout:pack:zone  budget:TOKEN; "
+    "else:gpu=2,cpu=4;T4|P100  scorer:fgd=2  min:3  layout:pack:zone  budget:TOKEN  "
+    "exclusive  await-release  non-preempting; "
     "spread, near and away accept the prefix soft-"
 )
 
@@ -201,6 +202,9 @@ def parse_terms(pool: str, words: Sequence[str]) -> types_pb2.Terms | None:
     for row, word in enumerate(words):
         prefix, _, text = word.partition(":")
         prefix = prefix.lower().replace("_", "-")
+        if prefix in _TERM_FLAGS and ":" not in word:
+            setattr(terms, prefix.replace("-", "_"), True)
+            continue
         soft = prefix.startswith("soft-")
         add = _TERM_PARSERS.get(prefix.removeprefix("soft-"))
         if (
@@ -282,6 +286,7 @@ def _set_gang_layout(terms: types_pb2.Terms, text: str, field: str, _soft: bool)
     terms.gang_layout, terms.gang_key = types_pb2.Terms.GangLayout.Value(name), key
 
 
+_TERM_FLAGS: Final = ("exclusive", "await-release", "non-preempting")
 _TERM_PARSERS: Final[dict[str, Callable[[types_pb2.Terms, str, str, bool], None]]] = {
     "label": _add_label,
     "tolerate": _add_toleration,

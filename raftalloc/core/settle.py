@@ -45,7 +45,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.preemption import over_budget, over_quota
-from raftalloc.core.preemption.notices import build_spared_event
+from raftalloc.core.preemption.notices import awaits_release, build_spared_event, renew_notice
 from raftalloc.core.preemption.review import release_victims
 from raftalloc.core.preemption.search import try_preempt
 from raftalloc.core.quota import adjustment, burst, delegation
@@ -211,6 +211,9 @@ def _fire_timer(state: State, timer: Timer) -> Generator[Event, None, None]:
             reason = _end_reason(state, row)
             if reason == PREEMPTED and _can_spare(state, row):
                 yield build_spared_event(state, subject)
+                return
+            if reason == PREEMPTED and awaits_release(state, row):
+                yield from renew_notice(state, row)
                 return
             requeued = build_requeued_request(state, row) if reason == PREEMPTED else None
             replacement = state.allocations.row(state.allocations.get(row, "replacement"))

@@ -447,6 +447,9 @@ class Terms(_message.Message):
     GANG_LAYOUT_FIELD_NUMBER: _builtins.int
     GANG_KEY_FIELD_NUMBER: _builtins.int
     BUDGET_TOKEN_FIELD_NUMBER: _builtins.int
+    EXCLUSIVE_FIELD_NUMBER: _builtins.int
+    AWAIT_RELEASE_FIELD_NUMBER: _builtins.int
+    NON_PREEMPTING_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """If set, restricts placement to nodes whose `pool` attribute has this value."""
     gang_min: _builtins.int
@@ -460,6 +463,18 @@ class Terms(_message.Message):
     """A token from Quotas.DelegateBudget. The kinds that the delegation covers are charged to it.
     Requires `duration_ms`.
     """
+    exclusive: _builtins.bool
+    """Whether to reject the request with AGENT_BUSY if this principal's agent already has a live
+    allocation or a pending exclusive request. Unlike an idempotency key, this never expires.
+    Requires rules version 2.
+    """
+    await_release: _builtins.bool
+    """Whether a preempted allocation keeps its resources until it is released. Its notice and the
+    preemptor's claim are renewed at each deadline. Incompatible with ON_PREEMPT_REQUEUE. Requires
+    rules version 2.
+    """
+    non_preempting: _builtins.bool
+    """Whether the request waits instead of preempting or reclaiming. Requires rules version 2."""
     @_builtins.property
     def scorers(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Weights from 1 to 100 by policy name, such as `best_fit` or `fgd`, used instead of `policy`.
@@ -503,10 +518,13 @@ class Terms(_message.Message):
         gang_layout: Global___Terms.GangLayout.ValueType = ...,
         gang_key: _builtins.str = ...,
         budget_token: _builtins.str = ...,
+        exclusive: _builtins.bool = ...,
+        await_release: _builtins.bool = ...,
+        non_preempting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["affinity", b"affinity", "alternatives", b"alternatives", "budget_token", b"budget_token", "gang_key", b"gang_key", "gang_layout", b"gang_layout", "gang_min", b"gang_min", "labels", b"labels", "pool", b"pool", "scorers", b"scorers", "spread", b"spread", "tolerations", b"tolerations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["affinity", b"affinity", "alternatives", b"alternatives", "await_release", b"await_release", "budget_token", b"budget_token", "exclusive", b"exclusive", "gang_key", b"gang_key", "gang_layout", b"gang_layout", "gang_min", b"gang_min", "labels", b"labels", "non_preempting", b"non_preempting", "pool", b"pool", "scorers", b"scorers", "spread", b"spread", "tolerations", b"tolerations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -108,6 +108,10 @@ class Terms:
         gang_layout: Distribution of gang members over domains.
         gang_key: Node attribute that defines the domains for `gang_layout`.
         budget_token: Token from `delegate_budget`. The request must have a duration.
+        exclusive: Reject the request with `AGENT_BUSY` if its agent already has a live allocation
+            or a pending exclusive request.
+        await_release: Keep a preempted allocation past the grace period, until it is released.
+        non_preempting: Wait instead of preempting or reclaiming.
     """
 
     pool: str = ""
@@ -121,6 +125,9 @@ class Terms:
     gang_layout: GangLayout | str = GangLayout.ANY
     gang_key: str = ""
     budget_token: str = field(default="", repr=False)
+    exclusive: bool = False
+    await_release: bool = False
+    non_preempting: bool = False
 
     def to_message(self) -> types_pb2.Terms:
         """Convert to the protobuf message.
@@ -168,6 +175,9 @@ class Terms:
             ),
             gang_key=self.gang_key,
             budget_token=self.budget_token,
+            exclusive=self.exclusive,
+            await_release=self.await_release,
+            non_preempting=self.non_preempting,
         )
 
 

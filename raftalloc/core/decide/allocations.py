@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from dataclasses import replace
 
+from raftalloc.core import work
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import COUNT_MAX, Allocate, Cancel, Origin, Release, Renew
 from raftalloc.core.model.events import (
@@ -87,6 +88,8 @@ def allocate(
     queued = to_queued(state, command, origin)
     if started:
         queued = replace(queued, request_id=queued.request_id - started)
+    elif command.terms.exclusive and _is_busy(state, origin.principal, command.agent_id):
+        return Rejection(rejections.AGENT_BUSY, "agent_id", command.agent_id)
     demand = compile_request(state, queued)
     if not isinstance(demand, Demand):
         return Rejection(rejections.UNKNOWN_KIND, f"resources.{demand}", demand)
@@ -120,6 +123,20 @@ def allocate(
             return replace(impossible or rejection, blocker=cause)
     queued = replace(queued, started=started, blocker=attribute(state, demand, shortage, held))
     return (yield from _enqueue(state, queued, rejection, may_wait=command.wait_ms > 0))
+
+
+def _is_busy(state: State, principal: str, agent_id: str) -> bool:
+    """Return whether an agent has a live allocation or a pending exclusive request."""
+    if (principal, agent_id) in state.queue.exclusive_counts:
+        return True
+    agent = state.strings.find(agent_id)
+    if agent < 0:
+        return False
+    columns, end = state.allocations.table.columns, state.allocations.table.high_water
+    work.spend(end // 1_000)
+    (rows,) = (columns["agent"][:end] == agent).nonzero()
+    is_owned = columns["principal"][rows] == state.strings.find(principal)
+    return bool((is_owned & (columns["id"][rows] > 0)).any())
 
 
 def _known_blocker(state: State, queued: Queued, demand: Demand) -> Blocked | None:

@@ -93,6 +93,9 @@ class PlacementSpec:
             spread balances over many. The strict variants require a single domain, or a separate
             domain per member.
         budget: Digest of a budget delegation token.
+        exclusive: Reject the request if its agent has a live allocation or such a pending request.
+        await_release: Keep a preempted allocation until it is released.
+        non_preempting: Never preempt or reclaim for this request.
     """
 
     pool: str = ""
@@ -106,6 +109,9 @@ class PlacementSpec:
     gang_layout: int = GANG_ANY
     gang_key: str = ""
     budget: str = ""
+    exclusive: bool = False
+    await_release: bool = False
+    non_preempting: bool = False
 
     @property
     def has_topology_rules(self) -> bool:

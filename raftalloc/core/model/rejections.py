@@ -55,6 +55,7 @@ LEASE_EXPIRED: Final = "LEASE_EXPIRED"
 STALE_TOKEN: Final = "STALE_TOKEN"
 WRONG_OWNER: Final = "WRONG_OWNER"
 NOT_WAITING: Final = "NOT_WAITING"
+AGENT_BUSY: Final = "AGENT_BUSY"
 NO_LEASE: Final = "NO_LEASE"
 UNKNOWN_NODE: Final = "UNKNOWN_NODE"
 NODE_IN_USE: Final = "NODE_IN_USE"
@@ -488,6 +489,13 @@ SPECS: Final = (
         meaning="The request cannot be cancelled because it is not pending.",
         message="request {subject} is not in the queue",
         remedy="if it was granted, release its allocations instead",
+    ),
+    RejectionSpec(
+        code=AGENT_BUSY,
+        category="FAILED_PRECONDITION",
+        meaning="The request is exclusive, and its agent has an allocation or another such request.",
+        message="agent {subject} already has an allocation or a pending exclusive request",
+        remedy="use that one, or release or cancel it first",
     ),
     RejectionSpec(
         code=NO_LEASE,

@@ -49,6 +49,10 @@ def required_rules(command: Command) -> int:
         return RULES_2
     if isinstance(command, (Allocate, Reserve)) and any(map(needs_rules_2, command.constraints)):
         return RULES_2
+    if isinstance(command, Allocate) and (
+        command.terms.exclusive or command.terms.await_release or command.terms.non_preempting
+    ):
+        return RULES_2
     if isinstance(command, Reserve) and not (
         command.start_ms and command.duration_ms and command.demand
     ):

@@ -1,8 +1,12 @@
-"""Build the events that announce and cancel a preemption."""
+"""Build the events that announce, renew and cancel a preemption."""
 
 from __future__ import annotations
 
-from raftalloc.core.model.events import Preempting, Spared
+from collections.abc import Iterator
+from dataclasses import replace
+
+from raftalloc.core.model.events import Event, Preempting, Spared
+from raftalloc.core.model.saved_request import decode_saved_request
 from raftalloc.core.state.root import State
 
 SEARCH_INTERVAL_MS = 15_000
@@ -20,6 +24,26 @@ def build_preempting_event(
 def build_spared_event(state: State, allocation_id: int) -> Spared:
     """Build the event that cancels an allocation's preemption."""
     return Spared(allocation_id, *_event_ids(state, state.allocations.row(allocation_id)))
+
+
+def awaits_release(state: State, row: int) -> bool:
+    """Return whether a victim outlives its deadline."""
+    saved_id = state.allocations.get(row, "wish")
+    return bool(saved_id) and decode_saved_request(state.strings.text(saved_id)).terms.await_release
+
+
+def renew_notice(state: State, row: int) -> Iterator[Event]:
+    """Postpone the deadline of a victim that awaits release, and its preemptor's claim."""
+    preemptor = state.allocations.get(row, "preemptor")
+    deadline_ms = state.now_ms + max(state.queue.settings.grace_ms, SEARCH_INTERVAL_MS)
+    if preemptor in state.planned_starts.held:
+        claim = state.planned_starts.by_id[preemptor].event
+        if claim.start_ms <= state.now_ms:
+            end_ms = claim.end_ms and claim.end_ms + deadline_ms - claim.start_ms
+            yield replace(claim, start_ms=deadline_ms, end_ms=end_ms)
+        else:  # Another of its victims has postponed it.
+            deadline_ms = claim.start_ms
+    yield build_preempting_event(state, row, preemptor, deadline_ms)
 
 
 def _event_ids(state: State, row: int) -> tuple[str, str, str]:

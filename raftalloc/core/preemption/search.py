@@ -104,7 +104,7 @@ def _search_request(state: State, pending: PendingRequest) -> Iterator[Event]:
 
 
 def _find_plan(state: State, pending: PendingRequest) -> Plan | None:
-    if len(state.planned_starts.held) >= CLAIMS_MAX:
+    if len(state.planned_starts.held) >= CLAIMS_MAX or pending.queued.terms.non_preempting:
         return None
     queued, demand = pending.queued, compile_request(state, pending.queued)
     assert isinstance(demand, Demand), "a pending request has an unknown resource kind"

@@ -33,6 +33,7 @@ MESSAGES: Final = {
     "reserved": "cannot preempt: allocation {subject} is drawn from a reservation",
     "duration": "preemption could make room only for a shorter run, because a reservation or "
     "planned start needs the resources",
+    "non_preempting": "the request is non-preempting",
     "budget": "preemption does not restore a budget",
     "priority": "preempting all work of lower priority would not make room",
     "reclaim": "reclaim cannot make room: the request exceeds its nominal quota or fair share, or "
@@ -50,6 +51,8 @@ def preemption_blockers(
     is_enabled = settings.preemption == LOWER_PRIORITY or settings.reclaim != NO_RECLAIM
     if not is_enabled or state.rules_version < RULES_2 or queued.reservation_id:
         return ()
+    if queued.terms.non_preempting:
+        return (_blocker("non_preempting"),)
     if search.claim_of(state, queued) is not None:
         return (_blocker("grace", victims=len(state.allocations.victim_ids(queued.request_id))),)
     if found := _find_protection(state, queued):

@@ -75,6 +75,7 @@ class Queue:
     def __init__(self) -> None:
         self.requests: dict[int, PendingRequest] = {}
         self.principal_counts: Counter[str] = Counter()  # Derived.
+        self.exclusive_counts: Counter[tuple[str, str]] = Counter()  # Derived; (principal, agent).
         self.buckets = QueueBuckets()
         self.columns = QueueColumns()
         # Derived: incremented by every change to the order, except for shares and settings.
@@ -96,6 +97,8 @@ class Queue:
         assert queued.request_id not in self.requests, "request is already queued"
         self.requests[queued.request_id] = pending
         self.principal_counts[queued.principal] += 1
+        if queued.terms.exclusive:
+            self.exclusive_counts[queued.principal, queued.agent_id] += 1
         bucket = self.buckets.add(queued, node_needs, provider_needs)
         pending.slot = bucket.slot
         self._index_order(pending)
@@ -115,6 +118,10 @@ class Queue:
         self.principal_counts[queued.principal] -= 1
         if not self.principal_counts[queued.principal]:
             del self.principal_counts[queued.principal]
+        if queued.terms.exclusive:
+            self.exclusive_counts[holder := (queued.principal, queued.agent_id)] -= 1
+            if not self.exclusive_counts[holder]:
+                del self.exclusive_counts[holder]
         self.columns.remove(request_id)
         if self._by_type is not None:
             del self._by_type[queued.agent_type][request_id]
@@ -168,6 +175,7 @@ class Queue:
         pending, self.requests = list(self.requests.values()), {}
         self._by_type = None
         self.principal_counts.clear()
+        self.exclusive_counts.clear()
         self.buckets = QueueBuckets()
         self.buckets.per_agent = per_agent
         self.buckets.ensure_kinds(kinds)

@@ -64,6 +64,9 @@ def parse_placement_spec(
         gang_layout=message.gang_layout,
         gang_key=validation.optional_name("terms.gang_key", message.gang_key),
         budget=validation.hash_token("terms.budget_token", message.budget_token),
+        exclusive=message.exclusive,
+        await_release=message.await_release,
+        non_preempting=message.non_preempting,
     )
 
 

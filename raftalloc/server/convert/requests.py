@@ -183,6 +183,9 @@ def _parse_requeue(request: allocator_pb2.AllocateRequest, wait_ms: int) -> bool
         return False
     if not wait_ms:
         raise InvalidRequest("on_preempt", "REQUEUE requires a wait time", "set wait_ms")
+    if request.terms.await_release:
+        problem = "REQUEUE cannot be combined with terms.await_release"
+        raise InvalidRequest("on_preempt", problem, "omit one of them")
     if request.reservation_id or request.non_preemptible:
         raise InvalidRequest(
             "on_preempt",

@@ -1,0 +1,78 @@
+"""The terms `await_release`, `non_preempting` and `exclusive`."""
+
+import pytest
+
+from raftalloc.core.model import commands
+from raftalloc.core.model.events import Ended, Refused, Spared
+from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.rules import RULES_2, required_rules
+from tests.core.preemption.harness import GRACE, HOUR, Cluster, low, quotas, team, urgent
+from tests.core.support.commands import node
+
+SLOW = PlacementSpec(await_release=True)
+EXCLUSIVE = PlacementSpec(exclusive=True)
+
+
+@pytest.mark.parametrize("grace_ms", [0, GRACE, 60_000])
+def test_victims_keep_their_resources_and_the_preemptor_its_claim(grace_ms):
+    cluster = Cluster(node("a", cpu=4), low(cpu=1, count=4, terms=SLOW), grace_ms=grace_ms)
+    request = cluster.send(urgent(cpu=3, duration_ms=HOUR))
+    victims = sorted(set(cluster.notified()))
+    cluster.release(victims[0])
+    rival = cluster.send(urgent("rival", cpu=1, terms=PlacementSpec(non_preempting=True)))
+    for ms in (grace_ms, 7_000, 15_000, 100_000):
+        cluster.advance(ms)
+    assert (len(cluster.of(Ended)), cluster.of(Spared)) == (1, [])
+    assert sorted(set(cluster.notified())) == victims
+    assert (cluster.started(request), cluster.started(rival)) == (0, 0)
+    cluster.release(*victims[1:])
+    assert (cluster.started(request), cluster.started(rival)) == (1, 0)
+
+
+def test_a_renewed_notice_ends_with_the_preemptor_or_the_lease():
+    held = low(cpu=1, count=2, terms=SLOW, lease_ttl_ms=100_000)
+    cluster = Cluster(node("a", cpu=2), held)
+    request = cluster.send(urgent(cpu=1))
+    cluster.advance()
+    cluster.send(commands.Cancel(request, "web"))
+    assert len(cluster.of(Spared)) == 1
+    request = cluster.send(urgent(cpu=2))
+    cluster.advance(100_000)
+    assert [event.reason for event in cluster.of(Ended)] == ["LEASE_EXPIRED"] * 2
+    assert cluster.started(request) == 1
+
+
+def test_a_victim_of_a_lowered_quota_awaits_release():
+    cluster = Cluster(
+        node("a", cpu=4), low(cpu=2, count=2, terms=SLOW), reclaim=commands.RECLAIM_NOMINAL
+    )
+    cluster.send(quotas(team("batch", limits={"cpu": 2}, grace_ms=1_000)))
+    for _ in range(6):
+        cluster.advance(20_000)
+    assert (len(set(cluster.notified())), cluster.of(Ended)) == (1, [])
+
+
+def test_a_non_preempting_request_waits():
+    cluster = Cluster(node("a", cpu=1), low(cpu=1))
+    request = cluster.send(urgent(cpu=1, terms=PlacementSpec(non_preempting=True)))
+    cluster.advance(60_000)
+    assert cluster.notified() == []
+    cluster.release(1)
+    assert cluster.started(request) == 1
+
+
+def test_an_exclusive_request_is_rejected_while_its_agent_is_busy():
+    cluster = Cluster(node("a", cpu=1))
+    first, second = (low(name, cpu=1, wait_ms=HOUR, terms=EXCLUSIVE) for name in "xy")
+    cluster.send(*[first] * 40, *[second] * 40)
+    assert [event.code for event in cluster.of(Refused)] == ["AGENT_BUSY"] * 78
+    cluster.release(1)
+    cluster.send(commands.Cancel(cluster.send(first), "x"))
+    cluster.send(second, first)
+    assert len(cluster.of(Refused)) == 79
+    assert [each.queued.agent_id for each in cluster.state.queue.requests.values()] == ["x"]
+
+
+@pytest.mark.parametrize("name", ["exclusive", "await_release", "non_preempting"])
+def test_the_terms_need_rules_2(name):
+    assert required_rules(low(cpu=1, terms=PlacementSpec(**{name: True}))) == RULES_2
