@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raftalloc.cli.arguments import seconds_parser
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.extras import needs_extra
 from raftalloc.cli.signals import run_until_signal
+from raftalloc.config.options import Address
+from raftalloc.errors import InvalidRequest
 from raftalloc.integrations.kubernetes.controller import Component, run_components
 from raftalloc.telemetry import logs
 
@@ -29,21 +32,53 @@ def kubernetes(
             help="Kubernetes credentials. Default: the pod's service account, else ~/.kube/config.",
         ),
     ] = None,
+    bind_timeout: Annotated[
+        float,
+        typer.Option(
+            metavar="DURATION",
+            parser=seconds_parser(1.0),
+            help="Time after which a granted pod that kube-scheduler refuses is ended.",
+        ),
+    ] = 60.0,
+    http: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz here, without TLS."
+        ),
+    ] = None,
 ) -> None:
     """Discover Kubernetes nodes and schedule gated pods.
 
-    Runs until Ctrl-C or SIGTERM.
+    A pod with the scheduling gate raftalloc.io/allocation waits until its resources are granted.
+    The controller keeps no state, and several can run side by side. Runs until Ctrl-C or SIGTERM.
     """
     with needs_extra("kubernetes", "kubernetes", "lightkube", "httpx2", "msgspec"):
         from raftalloc.integrations.kubernetes.api import Api
+        from raftalloc.integrations.kubernetes.events import Recorder
+        from raftalloc.integrations.kubernetes.probes import Probes
+        from raftalloc.integrations.kubernetes.scheduling import Scheduling, identify_cluster
 
+    address = _parse_address(http) if http else None
     logs.configure("info", "json" if connection.as_json else "console")
 
     async def run(client: Client) -> None:
         async with aclosing(Api(kubeconfig)) as api:
-            await api.get("version")
+            cluster = await identify_cluster(api)
             await client.usage.utilization()
-            components: list[Component] = []
+            recorder = Recorder(api)
+            scheduling = Scheduling(client, api, recorder, cluster, bind_timeout)
+            components: list[Component] = [recorder, scheduling]
+            if address:
+                components.append(Probes(scheduling, address.host, address.port))
             await run_until_signal(run_components(components))
 
     connection.call(run)
+
+
+def _parse_address(text: str) -> Address:
+    with suppress(ValueError):
+        if 0 < (address := Address.parse(text)).port < 1 << 16:
+            return address
+    raise InvalidRequest(
+        "http", f"{text!r:.80} is not a valid address", "use HOST:PORT, such as 127.0.0.1:7400"
+    )

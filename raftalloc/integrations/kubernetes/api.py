@@ -68,6 +68,7 @@ class Api:
             config = KubeConfig.from_file(kubeconfig) if kubeconfig else KubeConfig.from_env()
             parameters = ConnectionParams(timeout=httpx2.Timeout(REQUEST_SECONDS))
             self._client = GenericAsyncClient(parameters, config)
+            self.server: str = config.get().cluster.server  # type: ignore[union-attr]
         except Exception as error:  # noqa: BLE001 - lightkube does not validate the file
             is_safe = isinstance(error, exceptions.ConfigError | OSError)  # Others may quote a key.
             problem = error if is_safe else "not a valid kubeconfig"
@@ -75,7 +76,6 @@ class Api:
                 f"cannot load {kubeconfig or 'the Kubernetes credentials'}: {problem}; "
                 "pass --kubeconfig a file that works with kubectl"
             ) from None
-        self.server: str = self._client.config.cluster.server
 
     async def aclose(self) -> None:
         await self._client.close()  # type: ignore[no-untyped-call]

@@ -36,12 +36,15 @@ class Cache(Generic[T]):
         self,
         api: Api,
         resource: Resource,
-        project: Callable[[Object], T],
+        project: Callable[[Object], T | None],
         *,
         labels: str = "",
         fields: str = "",
     ) -> None:
-        """`project` keeps the fields of interest and must not raise. Selectors are as in kubectl."""
+        """`project` keeps the fields of interest, or returns None to ignore the object.
+
+        It must not raise. The selectors are written as for kubectl.
+        """
         self._api, self._resource, self._project = api, resource, project
         selectors = {"labelSelector": labels, "fieldSelector": fields}
         self._selectors = {name: value for name, value in selectors.items() if value}
@@ -75,7 +78,7 @@ class Cache(Generic[T]):
             await asyncio.sleep(backoff_seconds(failures))
 
     async def _list(self) -> None:
-        listed: dict[str, T] = {}
+        listed: dict[str, T | None] = {}
         async for page in self._api.list(self._resource.path(), self._selectors):
             listed.update((object_key(each), self._project(each)) for each in page["items"])
             self._version = page["metadata"]["resourceVersion"]

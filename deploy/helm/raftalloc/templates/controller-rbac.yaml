@@ -19,6 +19,11 @@ rules:
   - apiGroups: [""]
     resources: [namespaces, resourcequotas]
     verbs: [list, watch]
+  # Its UID identifies this Kubernetes cluster.
+  - apiGroups: [""]
+    resources: [namespaces]
+    resourceNames: [kube-system]
+    verbs: [get]
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch, patch, delete]

@@ -16,7 +16,7 @@ template:
           - |
             auth() { raftalloc auth "$@" --timeout 10m; }
             {{- if .Values.controller.enabled }}
-            auth role set kubernetes-controller view allocate non-preemptible register-nodes manage-nodes manage-quotas
+            auth role set kubernetes-controller view allocate register-nodes manage-nodes manage-quotas
             auth bind kubernetes --role kubernetes-controller --max-priority critical
             {{- end }}
             {{- if .Values.backup.enabled }}

@@ -1,0 +1,199 @@
+"""Registers Kubernetes nodes with raftalloc, less the resources of pods that it does not manage."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import events_pb2, fleet_pb2
+from raftalloc.core.model.quantities import GPU
+from raftalloc.core.model.rejections import UNKNOWN_NODE
+from raftalloc.errors import Rejected
+from raftalloc.integrations.kubernetes.api import NODES
+from raftalloc.integrations.kubernetes.controller import run_components
+from raftalloc.integrations.kubernetes.follower import Follower
+from raftalloc.integrations.kubernetes.naming import CLUSTER_ATTRIBUTE, CORDON_ATTRIBUTE
+from raftalloc.integrations.kubernetes.nodes import ATTRIBUTES_MAX, build_registration
+from raftalloc.integrations.kubernetes.workqueue import WorkQueue
+from raftalloc.telemetry.logs import get_logger
+
+if TYPE_CHECKING:
+    from raftalloc.api.v1.types_pb2 import Allocation
+    from raftalloc.integrations.kubernetes.node_filter import NodeSelector
+    from raftalloc.integrations.kubernetes.nodes import Node
+    from raftalloc.integrations.kubernetes.pods import Pod
+    from raftalloc.integrations.kubernetes.view import View
+
+_WORKERS: Final = 16
+_RECHECK_SECONDS: Final = 2.0
+"""Delay before a node's registration is compared again after it changed in raftalloc. It lets
+another instance's cache catch up, so that the two do not keep undoing each other's writes.
+"""
+_EVENT_TYPES: Final = ("NodeRegistered", "NodeRemoved", "NodeStateChanged")
+_log = get_logger(__name__)
+
+
+class NodeDiscovery:
+    """Reconciles each node's registration.
+
+    Attributes:
+        settled: Set once every node of the first list has had its turn.
+    """
+
+    def __init__(self, view: View) -> None:
+        self._view, self._fleet = view, view.client.fleet
+        self._pods_on: dict[str, dict[str, Pod]] = {}
+        self._marked: Counter[NodeSelector] = Counter()
+        self._selected: Counter[str] = Counter()
+        self._crowded: set[str] = set()
+        self._unsettled: set[str] = set()
+        self.settled = asyncio.Event()
+        self.queue = WorkQueue("nodes", self._reconcile, _WORKERS)
+        events = events_pb2.EventFilter(types=_EVENT_TYPES)
+        self.follower = Follower(view.client, events, self._load, self._apply)
+        view.nodes.subscribe(lambda name, _old, _new: self.queue.add(name))
+        view.pods.subscribe(self._on_pod)
+        view.allocations.subscribe(self._on_allocation)
+
+    async def run(self) -> None:
+        await self._view.synced()
+        self._unsettled = set(self._view.nodes.items)
+        if not self._unsettled:
+            self.settled.set()
+        await run_components([self.queue, self.follower])
+
+    async def _load(self) -> int:
+        index = (await self._fleet.list_nodes(fleet_pb2.ListNodesRequest(page_size=1))).index
+        async for node in self._fleet.list_all_nodes():
+            if self._is_ours(node):
+                self.queue.add(node.node_id)
+        self._add_all()
+        return index
+
+    async def _apply(self, response: events_pb2.WatchResponse) -> None:
+        for event in response.events:
+            self.queue.add_after(event.node_id, _RECHECK_SECONDS)
+
+    def _add_all(self) -> None:
+        for name in self._view.nodes.items:
+            self.queue.add(name)
+
+    def _on_pod(self, key: str, old: Pod | None, new: Pod | None) -> None:
+        if old and old.node:
+            del self._pods_on[old.node][key]
+            if not self._pods_on[old.node]:
+                del self._pods_on[old.node]
+        if new and new.node:
+            self._pods_on.setdefault(new.node, {})[key] = new
+        for pod in (old, new):
+            if pod and pod.node and self._unallocated(pod):
+                self.queue.add(pod.node)
+        if new and new.gated:
+            self._count_selector(new.gated.selector, 1)
+        if old and old.gated:
+            self._count_selector(old.gated.selector, -1)
+
+    def _count_selector(self, selector: NodeSelector, change: int) -> None:
+        """Track the attributes that waiting pods need. Unneeded ones go with a later update."""
+        if selector.marker:
+            if selector not in self._marked:
+                self._add_all()
+            self._marked[selector] += change
+            if not self._marked[selector]:
+                del self._marked[selector]
+            return
+        for key, _, _ in selector.required:
+            if key not in self._selected:
+                for name in self._crowded:
+                    self.queue.add(name)
+            self._selected[key] += change
+            if not self._selected[key]:
+                del self._selected[key]
+
+    def _on_allocation(self, allocation: Allocation) -> None:
+        pods = self._pods_on.get(allocation.node_id, {}).values()
+        if any(pod.allocation_id == allocation.id for pod in pods):
+            self.queue.add(allocation.node_id)
+
+    def _unallocated(self, pod: Pod) -> Counter[str]:
+        """Return the amounts that a bound pod uses beyond its allocation, if it has one."""
+        amounts = Counter(() if pod.has_succeeded else pod.resources)
+        allocation = self._view.allocations.get(pod.allocation_id)
+        if allocation and pod.owns(allocation):
+            amounts.subtract(dict(allocation.resources))
+        return +amounts
+
+    def _is_ours(self, node: fleet_pb2.Node) -> bool:
+        return node.attributes.get(CLUSTER_ATTRIBUTE) == self._view.cluster
+
+    async def _reconcile(self, name: str) -> None:
+        try:
+            current = await self._read(name)
+            node = self._view.nodes.items.get(name)
+            if self._view.nodes.problem or self._view.pods.problem:
+                self.queue.add_after(name, _RECHECK_SECONDS)  # Another instance may know better.
+            elif current and not self._is_ours(current):
+                if node:
+                    _log.warning("node skipped: raftalloc has another of that name", node=name)
+            elif node:
+                await self._update(node, current)
+            elif current:
+                await self._remove(name)
+        finally:
+            self._unsettled.discard(name)
+            if not self._unsettled:
+                self.settled.set()
+
+    async def _read(self, name: str) -> fleet_pb2.Node | None:
+        try:
+            found = await self._fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=name))
+        except Rejected as error:
+            if error.code != UNKNOWN_NODE:
+                raise
+            return None
+        return found.nodes[0] if found.nodes else None
+
+    async def _remove(self, name: str) -> None:
+        if await self._view.api.get(NODES.path(name=name)) is not None:
+            return  # The cache is behind.
+        await self._fleet.remove_node(fleet_pb2.RemoveNodeRequest(node_id=name, force=True))
+        self._crowded.discard(name)
+        _log.info("node removed", node=name)
+
+    async def _update(self, node: Node, current: fleet_pb2.Node | None) -> None:
+        """Register the node. The cordon's marker is set before the cordon, and removed after it."""
+        wanted = self._describe(node)
+        is_marked = current is not None and CORDON_ATTRIBUTE in current.attributes
+        state = current.state if current else fleet_pb2.Node.STATE_READY
+        is_open = state == fleet_pb2.Node.STATE_READY
+        if node.cordon_reason and (is_open or is_marked):
+            wanted.attributes[CORDON_ATTRIBUTE] = node.cordon_reason
+        elif is_marked and state == fleet_pb2.Node.STATE_CORDONED:
+            await self._fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node.name))
+        if current is None or wanted != _to_registration(current):
+            await self._fleet.register_node(wanted)
+        if node.cordon_reason and is_open:
+            await self._fleet.cordon(fleet_pb2.CordonRequest(node_id=node.name))
+
+    def _describe(self, node: Node) -> fleet_pb2.RegisterNodeRequest:
+        taken: Counter[str] = Counter()
+        for pod in self._pods_on.get(node.name, {}).values():
+            taken.update(self._unallocated(pod))
+        markers = [each.marker for each in self._marked if each.matches(node.labels)]
+        request = build_registration(node, self._view.cluster, taken, markers, self._selected)
+        if len(request.attributes) == ATTRIBUTES_MAX:
+            self._crowded.add(node.name)
+        return request
+
+
+def _to_registration(node: fleet_pb2.Node) -> fleet_pb2.RegisterNodeRequest:
+    return fleet_pb2.RegisterNodeRequest(
+        node_id=node.node_id,
+        capacity={kind: amount for kind, amount in node.capacity.items() if amount and kind != GPU},
+        devices=[device.model for device in node.devices],
+        attributes=node.attributes,
+        static=node.static,
+        taints=node.taints,
+        soft_taints=node.soft_taints,
+    )

@@ -1,0 +1,92 @@
+"""An index of the managed pods by agent ID. A group member has two: its own and its group's."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.integrations.kubernetes import naming
+from raftalloc.integrations.kubernetes.api import PODS
+from raftalloc.integrations.kubernetes.pods import project_pod
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+
+    from raftalloc.integrations.kubernetes.api import Object
+    from raftalloc.integrations.kubernetes.pods import Pod
+    from raftalloc.integrations.kubernetes.view import View
+
+
+class Members:
+    """Follows the pod cache, and calls `changed` with each agent whose pods or allocations change."""
+
+    def __init__(self, view: View, changed: Callable[[str], None]) -> None:
+        self._view, self._changed = view, changed
+        self._by_agent: dict[str, dict[str, Pod]] = {}
+        self._outdated: set[str] = set()
+        self._departed: set[str] = set()
+        view.pods.subscribe(self._on_pod)
+        view.allocations.subscribe(lambda allocation: self._on_allocation(allocation.agent_id))
+
+    def _on_allocation(self, agent: str) -> None:
+        if not self._view.allocations.of(agent):
+            self._departed.discard(agent)
+        self._changed(agent)
+
+    def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
+        if old and old.is_managed:
+            self._outdated.discard(old.uid)
+            for agent in filter(None, (old.agent, old.group)):
+                del self._by_agent[agent][old.uid]
+                if not self._by_agent[agent]:
+                    del self._by_agent[agent]
+                self._changed(agent)
+            if new is None and self._view.allocations.of(old.agent):
+                self._departed.add(old.agent)
+        if new and new.is_managed:
+            self._departed.discard(new.agent)
+            for agent in filter(None, (new.agent, new.group)):
+                self._by_agent.setdefault(agent, {})[new.uid] = new
+                self._changed(agent)
+
+    def of(self, agent: str) -> Collection[Pod]:
+        return self._by_agent.get(agent, {}).values()
+
+    def active(self, agent: str) -> list[Pod]:
+        """Return the pods that have not finished, oldest first."""
+        pods = (pod for pod in self.of(agent) if not pod.has_succeeded)
+        return sorted(pods, key=lambda pod: (pod.created, pod.name))
+
+    def mark_outdated(self, pod: Pod) -> None:
+        """Note that a pod has changed, unless the cache has already seen that."""
+        if any(each.version == pod.version for each in self.of(pod.agent)):
+            self._outdated.add(pod.uid)
+
+    def is_outdated(self, agent: str) -> bool:
+        """Return whether a change to one of the agent's pods is known to be on its way."""
+        return any(pod.uid in self._outdated for pod in self.of(agent))
+
+    async def is_current(self, agent: str) -> bool:
+        """Return whether the API server agrees on the agent's pods and their allocations."""
+        if agent in self._departed:  # The watch has reported the pod's end, which is final.
+            return True
+        cached = _summarize(self.of(agent))
+        pods = (project_pod(body, self._view.cluster) for body in await self._read(agent))
+        return cached == _summarize(pod for pod in pods if pod and agent in (pod.agent, pod.group))
+
+    async def _read(self, agent: str) -> list[Object]:
+        subject, api = naming.parse_agent(agent), self._view.api
+        assert subject is not None, "the allocation cache admits only well-formed agent IDs"
+        if not subject.is_group and len(subject.name) < naming.POD_NAME_MAX:
+            body = await api.get(PODS.path(subject.namespace, subject.name))
+            return [body] if body else []
+        selectors = (
+            {"labelSelector": f"{naming.GROUP_LABEL}={subject.name}"} if subject.is_group else {}
+        )
+        pages = api.list(PODS.path(subject.namespace), selectors)
+        return [body async for page in pages for body in page["items"]]
+
+
+def _summarize(pods: Iterable[Pod]) -> set[tuple[str, int]]:
+    return {
+        (pod.uid, pod.allocation_id) for pod in pods if pod.is_managed and not pod.has_succeeded
+    }

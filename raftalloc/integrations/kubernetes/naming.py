@@ -1,0 +1,59 @@
+"""The names that tie Kubernetes objects to allocations and nodes.
+
+They are the controller's only memory. All allocations for one Kubernetes cluster share a workflow
+ID, and an agent ID identifies a pod or a pod group.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+DOMAIN: Final = "raftalloc.io/"
+GATE: Final = f"{DOMAIN}allocation"
+GROUP_LABEL: Final = f"{DOMAIN}group"
+GROUP_SIZE_ANNOTATION: Final = f"{DOMAIN}group-size"
+ALLOCATION_ANNOTATION: Final = f"{DOMAIN}allocation-id"
+TOKEN_ANNOTATION: Final = f"{DOMAIN}fencing-token"
+
+CLUSTER_ATTRIBUTE: Final = f"{DOMAIN}cluster"
+NAME_ATTRIBUTE: Final = f"{DOMAIN}node"
+GPU_ATTRIBUTE: Final = f"{DOMAIN}gpu-resource"
+CORDON_ATTRIBUTE: Final = f"{DOMAIN}cordon-reason"
+"""Marks a cordon as the controller's, so that it never lifts an operator's."""
+
+POD_NAME_MAX: Final = 140
+"""A longer pod name is cut short in the agent ID, which is limited to 256 bytes."""
+_AGENT: Final = re.compile(r"(pod|group)/([a-z0-9-]+)/([A-Za-z0-9][\w.-]*)/([\w-]+)", re.ASCII)
+
+
+class Subject(NamedTuple):
+    """The parts of an agent ID. `uid` is the pod's UID, or the cluster's name for a group."""
+
+    kind: str
+    namespace: str
+    name: str
+    uid: str
+
+    @property
+    def is_group(self) -> bool:
+        return self.kind == "group"
+
+
+def cluster_name(system_namespace_uid: str) -> str:
+    """Name a Kubernetes cluster after the UID of kube-system, which lasts as long as it does."""
+    return f"kubernetes-{system_namespace_uid[:8]}"
+
+
+def pod_agent(namespace: str, name: str, uid: str) -> str:
+    return f"pod/{namespace}/{name[:POD_NAME_MAX]}/{uid}"
+
+
+def group_agent(namespace: str, group: str, cluster: str) -> str:
+    return f"group/{namespace}/{group}/{cluster}"
+
+
+def parse_agent(agent_id: str) -> Subject | None:
+    """Return the pod or group that an agent ID names, or None if it has another form."""
+    match = _AGENT.fullmatch(agent_id)
+    return Subject(*match.groups()) if match else None

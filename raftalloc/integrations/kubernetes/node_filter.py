@@ -1,0 +1,184 @@
+"""A pod's node selector, required node affinity and tolerations.
+
+Each is evaluated here with the semantics of Kubernetes, and translated for raftalloc.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from functools import cached_property
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftalloc.api.v1.types_pb2 import Constraint, Terms
+from raftalloc.core.model.quantities import NAME_BYTES_MAX
+from raftalloc.integrations.kubernetes.naming import DOMAIN, NAME_ATTRIBUTE
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping
+
+    from raftalloc.integrations.kubernetes.api import Object
+
+SOFT_EFFECT: Final = "PreferNoSchedule"
+TAINTS_MAX: Final = 16
+"""raftalloc's limit on the taints of a node, and on the tolerations of a request."""
+CORDON_TAINTS: Final = tuple(
+    f"node.kubernetes.io/{name}" for name in ("not-ready", "unreachable", "unschedulable")
+)
+"""Taints that become a cordon instead."""
+
+_CONSTRAINTS_MAX: Final = 13  # The controller adds up to three of its own.
+_VALUES_MAX: Final = 64
+_INTEGER: Final = re.compile(r"-?[0-9]{1,18}")
+_OPERATORS: Final = {
+    "In": Constraint.OPERATOR_IN,
+    "NotIn": Constraint.OPERATOR_NOT_IN,
+    "Exists": Constraint.OPERATOR_EXISTS,
+    "DoesNotExist": Constraint.OPERATOR_NOT_EXISTS,
+    "Gt": Constraint.OPERATOR_GT,
+    "Lt": Constraint.OPERATOR_LT,
+}
+
+
+class Requirement(NamedTuple):
+    """A condition on one node label. The node's name counts as the label `NAME_ATTRIBUTE`."""
+
+    key: str
+    operator: str
+    values: tuple[str, ...]
+
+    def matches(self, labels: Mapping[str, str]) -> bool:
+        value = labels.get(self.key)
+        if self.operator in ("In", "NotIn"):
+            return (value in self.values) == (self.operator == "In")
+        if self.operator in ("Exists", "DoesNotExist"):
+            return (value is not None) == (self.operator == "Exists")
+        if not (value and _INTEGER.fullmatch(value) and _INTEGER.fullmatch(self.values[0])):
+            return False
+        difference = int(value) - int(self.values[0])
+        return difference > 0 if self.operator == "Gt" else difference < 0
+
+    @property
+    def fits_constraint(self) -> bool:
+        if self.operator in ("Gt", "Lt") and not _INTEGER.fullmatch(self.values[0]):
+            return False
+        return len(self.key) <= NAME_BYTES_MAX and len(self.values) <= _VALUES_MAX
+
+
+@dataclass(frozen=True)
+class NodeSelector:
+    """Matches a node that meets all of `required`, and all of one alternative if there are any."""
+
+    required: tuple[Requirement, ...] = ()
+    alternatives: tuple[tuple[Requirement, ...], ...] = ()
+
+    def matches(self, labels: Mapping[str, str]) -> bool:
+        return all(each.matches(labels) for each in self.required) and any(
+            all(each.matches(labels) for each in term) for term in self.alternatives or [()]
+        )
+
+    @cached_property
+    def marker(self) -> str:
+        """The attribute to put on matching nodes, or "" if constraints can express the selector."""
+        is_plain = not self.alternatives and len(self.required) <= _CONSTRAINTS_MAX
+        if is_plain and all(each.fits_constraint for each in self.required):
+            return ""
+        digest = blake2b(repr((self.required, self.alternatives)).encode(), digest_size=8)
+        return f"{DOMAIN}matches-{digest.hexdigest()}"
+
+    def to_constraints(self) -> list[Constraint]:
+        if self.marker:
+            return [Constraint(key=self.marker, operator=Constraint.OPERATOR_EXISTS)]
+        return [
+            Constraint(key=each.key, operator=_OPERATORS[each.operator], values=each.values)
+            for each in self.required
+        ]
+
+
+def parse_selector(node_selector: Mapping[str, str], terms: Iterable[Object]) -> NodeSelector:
+    """Combine a pod's `nodeSelector` with the terms of its required node affinity."""
+    required = [Requirement(key, "In", (value,)) for key, value in sorted(node_selector.items())]
+    alternatives = tuple(map(_parse_term, terms))
+    if len(alternatives) == 1:
+        return NodeSelector((*required, *alternatives[0]))
+    return NodeSelector(tuple(required), alternatives)
+
+
+def _parse_term(term: Object) -> tuple[Requirement, ...]:
+    expressions = [
+        *term.get("matchExpressions", ()),
+        *({**each, "key": NAME_ATTRIBUTE} for each in term.get("matchFields", ())),
+    ]
+    return tuple(
+        Requirement(each["key"], each["operator"], tuple(each.get("values", ())))
+        for each in expressions
+    ) or (Requirement(NAME_ATTRIBUTE, "In", ("",)),)  # An empty term matches no node.
+
+
+class Taint(NamedTuple):
+    """A node taint."""
+
+    key: str
+    value: str
+    effect: str
+
+    @property
+    def name(self) -> str:
+        """The taint's key in raftalloc. It includes the effect, because tolerations match on it."""
+        return f"{self.key}:{self.effect}"[-NAME_BYTES_MAX:]
+
+
+class Toleration(NamedTuple):
+    """A pod's toleration. An empty key or effect, or a value of None, matches any."""
+
+    key: str
+    value: str | None
+    effect: str
+
+    def covers(self, taint: Taint) -> bool:
+        return (
+            self.key in ("", taint.key)
+            and self.value in (None, taint.value)
+            and self.effect in ("", taint.effect)
+        )
+
+
+def parse_tolerations(tolerations: Iterable[Object]) -> tuple[Toleration, ...]:
+    return tuple(
+        Toleration(
+            each.get("key", ""),
+            None if each.get("operator") == "Exists" else each.get("value", ""),
+            each.get("effect", ""),
+        )
+        for each in tolerations
+        if each.get("key") not in CORDON_TAINTS
+    )
+
+
+def translate_tolerations(
+    tolerations: Collection[Toleration], known: Iterable[Taint]
+) -> list[Terms.Toleration]:
+    """Return raftalloc's tolerations.
+
+    It cannot match on the effect alone or take more than 16, so such tolerations are resolved
+    against the `known` taints of the current nodes.
+    """
+    if Toleration("", None, "") in tolerations:
+        return [Terms.Toleration()]
+    named = {
+        (Taint(each.key, "", effect).name, each.value)
+        for each in tolerations
+        for effect in ([each.effect] if each.effect else ["NoSchedule", "NoExecute", SOFT_EFFECT])
+    }
+    if len(named) > TAINTS_MAX or not all(each.key for each in tolerations):
+        named = {
+            (taint.name, each.value)
+            for taint in known
+            for each in tolerations
+            if each.covers(taint)
+        }
+    return [
+        Terms.Toleration(key=name, values=[] if value is None else [value])
+        for name, value in sorted(named, key=repr)
+    ]

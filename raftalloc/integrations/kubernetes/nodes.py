@@ -1,0 +1,129 @@
+"""The fields of a Kubernetes node that the controller keeps, and its registration."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import fleet_pb2
+from raftalloc.core.model.quantities import (
+    DEVICE_UNITS,
+    DEVICES_PER_NODE_MAX,
+    GPU,
+    NAME_BYTES_MAX,
+)
+from raftalloc.integrations.kubernetes import naming
+from raftalloc.integrations.kubernetes.node_filter import (
+    CORDON_TAINTS,
+    SOFT_EFFECT,
+    TAINTS_MAX,
+    Taint,
+)
+from raftalloc.integrations.kubernetes.quantities import (
+    GPU_RESOURCES,
+    POD_SLOTS,
+    parse_resource_list,
+    to_amounts,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Mapping
+
+    from raftalloc.integrations.kubernetes.api import Object
+    from raftalloc.integrations.kubernetes.pods import Gated
+
+ATTRIBUTES_MAX: Final = 63
+"""raftalloc's limit, less one for the cordon's marker."""
+_MODEL_LABELS: Final = ("nvidia.com/gpu.product", "amd.com/gpu.product-name")
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """A Kubernetes node.
+
+    Attributes:
+        labels: Its labels, and its name under `NAME_ATTRIBUTE`.
+        gpu_resource: The name of its GPU resource, or "".
+        cordon_reason: The reason why it accepts no pods, or "".
+    """
+
+    name: str
+    labels: Mapping[str, str]
+    allocatable: Mapping[str, int]
+    gpu_resource: str
+    taints: tuple[Taint, ...]
+    cordon_reason: str
+
+    def accepts(self, pod: Gated) -> bool:
+        """Return whether kube-scheduler's node, affinity and taint filters would pass."""
+        hard = [taint for taint in self.taints if taint.effect != SOFT_EFFECT]
+        return (
+            not self.cordon_reason
+            and pod.gpu_resource in ("", self.gpu_resource)
+            and pod.selector.matches(self.labels)
+            and all(any(each.covers(taint) for each in pod.tolerations) for taint in hard)
+        )
+
+
+def project_node(body: Object) -> Node:
+    metadata, spec, status = body["metadata"], body.get("spec", {}), body.get("status", {})
+    allocatable = parse_resource_list(status.get("allocatable"))
+    gpu_resource = next((name for name in GPU_RESOURCES if allocatable[name]), "")
+    for name in set(GPU_RESOURCES) - {gpu_resource}:
+        del allocatable[name]
+    taints = [
+        Taint(each["key"], each.get("value", ""), each["effect"]) for each in spec.get("taints", ())
+    ]
+    conditions = {each["type"]: each["status"] for each in status.get("conditions", ())}
+    reasons = {
+        "deleting": "deletionTimestamp" in metadata,
+        "cordoned": spec.get("unschedulable"),
+        "not-ready": conditions.get("Ready") != "True"
+        or any(taint.key in CORDON_TAINTS for taint in taints),
+    }
+    return Node(
+        name=metadata["name"],
+        labels={**metadata.get("labels", {}), naming.NAME_ATTRIBUTE: metadata["name"]},
+        allocatable=to_amounts(allocatable, round_down=True),
+        gpu_resource=gpu_resource,
+        taints=tuple(taint for taint in taints if taint.key not in CORDON_TAINTS),
+        cordon_reason=next((reason for reason, applies in reasons.items() if applies), ""),
+    )
+
+
+def build_registration(
+    node: Node, cluster: str, taken: Counter[str], markers: Iterable[str], selected: Container[str]
+) -> fleet_pb2.RegisterNodeRequest:
+    """Describe a node to raftalloc.
+
+    Args:
+        node: The node.
+        cluster: The Kubernetes cluster's name.
+        taken: The amounts that pods use without an allocation.
+        markers: The `NodeSelector.marker` of each selector that matches the node.
+        selected: The label keys that waiting pods select on, which go first if not all fit.
+    """
+    capacity = Counter(node.allocatable) - taken
+    gpus = min(capacity.pop(GPU, 0) // DEVICE_UNITS, DEVICES_PER_NODE_MAX)
+    model = next(filter(None, map(node.labels.get, _MODEL_LABELS)), node.gpu_resource)
+    attributes = {naming.CLUSTER_ATTRIBUTE: cluster, naming.NAME_ATTRIBUTE: node.name}
+    if node.gpu_resource:
+        attributes[naming.GPU_ATTRIBUTE] = node.gpu_resource
+    attributes |= dict.fromkeys(sorted(markers), "")
+    keys = [key for key in node.labels if len(key) <= NAME_BYTES_MAX]
+    for key in sorted(keys, key=lambda key: (key not in selected, len(key), key)):
+        if key != naming.CORDON_ATTRIBUTE:
+            attributes.setdefault(key, node.labels[key])
+    hard = {each.name: each.value for each in node.taints if each.effect != SOFT_EFFECT}
+    soft = {each.name: each.value for each in node.taints if each.effect == SOFT_EFFECT}
+    return fleet_pb2.RegisterNodeRequest(
+        node_id=node.name,
+        capacity=capacity or {POD_SLOTS: 1},  # A node needs some capacity. No pod fits in this.
+        devices=[model] * gpus,
+        attributes=dict(islice(attributes.items(), ATTRIBUTES_MAX)),
+        static=True,
+        taints=hard if len(hard) <= TAINTS_MAX else {f"{naming.DOMAIN}too-many-taints": ""},
+        soft_taints=dict(islice(soft.items(), TAINTS_MAX)),
+    )

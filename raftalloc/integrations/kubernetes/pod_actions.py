@@ -1,0 +1,83 @@
+"""The controller's writes to pods. Each has a precondition, so a stale cache cannot do harm."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.integrations.kubernetes import naming
+from raftalloc.integrations.kubernetes.api import PODS, ApiError
+from raftalloc.integrations.kubernetes.demand import requirements
+from raftalloc.integrations.kubernetes.pods import REQUIRED_AFFINITY
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from raftalloc.api.v1.types_pb2 import Allocation
+    from raftalloc.integrations.kubernetes.api import Api
+    from raftalloc.integrations.kubernetes.pods import Pod
+
+_CHANGED: Final = (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT)
+
+
+async def ungate(api: Api, pod: Pod, allocation: Allocation) -> bool:
+    """Pin a pod to its allocation's node and remove the gate. Return False if the pod changed.
+
+    The pin names the node itself, because a hostname label need not be its name or be unique.
+    """
+    pin = {"key": "metadata.name", "operator": "In", "values": [allocation.node_id]}
+    written = requirements(pod).affinity_terms
+    terms = [
+        term and {**term, "matchFields": [*term.get("matchFields", ()), pin]} for term in written
+    ]
+    affinity = {REQUIRED_AFFINITY: {"nodeSelectorTerms": terms or [{"matchFields": [pin]}]}}
+    annotations = {
+        naming.ALLOCATION_ANNOTATION: str(allocation.id),
+        naming.TOKEN_ANNOTATION: str(allocation.fencing_token),
+    }
+    patch = {
+        "metadata": {"resourceVersion": pod.version, "annotations": annotations},
+        "spec": {
+            "schedulingGates": [{"$patch": "delete", "name": naming.GATE}],
+            "affinity": {"nodeAffinity": affinity},
+        },
+    }
+    return await _unless_changed(api.patch(PODS.path(pod.namespace, pod.name), patch))
+
+
+async def evict(api: Api, pod: Pod) -> bool:
+    """Evict a pod. Return False if it is gone; raise `ApiError` if a disruption budget objects."""
+    eviction = {
+        "apiVersion": "policy/v1",
+        "kind": "Eviction",
+        "metadata": {"name": pod.name},
+        "deleteOptions": {"preconditions": {"uid": pod.uid}},
+    }
+    return await _unless_changed(
+        api.create(PODS.path(pod.namespace, pod.name, "eviction"), eviction)
+    )
+
+
+async def discard(api: Api, pod: Pod, message: str) -> bool:
+    """End a pod that is pinned but unbound. Return False if it changed, as it does when bound.
+
+    A pod cannot be gated again. Its owner replaces it, and one without an owner is left as failed.
+    """
+    if pod.owner:
+        path, preconditions = PODS.path(pod.namespace, pod.name), {"resourceVersion": pod.version}
+        return await _unless_changed(api.delete(path, preconditions=preconditions))
+    patch = {
+        "metadata": {"resourceVersion": pod.version},
+        "status": {"phase": "Failed", "reason": "NotBound", "message": message},
+    }
+    return await _unless_changed(api.patch(PODS.path(pod.namespace, pod.name, "status"), patch))
+
+
+async def _unless_changed(write: Awaitable[object]) -> bool:
+    try:
+        await write
+    except ApiError as error:
+        if error.status not in _CHANGED:
+            raise
+        return False
+    return True

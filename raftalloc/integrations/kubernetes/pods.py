@@ -1,0 +1,250 @@
+"""The fields of a pod that the controller keeps."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import types_pb2
+from raftalloc.core.model.quantities import BASE_KINDS, PROVIDER, kind_scope
+from raftalloc.errors import InvalidRequest
+from raftalloc.integrations.kubernetes import naming
+from raftalloc.integrations.kubernetes.node_filter import parse_selector, parse_tolerations
+from raftalloc.integrations.kubernetes.quantities import (
+    GPU_RESOURCES,
+    parse_resource_list,
+    to_amounts,
+)
+from raftalloc.values.keywords import suggest
+from raftalloc.values.kinds import find_kind
+from raftalloc.values.quantities import parse_amount
+from raftalloc.values.text import quote
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftalloc.integrations.kubernetes.api import Object
+    from raftalloc.integrations.kubernetes.node_filter import NodeSelector, Toleration
+
+GROUP_SIZE_MAX: Final = 10_000
+REQUIRED_AFFINITY: Final = "requiredDuringSchedulingIgnoredDuringExecution"
+_PRIORITY_FLOORS: Final = (
+    (1_000_000, types_pb2.PRIORITY_CRITICAL),
+    (1_000, types_pb2.PRIORITY_HIGH),
+    (0, types_pb2.PRIORITY_MEDIUM),
+)
+_PROVIDER_KINDS: Final = [kind for kind in BASE_KINDS if kind_scope(kind) == PROVIDER]
+_OTHER_ANNOTATIONS: Final = (
+    naming.GROUP_SIZE_ANNOTATION,
+    naming.ALLOCATION_ANNOTATION,
+    naming.TOKEN_ANNOTATION,
+)
+_WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
+
+
+@dataclass(frozen=True, slots=True)
+class Gated:
+    """The requirements of a pod that has the controller's gate.
+
+    Attributes:
+        is_last_gate: Whether no other gate would hold the pod after a grant.
+        affinity_terms: The terms of the required node affinity, as written.
+        gpu_resource: The name of the GPU resource that the pod requests, or "".
+    """
+
+    is_last_gate: bool
+    selector: NodeSelector
+    affinity_terms: list[Object]
+    tolerations: tuple[Toleration, ...]
+    gpu_resource: str
+    priority: types_pb2.Priority.ValueType
+    may_preempt: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Pod:
+    """A pod that uses a node, or that the controller manages.
+
+    Attributes:
+        agent: The agent ID of the pod's own request.
+        group: The agent ID of its group, or "".
+        version: The resourceVersion while the pod is unbound. Later changes to it are irrelevant.
+        owner: The UID of the controlling object, such as a Job, or "".
+        resources: The effective requests and annotated amounts, by kind.
+        problem: The error in an annotation, or "".
+        allocation_id: The allocation that the pod was ungated for, or 0.
+        unschedulable: The scheduler's reason for not binding the ungated pod, or "".
+    """
+
+    namespace: str
+    name: str
+    uid: str
+    agent: str
+    group: str
+    group_size: int
+    created: str
+    version: str
+    owner: str
+    node: str
+    resources: Mapping[str, int]
+    problem: str
+    gated: Gated | None
+    allocation_id: int
+    unschedulable: str
+    is_deleting: bool
+    has_succeeded: bool
+
+    @property
+    def is_managed(self) -> bool:
+        return bool(self.gated or self.allocation_id)
+
+    @property
+    def reference(self) -> Object:
+        """The pod as the subject of an event."""
+        names = {"namespace": self.namespace, "name": self.name, "uid": self.uid}
+        return {"apiVersion": "v1", "kind": "Pod", **names}
+
+    def owns(self, allocation: types_pb2.Allocation) -> bool:
+        """Return whether the pod was ungated for this allocation. Annotations can be copied."""
+        is_named = allocation.id == self.allocation_id
+        is_here = self.node in ("", allocation.node_id)
+        return is_named and is_here and allocation.agent_id in (self.agent, self.group)
+
+
+def project_pod(body: Object, cluster: str) -> Pod | None:
+    """Return a pod's fields, or None if it neither holds nor will hold resources.
+
+    A group member that has succeeded is kept, because it counts towards the group's size.
+    """
+    metadata, spec, status = body["metadata"], body["spec"], body.get("status", {})
+    namespace, name, uid = metadata["namespace"], metadata["name"], metadata["uid"]
+    annotations, node = metadata.get("annotations", {}), spec.get("nodeName", "")
+    gates = [gate["name"] for gate in spec.get("schedulingGates", ())]
+    is_gated, is_deleting = naming.GATE in gates, "deletionTimestamp" in metadata
+    allocation_id = 0 if gates else _whole_number(annotations.get(naming.ALLOCATION_ANNOTATION, ""))
+    is_managed, phase = bool(is_gated or allocation_id), status.get("phase")
+    group = metadata.get("labels", {}).get(naming.GROUP_LABEL, "") if is_managed else ""
+    if phase == "Failed" or (phase == "Succeeded" and not group):
+        return None
+    if not node and (is_deleting or not is_managed):
+        return None
+    requests = effective_requests(spec, status)
+    resources, group_size, problem = to_amounts({**requests, "pods": 1000}), 0, ""
+    try:
+        if is_managed:
+            resources |= parse_annotations(annotations)
+            group_size = _parse_group_size(group, annotations) if is_gated else 0
+    except InvalidRequest as error:
+        problem = str(error)
+    owners = [each["uid"] for each in metadata.get("ownerReferences", ()) if each.get("controller")]
+    return Pod(
+        namespace=namespace,
+        name=name,
+        uid=uid,
+        agent=naming.pod_agent(namespace, name, uid),
+        group=group and naming.group_agent(namespace, group, cluster),
+        group_size=group_size,
+        created=metadata["creationTimestamp"],
+        version="" if node else metadata["resourceVersion"],
+        owner=owners[0] if owners else "",
+        node=node,
+        resources=resources,
+        problem=problem,
+        gated=_project_gated(spec, requests, is_last_gate=len(gates) == 1) if is_gated else None,
+        allocation_id=allocation_id,
+        unschedulable="" if node else _scheduler_objection(status),
+        is_deleting=is_deleting,
+        has_succeeded=phase == "Succeeded",
+    )
+
+
+def effective_requests(spec: Object, status: Object) -> Counter[str]:
+    """Return a pod's requests in thousandths, as `PodRequests` in kube-scheduler computes them."""
+    statuses = (*status.get("containerStatuses", ()), *status.get("initContainerStatuses", ()))
+    # During a resize in place, a container may still have more than its spec asks for.
+    actual = {each["name"]: _requests(each) for each in statuses if "resources" in each}
+
+    def current(container: Object) -> Counter[str]:
+        wanted = _requests(container)
+        return wanted | actual[container["name"]] if container["name"] in actual else wanted
+
+    running: Counter[str] = Counter()
+    peak: Counter[str] = Counter()
+    for container in spec.get("initContainers", ()):
+        if container.get("restartPolicy") == "Always":
+            running += current(container)
+        else:
+            peak |= running + _requests(container)
+    for container in spec["containers"]:
+        running += current(container)
+    total = Counter({**(running | peak), **_requests(spec)})  # Pod-level requests take precedence.
+    return total + parse_resource_list(spec.get("overhead"))
+
+
+def _requests(holder: Object) -> Counter[str]:
+    return parse_resource_list(holder.get("resources", {}).get("requests"))
+
+
+def parse_annotations(annotations: Mapping[str, str]) -> dict[str, int]:
+    """Return the provider amounts by kind. An unknown annotation in the domain is an error."""
+    amounts: dict[str, int] = {}
+    for key, value in annotations.items():
+        name = key.removeprefix(naming.DOMAIN)
+        if name == key or key in _OTHER_ANNOTATIONS:
+            continue
+        kind = find_kind(name)
+        if kind is None or kind_scope(kind) != PROVIDER:
+            known = [*_PROVIDER_KINDS, "group-size"]
+            remedy = f"{suggest(name, known)}use {', '.join(known)} or a subtype such as api_quota.openai"
+            raise InvalidRequest(key, "is not a known annotation", remedy)
+        if kind in amounts:
+            raise InvalidRequest(key, f"sets {kind} a second time", "remove one of the annotations")
+        amounts[kind] = parse_amount(kind, value, field=key, allow_zero=True)
+    return {kind: amount for kind, amount in amounts.items() if amount}
+
+
+def _parse_group_size(group: str, annotations: Mapping[str, str]) -> int:
+    key = naming.GROUP_SIZE_ANNOTATION
+    if not group:
+        if key in annotations:
+            raise InvalidRequest(
+                key, "is set without a group", f"add the label {naming.GROUP_LABEL}"
+            )
+        return 0
+    size = _whole_number(annotations.get(key, ""))
+    if not 1 <= size <= GROUP_SIZE_MAX:
+        problem = (
+            f"{quote(annotations[key])} is not a valid size"
+            if key in annotations
+            else "is required"
+        )
+        raise InvalidRequest(key, problem, f"use the number of pods, from 1 to {GROUP_SIZE_MAX}")
+    return size
+
+
+def _whole_number(text: str) -> int:
+    return int(text) if _WHOLE_NUMBER.fullmatch(text.strip()) else 0
+
+
+def _project_gated(spec: Object, requests: Mapping[str, int], *, is_last_gate: bool) -> Gated:
+    affinity = spec.get("affinity", {}).get("nodeAffinity", {})
+    terms = affinity.get(REQUIRED_AFFINITY, {}).get("nodeSelectorTerms") or []
+    reached = (each for floor, each in _PRIORITY_FLOORS if spec.get("priority", 0) >= floor)
+    return Gated(
+        is_last_gate=is_last_gate,
+        selector=parse_selector(spec.get("nodeSelector", {}), terms),
+        affinity_terms=terms,
+        tolerations=parse_tolerations(spec.get("tolerations", ())),
+        gpu_resource=next((name for name in GPU_RESOURCES if requests.get(name)), ""),
+        priority=next(reached, types_pb2.PRIORITY_LOW),
+        may_preempt=spec.get("preemptionPolicy") != "Never",
+    )
+
+
+def _scheduler_objection(status: Object) -> str:
+    for condition in status.get("conditions", ()):
+        if (condition["type"], condition.get("reason")) == ("PodScheduled", "Unschedulable"):
+            return str(condition.get("message") or "unschedulable")
+    return ""

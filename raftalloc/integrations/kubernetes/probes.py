@@ -1,0 +1,28 @@
+"""Serves the controller's /metrics, /healthz and /readyz."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from raftalloc.server.transport.http import HttpServer
+from raftalloc.telemetry.controller_metrics import ControllerMetrics
+
+if TYPE_CHECKING:
+    from raftalloc.integrations.kubernetes.scheduling import Scheduling
+
+
+class Probes:
+    """The component that listens on `host` and `port`."""
+
+    def __init__(self, scheduling: Scheduling, host: str, port: int) -> None:
+        self._address = host, port
+        metrics = ControllerMetrics(scheduling.sample)
+        self._server = HttpServer(metrics=metrics.render, health=str, ready=scheduling.problem)
+
+    async def run(self) -> None:
+        try:
+            await self._server.start(*self._address)
+            await asyncio.Event().wait()
+        finally:
+            await self._server.close()

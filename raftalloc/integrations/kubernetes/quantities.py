@@ -1,0 +1,82 @@
+"""Convert Kubernetes resource names and quantities to kinds and canonical units."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from fractions import Fraction
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.core.model.quantities import AMOUNT_MAX, GPU, base_kind, unit_scale
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+POD_SLOTS: Final = "cpu.pods"
+"""The kind for a node's limit on the number of pods."""
+GPU_RESOURCES: Final = ("nvidia.com/gpu", "amd.com/gpu")
+
+_KINDS: Final = {
+    "cpu": "cpu",
+    "memory": "memory",
+    "ephemeral-storage": "disk",
+    "pods": POD_SLOTS,
+    **dict.fromkeys(GPU_RESOURCES, GPU),
+}
+_SUFFIXES: Final = {
+    "": Fraction(1),
+    **{suffix: Fraction(1, 1000**power) for power, suffix in enumerate("mun", 1)},
+    **{suffix: Fraction(1000**power) for power, suffix in enumerate("kMGTPE", 1)},
+    **{f"{suffix}i": Fraction(1024**power) for power, suffix in enumerate("KMGTPE", 1)},
+}
+_QUANTITY: Final = re.compile(
+    r"([+-]?(?:\d+\.?\d*|\.\d+))(?:[eE]([+-]?\d+)|([munkMGTPE]|[KMGTPE]i))?"
+)
+_EXPONENT_MAX: Final = 40
+_CHARACTERS_MAX: Final = 100
+
+
+def parse_quantity(text: str) -> Fraction:
+    """Parse a quantity such as "500m" or "1Gi". Raises ValueError.
+
+    Kubernetes accepts any number of digits and any exponent, so absurd magnitudes are capped.
+    """
+    match = _QUANTITY.fullmatch(text)
+    if match is None:
+        raise ValueError(f"{text!r:.40} is not a valid quantity")
+    if len(text) > _CHARACTERS_MAX:
+        return Fraction(10**_EXPONENT_MAX)
+    exponent = max(-_EXPONENT_MAX, min(int(match[2] or 0), _EXPONENT_MAX))
+    return Fraction(match[1]) * Fraction(10) ** exponent * _SUFFIXES[match[3] or ""]
+
+
+@lru_cache(1024)
+def _parse_thousandths(text: str) -> int:
+    return math.ceil(parse_quantity(text) * 1000)
+
+
+def parse_resource_list(resources: Mapping[str, str] | None) -> Counter[str]:
+    """Return a ResourceList in thousandths, which is the precision that Kubernetes keeps."""
+    return Counter({name: _parse_thousandths(text) for name, text in (resources or {}).items()})
+
+
+@lru_cache(256)
+def resource_kind(name: str) -> str | None:
+    """Return the kind of a Kubernetes resource, or None if containers cannot request it."""
+    subtype = re.sub("[^a-z0-9_-]", "_", name.lower())[-64:]
+    if name.startswith("hugepages-"):
+        return f"memory.{subtype}"
+    return _KINDS.get(name) or (f"cpu.{subtype}" if "/" in name else None)
+
+
+def to_amounts(thousandths: Mapping[str, int], *, round_down: bool = False) -> dict[str, int]:
+    """Return the positive amounts by kind, in canonical units. Capacity rounds down."""
+    amounts: Counter[str] = Counter()
+    for name, value in thousandths.items():
+        if kind := resource_kind(name):
+            divisor = 1000 << 30 if base_kind(kind) in ("memory", "disk") else 1000
+            units, rest = divmod(value * unit_scale(kind), divisor)
+            amounts[kind] += min(units + (rest > 0 and not round_down), AMOUNT_MAX)
+    return dict(+amounts)

@@ -1,0 +1,333 @@
+"""Reconciles the pods of each agent, a single pod or a group, with its allocations.
+
+Four rules make this safe after a crash, with stale caches and beside another instance:
+
+1. Requests are exclusive, so an agent never has two.
+2. A pod is ungated by one conditional write, which also names its allocation.
+3. An allocation is released only if the API server itself confirms that no pod needs it.
+4. Every decision follows from the current pods and allocations, never from a transition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.core.model import rejections
+from raftalloc.errors import Forbidden, InvalidRequest, Rejected
+from raftalloc.integrations.kubernetes import pod_actions
+from raftalloc.integrations.kubernetes.api import ApiError
+from raftalloc.integrations.kubernetes.controller import run_components
+from raftalloc.integrations.kubernetes.demand import Demand, build_demand, requirements
+from raftalloc.integrations.kubernetes.groups import form_gang
+from raftalloc.integrations.kubernetes.members import Members
+from raftalloc.integrations.kubernetes.supervisor import Supervisor
+from raftalloc.integrations.kubernetes.waiting import WaitReporter
+from raftalloc.integrations.kubernetes.workqueue import WorkQueue
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from raftalloc.integrations.kubernetes.events import Recorder
+    from raftalloc.integrations.kubernetes.pods import Pod
+    from raftalloc.integrations.kubernetes.view import View
+
+T = TypeVar("T")
+
+WORKERS: Final = 16
+RETRY_MAX_SECONDS: Final = 30.0
+"""Longest delay before a rejected request is submitted again."""
+REMIND_SECONDS: Final = 600.0
+"""Interval for repeating an event about a lasting condition, before the previous one expires."""
+_CATCH_UP_SECONDS: Final = 1.0
+_REFUSED: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.UNPROCESSABLE_ENTITY)
+_GONE: Final = (rejections.ALREADY_ENDED, rejections.UNKNOWN_ALLOCATION)
+
+
+class PodScheduler:
+    """Requests resources for gated pods, ungates them, and frees the resources afterwards.
+
+    Attributes:
+        actions: The number of writes so far, by name.
+    """
+
+    def __init__(
+        self, view: View, recorder: Recorder, nodes_settled: asyncio.Event, bind_timeout: float
+    ) -> None:
+        self._view, self._recorder, self._nodes_settled = view, recorder, nodes_settled
+        self._allocator, self._allocations = view.client.allocator, view.allocations
+        self.actions: Counter[str] = Counter()
+        self.queue = WorkQueue("pods", self._reconcile, WORKERS)
+        self.waits = WaitReporter(view, recorder)
+        self._members = Members(view, self.queue.add)
+        self._supervisor = Supervisor(view, recorder, self.actions, bind_timeout)
+        self._retries: dict[str, tuple[int, float]] = {}
+        self._is_group_running: dict[str, bool] = {}
+
+    async def run(self) -> None:
+        await self._nodes_settled.wait()
+        await run_components([self.queue, self.waits.queue])
+
+    async def _reconcile(self, agent: str) -> None:
+        is_group = agent.startswith("group/")
+        # The cache may hold only a part of a gang that has just been granted.
+        held = await self._allocations.read(agent) if is_group else self._allocations.of(agent)
+        if self._members.is_outdated(agent):
+            return
+        pods = self._members.active(agent)
+        owners = _find_owners(pods, held)
+        unowned = [each for each in held if each.id not in owners]
+        ids = {each.id for each in held}
+        spare = [each for each in unowned if each.replaces_id not in ids]
+        try:
+            if is_group:
+                await self._serve_group(agent, pods, held, spare)
+            else:
+                await self._serve_pod(agent, pods, held, spare)
+        finally:
+            await self._supervise(agent, pods, held, owners)
+        if not any(pod.gated for pod in pods):
+            self._retries.pop(agent, None)
+            self.waits.stop(agent)
+
+    async def _serve_pod(
+        self, agent: str, pods: list[Pod], held: list[Allocation], spare: list[Allocation]
+    ) -> None:
+        waiting = [pod for pod in pods if _is_ready(pod)]
+        for pod in pods:
+            if pod.problem:
+                self._tell(agent, [pod], "InvalidAnnotation", pod.problem, warning=True)
+        if waiting and (group := waiting[0].group):
+            if group not in self._is_group_running:
+                return  # The group's turn comes first.
+            if not (self._is_group_running[group] and self._has_running_member(group, {})):
+                waiting = []
+        await self._serve(agent, waiting, held, spare, together=True)
+
+    async def _serve_group(
+        self, agent: str, pods: list[Pod], held: list[Allocation], spare: list[Allocation]
+    ) -> None:
+        """Start a gang. Once it runs, further pods take its spare allocations or ask singly."""
+        ready = [pod for pod in pods if _is_ready(pod)]
+        waiting = [pod for pod in ready if not self._allocations.of(pod.agent)]
+        is_running = self._has_running_member(agent, {each.id: each for each in held})
+        self._is_group_running[agent] = is_running and not spare
+        if not pods:
+            del self._is_group_running[agent]
+        for pod in ready:
+            self.queue.add(pod.agent)
+        if is_running:
+            await self._serve(agent, waiting, held, spare, together=False)
+            return
+        gang = form_gang(waiting, self._members.of(agent))
+        if gang.obstacle:
+            reason = "InvalidGroup" if gang.is_invalid else "WaitingForGroup"
+            self._tell(agent, waiting, reason, gang.obstacle, warning=gang.is_invalid)
+        elif gang.pods and len(spare) < len(held):
+            self._tell(
+                agent, waiting, "WaitingForGroup", "Earlier pods of the group must end first"
+            )
+        await self._serve(agent, gang.pods, held, spare, together=True)
+
+    def _has_running_member(self, group: str, known: dict[int, Allocation]) -> bool:
+        for pod in self._members.of(group):
+            allocation = known.get(pod.allocation_id) or self._allocations.get(pod.allocation_id)
+            is_live = (
+                allocation and pod.owns(allocation) and allocation.state == Allocation.STATE_LIVE
+            )
+            if is_live and not (pod.is_deleting or pod.has_succeeded):
+                return True
+        return False
+
+    async def _serve(
+        self,
+        agent: str,
+        waiting: Sequence[Pod],
+        held: list[Allocation],
+        spare: list[Allocation],
+        *,
+        together: bool,
+    ) -> None:
+        """Match `spare` allocations to `waiting` pods, release the others, or request new ones."""
+        demand = build_demand(waiting) if waiting and together else None
+        if not held:
+            if demand:
+                await self._submit(agent, demand)
+            return
+        if demand and spare and demand.is_served_by(spare[0]):
+            self.waits.watch(agent, waiting)
+            return
+        pairs = [pair for pair in zip(waiting, spare, strict=False) if self._fits(*pair)]
+        if together and len(pairs) < len(waiting):
+            pairs = []
+            if any(each.state == Allocation.STATE_LIVE for each in spare):
+                self._back_off(agent)  # A node changed, and raftalloc may not know yet.
+        has_waited = self.waits.stop(agent)
+        used = {allocation.id for _, allocation in pairs}
+        await self._release(agent, [each for each in spare if each.id not in used])
+        await _for_each(pairs, lambda pair: self._ungate(agent, *pair, has_waited=has_waited))
+
+    def _fits(self, pod: Pod, allocation: Allocation) -> bool:
+        node = self._view.nodes.items.get(allocation.node_id)
+        return (
+            allocation.state == Allocation.STATE_LIVE
+            and all(allocation.resources.get(kind, 0) >= n for kind, n in pod.resources.items())
+            and (node is None or node.accepts(requirements(pod)))  # None: the cache is behind.
+        )
+
+    async def _submit(self, agent: str, demand: Demand) -> None:
+        _, due = self._retries.get(agent, (0, 0.0))
+        if (delay := due - asyncio.get_running_loop().time()) > 0:
+            self.queue.add_after(agent, delay)
+            return
+        taints = (taint for node in self._view.nodes.items.values() for taint in node.taints)
+        avoided = self._supervisor.avoided_nodes(demand.pods)
+        request = demand.to_request(agent, self._view.cluster, taints, avoided)
+        try:
+            response = await self._allocator.allocate(request)
+        except (InvalidRequest, Forbidden, Rejected) as error:
+            self._reject(agent, demand, str(error), type(error).__name__)
+            return
+        if response.rejected.code == rejections.AGENT_BUSY:
+            self.queue.add_after(agent, _CATCH_UP_SECONDS)
+        elif response.HasField("rejected"):
+            rejection = response.rejected
+            self._reject(agent, demand, f"{rejection.message}; {rejection.remedy}", rejection.code)
+        else:
+            self.actions["requested"] += 1
+            for allocation in response.granted.allocations or [_to_pending(request, response)]:
+                self._allocations.add(allocation, response.index)
+
+    def _reject(self, agent: str, demand: Demand, message: str, code: str) -> None:
+        self.actions["rejected"] += 1
+        if self._back_off(agent) > 1:  # At first, a node's update may still be on its way.
+            for pod in demand.pods:
+                self._recorder.record(pod.reference, "Rejected", message, warning=True, topic=code)
+
+    def _back_off(self, agent: str) -> int:
+        """Delay an agent's next request, and return its number of failed ones."""
+        failures = self._retries.get(agent, (0, 0.0))[0] + 1
+        delay = min(0.25 * (1 << min(failures, 10)), RETRY_MAX_SECONDS)
+        self._retries[agent] = failures, asyncio.get_running_loop().time() + delay
+        self.queue.add_after(agent, delay)
+        return failures
+
+    async def _ungate(
+        self, agent: str, pod: Pod, allocation: Allocation, *, has_waited: bool
+    ) -> None:
+        try:
+            is_written = await pod_actions.ungate(self._view.api, pod, allocation)
+        except ApiError as error:
+            if error.status not in _REFUSED:
+                raise
+            # An admission policy may object for good, so do not hold the resources meanwhile.
+            self._recorder.record(pod.reference, "UngateFailed", str(error), warning=True)
+            self._back_off(agent)
+            await self._release(agent, [allocation])
+            return
+        self._members.mark_outdated(pod)
+        self.actions["ungated"] += is_written
+        if is_written and has_waited:
+            message = f"Granted allocation {allocation.id} on node {allocation.node_id}"
+            self._recorder.record(pod.reference, "Granted", message)
+
+    async def _release(self, agent: str, allocations: list[Allocation]) -> None:
+        if not allocations:
+            return
+        if await self._members.is_current(agent):
+            await _for_each(allocations, self._end)
+        self.queue.add_after(agent, _CATCH_UP_SECONDS)
+
+    async def _end(self, allocation: Allocation) -> None:
+        agent = allocation.agent_id
+        try:
+            if allocation.state == Allocation.STATE_WAITING:
+                cancel = allocator_pb2.CancelRequest(request_id=allocation.id, agent_id=agent)
+                await self._allocator.cancel(cancel)
+            else:
+                release = allocator_pb2.ReleaseRequest(
+                    allocation_id=allocation.id,
+                    fencing_token=allocation.fencing_token,
+                    agent_id=agent,
+                )
+                await self._allocator.release(release)
+            self.actions["released"] += 1
+        except Rejected as error:
+            if error.code == rejections.NOT_WAITING:
+                return  # It may have been granted meanwhile, and then its event is on the way.
+            if error.code not in _GONE:
+                raise
+        self._allocations.forget(allocation.id)
+
+    async def _supervise(
+        self, agent: str, pods: list[Pod], held: list[Allocation], owners: dict[int, Pod]
+    ) -> None:
+        by_id = {each.id: each for each in held}
+
+        async def check(pod: Pod) -> None:
+            allocation, delay = by_id.get(pod.allocation_id), None
+            if allocation and owners.get(allocation.id) is pod:
+                delay = await self._supervisor.check(pod, allocation)
+            elif allocation and pod.owns(allocation):
+                delay = await self._supervisor.evict_duplicate(pod)
+            elif (cached := self._allocations.get(pod.allocation_id)) and pod.owns(cached):
+                return  # It is the pod's other agent that holds it.
+            elif agent == pod.agent:
+                delay = await self._supervisor.check_unallocated(pod)
+            else:
+                self.queue.add(pod.agent)
+            if delay:
+                self.queue.add_after(agent, delay)
+
+        await _for_each([pod for pod in pods if pod.allocation_id], check)
+
+    def _tell(
+        self, agent: str, pods: Sequence[Pod], reason: str, message: str, *, warning: bool = False
+    ) -> None:
+        for pod in pods:
+            self._recorder.record(pod.reference, reason, message, warning=warning)
+        self.queue.add_after(agent, REMIND_SECONDS)
+
+
+def _is_ready(pod: Pod) -> bool:
+    """Return whether a grant is all that the pod lacks."""
+    return pod.gated is not None and pod.gated.is_last_gate and not pod.problem
+
+
+def _find_owners(pods: Sequence[Pod], held: Sequence[Allocation]) -> dict[int, Pod]:
+    """Return the oldest pod that was ungated for each allocation, by allocation ID."""
+    by_id = {each.id: each for each in held}
+    return {
+        pod.allocation_id: pod
+        for pod in reversed(pods)
+        if pod.allocation_id in by_id and pod.owns(by_id[pod.allocation_id])
+    }
+
+
+def _to_pending(
+    request: allocator_pb2.AllocateRequest, response: allocator_pb2.AllocateResponse
+) -> Allocation:
+    return Allocation(
+        id=response.queued.request_id,
+        state=Allocation.STATE_WAITING,
+        agent_id=request.agent_id,
+        resources=request.resources,
+        waiting_count=request.count,
+    )
+
+
+async def _for_each(items: Sequence[T], call: Callable[[T], Awaitable[None]]) -> None:
+    """Call on every item, several at a time, and then raise the first error."""
+    if len(items) == 1:
+        await call(items[0])
+        return
+    results: list[BaseException | None] = []
+    for start in range(0, len(items), WORKERS):
+        calls = map(call, items[start : start + WORKERS])
+        results += await asyncio.gather(*calls, return_exceptions=True)
+    if error := next(filter(None, results), None):
+        raise error

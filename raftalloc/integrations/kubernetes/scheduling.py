@@ -1,0 +1,80 @@
+"""Assembles node discovery and pod scheduling, and reports on their health."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from raftalloc.errors import ConfigError
+from raftalloc.integrations.kubernetes.api import Resource
+from raftalloc.integrations.kubernetes.controller import run_components
+from raftalloc.integrations.kubernetes.discovery import NodeDiscovery
+from raftalloc.integrations.kubernetes.events import Recorder
+from raftalloc.integrations.kubernetes.naming import cluster_name
+from raftalloc.integrations.kubernetes.scheduler import PodScheduler
+from raftalloc.integrations.kubernetes.view import View
+from raftalloc.telemetry.controller_metrics import ControllerSample
+from raftalloc.telemetry.logs import get_logger
+
+if TYPE_CHECKING:
+    from raftalloc.client.client import Client
+    from raftalloc.integrations.kubernetes.api import Api
+
+_log = get_logger(__name__)
+
+
+async def identify_cluster(api: Api) -> str:
+    """Return the Kubernetes cluster's name, which keeps its nodes and pods apart from another's."""
+    namespace = await api.get(Resource("api/v1", "namespaces").path(name="kube-system"))
+    if namespace is None:
+        raise ConfigError(f"{api.server} has no namespace kube-system; check the kubeconfig")
+    return cluster_name(namespace["metadata"]["uid"])
+
+
+class Scheduling:
+    """The component for nodes and pods. `bind_timeout` is in seconds."""
+
+    def __init__(
+        self, client: Client, api: Api, recorder: Recorder, cluster: str, bind_timeout: float
+    ) -> None:
+        self._view, self._recorder = View(client, api, cluster), recorder
+        self._discovery = NodeDiscovery(self._view)
+        self._scheduler = PodScheduler(self._view, recorder, self._discovery.settled, bind_timeout)
+
+    async def run(self) -> None:
+        _log.info("controller started", server=self._view.api.server, cluster=self._view.cluster)
+        await run_components([self._view, self._discovery, self._scheduler])
+
+    def problem(self) -> str:
+        """Return the reason why pods cannot be scheduled now, or ""."""
+        starting = "" if self._discovery.settled.is_set() else "nodes are being registered"
+        return self._view.problem or starting
+
+    def sample(self) -> ControllerSample:
+        view, scheduler = self._view, self._scheduler
+        queues = (
+            self._discovery.queue,
+            scheduler.queue,
+            scheduler.waits.queue,
+            self._recorder.queue,
+        )
+        stages = Counter(
+            "gated"
+            if pod.gated
+            else "binding"
+            if not pod.node
+            else "bound"
+            if pod.is_managed
+            else "unmanaged"
+            for pod in view.pods.items.values()
+            if not pod.has_succeeded
+        )
+        return ControllerSample(
+            is_ready=not self.problem(),
+            nodes=len(view.nodes.items),
+            pods=stages,
+            actions=scheduler.actions,
+            queue_depths={queue.name: len(queue) for queue in queues},
+            errors={queue.name: queue.errors for queue in queues},
+            lists={"nodes": view.nodes.lists, "pods": view.pods.lists},
+        )

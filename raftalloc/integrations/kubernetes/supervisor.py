@@ -1,0 +1,163 @@
+"""Keeps an ungated pod in step with its allocation."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import allocator_pb2, events_pb2
+from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.core.model.rejections import UNKNOWN_ALLOCATION
+from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.integrations.kubernetes import pod_actions
+from raftalloc.integrations.kubernetes.api import ApiError
+from raftalloc.telemetry.logs import get_logger
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftalloc.integrations.kubernetes.events import Recorder
+    from raftalloc.integrations.kubernetes.pods import Pod
+    from raftalloc.integrations.kubernetes.view import View
+
+EVICTION_RETRY_SECONDS: Final = 5.0
+RESIZE_RETRY_SECONDS: Final = 30.0
+AVOID_SECONDS: Final = 300.0
+"""How long the pods of an owner avoid a node on which one of them could not be bound."""
+SILENT_SCHEDULER_FACTOR: Final = 10
+"""The bind timeout is this much longer without an objection, since the scheduler may only be busy."""
+_AVOIDED_MAX: Final = 64
+_log = get_logger(__name__)
+
+
+class Supervisor:
+    """Evicts, resizes or discards pods. Its checks return the seconds until the next one, or None.
+
+    It never releases an allocation: that waits until the pod is gone.
+    """
+
+    def __init__(
+        self, view: View, recorder: Recorder, actions: Counter[str], bind_timeout: float
+    ) -> None:
+        self._view, self._recorder, self._actions = view, recorder, actions
+        self._bind_timeout = bind_timeout
+        self._unbound_since: dict[str, float] = {}
+        self._avoided: dict[tuple[str, str], float] = {}
+        view.pods.subscribe(self._on_pod)
+
+    def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
+        if old and (new is None or new.node or new.uid != old.uid):
+            self._unbound_since.pop(old.uid, None)
+
+    def avoided_nodes(self, pods: Iterable[Pod]) -> list[str]:
+        """Return the nodes that recently refused a sibling, by a rule that raftalloc cannot see."""
+        now, owners = asyncio.get_running_loop().time(), {pod.owner for pod in pods}
+        self._avoided = {key: until for key, until in self._avoided.items() if until > now}
+        return sorted({node for owner, node in self._avoided if owner in owners})[:_AVOIDED_MAX]
+
+    async def check(self, pod: Pod, allocation: Allocation) -> float | None:
+        """Check a pod that has its allocation."""
+        if pod.is_deleting:
+            return None
+        if allocation.state == Allocation.STATE_PREEMPTING:
+            cause = allocation.preemptor_id
+            why = f"for request {cause}" if cause > 0 else "to enforce a quota or budget"
+            return await self._evict(
+                pod, "Preempted", f"Allocation {allocation.id} is preempted {why}"
+            )
+        if allocation.state == Allocation.STATE_MIGRATING:
+            message = f"Allocation {allocation.id} must leave node {allocation.node_id}"
+            return await self._evict(pod, "Evicted", message)
+        delays = [await self._resize(pod, allocation), await self._await_binding(pod, allocation)]
+        return min(filter(None, delays), default=None)
+
+    async def check_unallocated(self, pod: Pod) -> float | None:
+        """Evict a pod whose allocation has ended. Without proof of that, leave it running.
+
+        The annotation may have been copied, or raftalloc restored from an older backup.
+        """
+        if pod.is_deleting:
+            return None
+        try:
+            request = allocator_pb2.GetRequest(id=pod.allocation_id)
+            found = (await self._view.client.allocator.get(request)).allocation
+        except Rejected as error:
+            if error.code != UNKNOWN_ALLOCATION:
+                raise
+            found = Allocation()
+        if pod.owns(found):
+            return None  # The cache is behind.
+        if found.state == Allocation.STATE_ENDED and await self._has_held(pod, found):
+            return await self._evict(
+                pod, "Evicted", f"Allocation {found.id} ended: {found.end_reason}"
+            )
+        message = f"The pod does not hold allocation {pod.allocation_id}, and counts as unmanaged"
+        self._recorder.record(pod.reference, "Unmanaged", message, warning=True)
+        return None
+
+    async def _has_held(self, pod: Pod, ended: Allocation) -> bool:
+        for agent in filter(None, (pod.agent, pod.group)):
+            request = events_pb2.HistoryRequest(agent_id=agent, from_ms=ended.ended_ms - 1)
+            rows = [row async for row in self._view.client.events.history_all(request)]
+            if any(row.allocation_id == ended.id for row in rows):
+                return True
+        return False
+
+    async def evict_duplicate(self, pod: Pod) -> float | None:
+        """Evict a group member that names the same allocation as an older one."""
+        message = f"Allocation {pod.allocation_id} belongs to another pod of the group"
+        return None if pod.is_deleting else await self._evict(pod, "Evicted", message)
+
+    async def _evict(self, pod: Pod, reason: str, message: str) -> float | None:
+        try:
+            is_evicted = await pod_actions.evict(self._view.api, pod)
+        except ApiError as error:
+            if not error.status:
+                raise
+            self._actions["eviction_blocked"] += 1
+            text = f"{message}, but the pod cannot be evicted yet: {error}"
+            self._recorder.record(pod.reference, "EvictionBlocked", text, warning=True)
+            return EVICTION_RETRY_SECONDS
+        if is_evicted:
+            self._note(pod, "evicted", reason, message)
+        return None
+
+    async def _resize(self, pod: Pod, allocation: Allocation) -> float | None:
+        if pod.problem or pod.resources == dict(allocation.resources):
+            return None
+        request = allocator_pb2.ResizeRequest(
+            allocation_id=allocation.id,
+            fencing_token=allocation.fencing_token,
+            agent_id=allocation.agent_id,
+            resources=pod.resources,
+        )
+        try:
+            await self._view.client.allocator.resize(request)
+        except (InvalidRequest, Rejected) as error:
+            message = f"Allocation {allocation.id} cannot be resized to match the pod: {error}"
+            self._recorder.record(pod.reference, "ResizeRejected", message, warning=True, topic="-")
+            return RESIZE_RETRY_SECONDS
+        self._actions["resized"] += 1
+        return None
+
+    async def _await_binding(self, pod: Pod, allocation: Allocation) -> float | None:
+        if pod.node:
+            return None
+        now = asyncio.get_running_loop().time()
+        timeout = self._bind_timeout * (1 if pod.unschedulable else SILENT_SCHEDULER_FACTOR)
+        left = self._unbound_since.setdefault(pod.uid, now) + timeout - now
+        if left > 0:
+            return left
+        cause = pod.unschedulable or "no scheduler has tried"
+        message = f"The pod was not bound to node {allocation.node_id} within {timeout:g}s: {cause}"
+        if pod.owner and pod.unschedulable:
+            self._avoided[pod.owner, allocation.node_id] = now + AVOID_SECONDS
+        if await pod_actions.discard(self._view.api, pod, message):
+            self._note(pod, "not_bound", "NotBound", message)
+        return None
+
+    def _note(self, pod: Pod, action: str, reason: str, message: str) -> None:
+        self._actions[action] += 1
+        self._recorder.record(pod.reference, reason, message, warning=True)
+        _log.info("pod ended", pod=f"{pod.namespace}/{pod.name}", reason=reason, detail=message)

@@ -1,0 +1,62 @@
+"""Tells pods why their request is pending."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1.allocator_pb2 import ExplainRequest
+from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.integrations.kubernetes.workqueue import WorkQueue
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.integrations.kubernetes.events import Recorder
+    from raftalloc.integrations.kubernetes.pods import Pod
+    from raftalloc.integrations.kubernetes.view import View
+
+FIRST_SECONDS: Final = 1.0
+"""A shorter wait gets no event."""
+INTERVAL_MAX_SECONDS: Final = 600.0
+_BLOCKERS_MAX: Final = 4
+
+
+class WaitReporter:
+    """Explains each pending request at doubling intervals, and records an event if the cause is new."""
+
+    def __init__(self, view: View, recorder: Recorder) -> None:
+        self._view, self._recorder = view, recorder
+        self._waiting: dict[str, Sequence[Pod]] = {}
+        self._intervals: dict[str, float] = {}
+        self.queue = WorkQueue("explanations", self._explain)
+
+    def watch(self, agent: str, pods: Sequence[Pod]) -> None:
+        if agent not in self._waiting:
+            self.queue.add_after(agent, FIRST_SECONDS)
+        self._waiting[agent] = pods
+
+    def stop(self, agent: str) -> bool:
+        """Stop reporting on an agent. Return whether its pods were told that they wait."""
+        self._waiting.pop(agent, None)
+        return self._intervals.pop(agent, None) is not None
+
+    async def _explain(self, agent: str) -> None:
+        held = self._view.allocations.of(agent)
+        if pending := [each for each in held if each.state == Allocation.STATE_WAITING]:
+            await self._report(agent, pending[0].id)
+        if agent in self._waiting:
+            self.queue.add_after(agent, self._intervals.get(agent, FIRST_SECONDS))
+
+    async def _report(self, agent: str, request_id: int) -> None:
+        request = ExplainRequest(request_id=request_id, without_estimate=True)
+        found = await self._view.client.allocator.explain(request)
+        if not found.position or agent not in self._waiting:
+            return
+        blockers = found.blockers[:_BLOCKERS_MAX]
+        causes = "; ".join(each.message for each in blockers) or "earlier requests go first"
+        message = f"Request {request_id} is at position {found.position} in the queue: {causes}"
+        topic = repr([request_id, *((each.code, each.kind, each.rule) for each in blockers)])
+        for pod in self._waiting[agent]:
+            self._recorder.record(pod.reference, "Queued", message, topic=topic)
+        previous = self._intervals.get(agent, 2 * FIRST_SECONDS)
+        self._intervals[agent] = min(2 * previous, INTERVAL_MAX_SECONDS)
