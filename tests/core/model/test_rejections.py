@@ -13,6 +13,7 @@ from raftalloc.core.model import access, commands, pools, rejections, throttle
 from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin, ReturnBudget
 from raftalloc.core.model.costs import ReportUse
 from raftalloc.core.model.events import Refused
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.rejections import CODES, Rejection, describe, suggest_remedy
@@ -186,6 +187,11 @@ LATER: dict[str, tuple[list[Any], int, tuple[str, str]]] = {
         [commands.Tick(), commands.Renew(1, 1, "a")],
         90_000,
         ("allocation_id", "1"),
+    ),
+    "AGENT_BUSY": (
+        [allocate("a", cpu=1, terms=PlacementSpec(exclusive=True))],
+        1001,
+        ("agent_id", "a"),
     ),
     "NO_LEASE": (
         [allocate("b", cpu=1), commands.Renew(4, 2, "b")],
