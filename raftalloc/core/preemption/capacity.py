@@ -7,6 +7,7 @@ test independent of any one placement, and cheap enough to repeat for every vict
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -22,6 +23,7 @@ from raftalloc.core.placement.gang import members_per_node, place_gang
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import build_profile
 from raftalloc.core.preemption.eligibility import column
+from raftalloc.core.preemption.holdings import Holdings
 from raftalloc.core.state.allocations import Part
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column, score_rows
@@ -65,6 +67,7 @@ class CapacityTrial:
     """The capacity that stays free throughout a target's run.
 
     Attributes:
+        holdings: What the candidates hold.
         nodes: The nodes that would fit a member without any of the candidates.
         members_max: An upper bound on the members that they would fit.
         slots: Members that fit on each of those nodes.
@@ -93,27 +96,34 @@ class CapacityTrial:
         # Free capacity now and at each future commitment, for the rows that have any.
         self._timelines: dict[int, Timeline] = {}
         self._notified = dict.fromkeys(
-            candidates[column(state, "preempt_ms")[candidates] > 0].tolist()
+            candidates[column(state, "preempt_ms").take(candidates) > 0].tolist()
         )
-        ceiling = self.slots_without(candidates)
+        self.holdings = Holdings(state, demand, candidates)
+        ceiling = self.slots_without(self.holdings)
         self.nodes: Mask = ceiling > 0
         self.members_max = self.members_on_nodes(ceiling)
         self._apply_commitments()
-        self.slots = self.slots_without(candidates[:0])
+        self.slots = self.slots_without(None)
         self.domain_slots = self.sum_by_domain(self.slots)
 
-    def slots_without(self, rows: Column) -> Column:
+    def slots_without(self, ended: Holdings | None) -> Column:
         """Return an upper bound on each node's members if these allocations also ended."""
-        state, demand = self._state, self.demand
+        state, demand, free = self._state, self.demand, self.free
         slots = np.zeros(len(self.domains), np.int64)
-        if demand.node_parts:
-            work.spend(50 + len(rows) // 10 + len(slots) // 20)
-            free = self.free.copy() if len(rows) else self.free
-            _release_all(state, free, rows)
-            if demand.spec.has_topology_rules:
-                demand = replace(demand, spec=replace(demand.spec, spread=(), affinity=()))
-            nodes = np.flatnonzero(feasible_nodes(state, free, demand) & (self.domains >= 0))
-            slots[nodes] = members_per_node(state, free, demand, nodes)
+        if not demand.node_parts:
+            return slots
+        work.spend(50 + len(slots) // 20)
+        if ended is not None:
+            free = copy(free)
+            free.free = free.free[:, : len(state.kinds)].copy(order="F")
+            for kind, amounts in ended.totals.items():
+                free.free[:, kind] += amounts
+            if demand.gpu:
+                free.device_free = free.device_free + ended.device_units
+        if demand.spec.has_topology_rules:
+            demand = replace(demand, spec=replace(demand.spec, spread=(), affinity=()))
+        nodes = np.flatnonzero(feasible_nodes(state, free, demand) & (self.domains >= 0))
+        slots[nodes] = members_per_node(state, free, demand, nodes)
         return slots
 
     def sum_by_domain(self, slots: Column) -> Column:
@@ -141,6 +151,21 @@ class CapacityTrial:
 
     def short_node_kinds(self, node: int, members: int) -> Kinds:
         return tuple(kind for kind, count in self._members_by_kind(node) if count < members)
+
+    def is_needed(self, node: int, parts: list[Part], members: int) -> bool:
+        """Return whether a node would certainly be short of `members` without a victim's parts."""
+        if node < 0 or node in self._timelines:
+            return False
+        held = {kind: amount for kind, amount, _ in parts}
+        return any(
+            self.free.free.item(node, kind) - held.get(kind, 0) < amount * members
+            for kind, amount in self.demand.node_parts
+        )
+
+    def has_spare_slots(self, members: int) -> bool:
+        """Return whether the members might still fit if some node took one less."""
+        is_strict = self.demand.spec.gang_layout in (GANG_STRICT_PACK, GANG_STRICT_SPREAD)
+        return is_strict or self.members_on_nodes() > members
 
     def fits(self, members: int) -> bool:
         """Return whether the members fit, topology rules aside."""

@@ -91,6 +91,8 @@ def is_under_hourly_cap(state: State) -> Mask:
     """Select the allocations whose agent type may lose more allocations this hour."""
     cap, counts = state.queue.settings.per_hour, hourly_victim_counts(state)
     capped = [state.strings.find(name) for name, count in counts.items() if 0 < cap <= count]
+    if not capped:
+        return np.ones(state.allocations.table.high_water, np.bool_)
     return np.isin(column(state, "agent_type"), capped, invert=True)
 
 
@@ -114,6 +116,9 @@ class Gangs:
 
     def __init__(self, state: State, among: Mask | None = None) -> None:
         self._state, self._among = state, among
+
+    def any(self) -> bool:
+        return bool(self._by_saved_request)
 
     def of(self, row: int) -> Gang | None:
         """Return an allocation's gang, if it has one."""

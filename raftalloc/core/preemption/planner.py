@@ -176,5 +176,7 @@ def _attempt(
 def _allowances(state: State, rows: Column) -> dict[int, int]:
     """Return how many more victims each candidate's agent type may lose this hour."""
     cap, counts = state.queue.settings.per_hour, hourly_victim_counts(state)
-    names = np.flatnonzero(np.bincount(column(state, "agent_type")[rows])).tolist() if cap else []
+    names = (
+        np.flatnonzero(np.bincount(column(state, "agent_type").take(rows))).tolist() if cap else []
+    )
     return {name: cap - counts.get(state.strings.text(name), 0) for name in names}

@@ -77,9 +77,10 @@ class VictimPolicy:
 
     def candidates(self, rows: Column) -> Column:
         """Drop the allocations that `justify` would certainly refuse."""
-        priorities = column(self._state, "priority")[rows]
+        priorities = column(self._state, "priority").take(rows)
         if not self.reclaims:
-            return rows[priorities < self._priority]
+            is_lower = priorities < self._priority
+            return rows if is_lower.all() else rows[is_lower]
         quotas = column(self._state, "quota")[rows]
         bounds = np.zeros(len(self._state.quotas.names), np.int64)
         for quota in work.counted(np.flatnonzero(np.bincount(quotas)).tolist()):

@@ -8,21 +8,31 @@ from dataclasses import dataclass
 import numpy as np
 
 from raftalloc.core import work
+from raftalloc.core.model.commands import PRIORITIES
 from raftalloc.core.preemption.eligibility import column
+from raftalloc.core.preemption.holdings import Holdings
 from raftalloc.core.preemption.trial import Trial
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 
 _CHUNK = 256
+_NO_VICTIMS = 1 << 62
+"""Ranks a node without candidates last."""
 
 
 @dataclass(slots=True)
 class Tier:
-    """The nodes that victims up to `priority` could free, and at most how many members each fits."""
+    """The nodes that victims up to `priority` could free, cheapest first.
+
+    Attributes:
+        slots: An upper bound on the members that each node fits.
+        victims: A lower bound on the victims of each node's first further member.
+    """
 
     priority: int
     nodes: Column
     slots: Column
+    victims: Column
 
     def open_nodes(self, allowed: Mask, taken: Column) -> Iterator[int]:
         """Yield the allowed nodes that may fit more than `taken` members, cheapest first."""
@@ -41,11 +51,12 @@ class NodeRanking:
 
     def __init__(self, trial: Trial, candidates: Column) -> None:
         self._trial = trial
-        priorities = column(trial.state, "priority")[candidates]
+        priorities = column(trial.state, "priority").take(candidates)
+        present = [each for each in PRIORITIES if (priorities == each).any()] or [0]
         self.tiers = [
-            self._build_tier(priority, candidates[priorities <= priority])
-            for priority in np.flatnonzero(np.bincount(priorities)).tolist() or [0]
+            self._build_tier(each, candidates[priorities <= each]) for each in present[:-1]
         ]
+        self.tiers.append(self._build_tier(present[-1], candidates))
         self.members_max = trial.capacity.members_on_nodes(self.tiers[-1].slots)
 
     def sufficient_domains(self) -> list[int]:
@@ -60,21 +71,20 @@ class NodeRanking:
 
     def _build_tier(self, priority: int, rows: Column) -> Tier:
         state, capacity = self._trial.state, self._trial.capacity
-        slots = capacity.slots_without(rows)
-        hosts = column(state, "node")
-        rows = rows[(hosts[rows] >= 0) & (slots[hosts[rows]] > 0)]
-        work.spend(100 + len(rows) // 5)
-        youngest_ms = np.zeros_like(slots)
-        np.maximum.at(youngest_ms, hosts[rows], column(state, "granted_ms")[rows])
+        held, gangs = capacity.holdings, self._trial.gangs
+        if len(rows) < len(held.rows):
+            held = Holdings(state, capacity.demand, rows)
+        slots = capacity.slots_without(held)
+        youngest_ms = held.by_node(np.maximum, column(state, "granted_ms").take(rows), -1)
         # A lower bound on each node's victims: its smallest gang, or enough of its largest holder.
-        victims = np.full_like(slots, len(hosts))
-        np.minimum.at(victims, hosts[rows], self._trial.gangs.sizes[rows])
-        _, kinds, amounts, suppliers, _ = state.allocations.all_parts(rows)
+        victims = np.where(youngest_ms >= 0, 1, _NO_VICTIMS)
+        if gangs.any():
+            victims = held.by_node(np.minimum, gangs.sizes[rows], _NO_VICTIMS)
         for kind, amount in capacity.demand.node_parts:
-            largest = np.ones_like(slots)
-            np.maximum.at(largest, suppliers[kinds == kind], amounts[kinds == kind])
             missing = amount * (capacity.slots + 1) - capacity.free.free[:, kind]
-            victims = np.maximum(victims, -(-missing // largest))
+            if (missing > 0).any(where=slots > 0):
+                victims = np.maximum(victims, -(-missing // held.largest(kind)))
         nodes = np.flatnonzero(slots)
+        work.spend(100 + len(nodes) // 5)
         order = np.lexsort((state.fleet.serial[nodes], -youngest_ms[nodes], victims[nodes]))
-        return Tier(priority, nodes[order], slots)
+        return Tier(priority, nodes[order], slots, victims)

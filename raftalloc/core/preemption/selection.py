@@ -22,7 +22,7 @@ from raftalloc.core.preemption.headroom import Deficit
 from raftalloc.core.preemption.policy import VictimPolicy
 from raftalloc.core.preemption.ranking import NodeRanking
 from raftalloc.core.preemption.trial import Trial
-from raftalloc.core.preemption.victims import EXACT_MAX, VictimSearch
+from raftalloc.core.preemption.victims import EXACT_MAX, VictimSearch, needs_all
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 
@@ -109,6 +109,8 @@ class Selection:
             for node in tier.open_nodes(nodes, taken):
                 if self._is_cap_used_up():
                     return -1
+                if found and self._is_unbeatable(min(found)[0], ranking, tier.victims.item(node)):
+                    break
                 victims = self._free_node(node, taken.item(node) + 1, tier.priority)
                 if not victims:
                     tier.close(node)
@@ -123,6 +125,10 @@ class Selection:
                 self._trial.add(best)
                 return node
         return -1
+
+    def _is_unbeatable(self, cost: tuple[int, ...], ranking: NodeRanking, victims: int) -> bool:
+        """Return whether a cost is below that of every node with at least so many victims."""
+        return not self._trial.victims and cost[:2] < (ranking.tiers[0].priority, victims)
 
     def _free_node(self, node: int, members: int, priority: int) -> list[int]:
         """Add and return minimal victims, up to `priority`, for `members` on a node, if any."""
@@ -143,7 +149,8 @@ class Selection:
             trial.remove(chosen)
         elif len(chosen) > 1:
             trial.prune(
-                chosen, lambda row: not short() and (not labels.is_counted(row) or is_allowed())
+                [row for row in chosen if not trial.is_needed(row, node, members)],
+                lambda row: not short() and (not labels.is_counted(row) or is_allowed()),
             )
         return [row for row in chosen if row in trial.victims]
 
@@ -152,12 +159,17 @@ class Selection:
         state, capacity = self._state, self._capacity
         on_node = np.array(state.allocations.supplier_index.rows(node), np.int64)
         rows = self._ordered(on_node[self._is_candidate[on_node]], priority)
-        if members == 1 and self._trial.members <= COMPARED_MAX and 2 <= len(rows) <= EXACT_MAX:
-            work.spend(300)
-            alone = [row for row in rows if self._trial.gangs.of(row) is None]
-            best = VictimSearch(state, capacity.free, capacity.demand).best({node: alone})
-            return list(dict.fromkeys((*(best.victims if best else ()), *rows)))
-        return rows
+        is_small = self._trial.members <= COMPARED_MAX and 2 <= len(rows) <= EXACT_MAX
+        if (
+            members > 1
+            or not is_small
+            or needs_all(state, capacity.free.free[node], capacity.demand, rows)
+        ):
+            return rows
+        work.spend(300)
+        alone = [row for row in rows if self._trial.gangs.of(row) is None]
+        best = VictimSearch(state, capacity.free, capacity.demand).best({node: alone})
+        return list(dict.fromkeys((*(best.victims if best else ()), *rows)))
 
     def _cost(self, node: int, victims: list[int]) -> tuple[int, ...]:
         """Rank by maximum priority, count, priority sum, latest start, then node registration."""
@@ -197,7 +209,8 @@ class Selection:
         work.spend(50 + len(rows) // 2)
         priorities = column(self._state, "priority")
         rows = in_victim_order(self._state, rows[priorities[rows] <= priority])
-        rows = rows[np.lexsort((self._trial.gangs.sizes[rows], priorities[rows]))]
+        if self._trial.gangs.any():
+            rows = rows[np.lexsort((self._trial.gangs.sizes[rows], priorities[rows]))]
         return [row for row in rows.tolist() if row not in self._trial.victims]
 
     def _add_until(self, rows: list[int], short: Callable[[], Kinds], node: int = -1) -> list[int]:

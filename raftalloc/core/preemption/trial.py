@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import cache
 
 from raftalloc.core import work
 from raftalloc.core.placement.free_capacity import Placement
@@ -40,7 +41,7 @@ class Trial:
         self.labels = LabelTrial(state, target, capacity.free)
         self.victims: dict[int, str] = {}
         self.counts: Counter[int] = Counter()
-        self._policy = policy
+        self._policy, self._parts = policy, cache(state.supplied_parts)
         self._losses: Counter[Gang | None] = Counter()
 
     def ending_with(self, row: int) -> list[int]:
@@ -64,6 +65,14 @@ class Trial:
         for row in removed:
             self._release(row, -1)
         return removed
+
+    def is_needed(self, victim: int, node: int, members: int) -> bool:
+        """Return whether a victim on `node` is certainly needed for `members` there.
+
+        This is much cheaper than sparing it on trial.
+        """
+        is_on_node = self.state.allocations.get(victim, "node") == node
+        return is_on_node and self.capacity.is_needed(node, self._parts(victim), members)
 
     def prune(self, rows: list[int], can_spare: Callable[[int], bool]) -> None:
         """Spare every victim that is not needed, highest priority and last chosen first.
@@ -93,7 +102,7 @@ class Trial:
         if not self._fits():
             return None
         if not self.labels.has_rules:
-            self.prune(list(self.victims), lambda _: self._fits())
+            self.prune(self._doubtful_victims(), lambda _: self._fits())
         elif (placements := self.capacity.place(self.members)) is None:
             return None
         elif self.members == 1 or self.members * len(self.victims) <= EXACT_PRUNING_MAX:
@@ -105,6 +114,18 @@ class Trial:
             placed = Counter(placement.node for placement in placements)
             self.prune(list(self.victims), lambda row: self._keeps_placement(row, placed))
         return self.capacity.place(self.members)
+
+    def _doubtful_victims(self) -> list[int]:
+        """Return the victims, except those that are certainly needed for a member's node."""
+        if self.capacity.has_spare_slots(self.members):
+            return list(self.victims)
+        nodes = {row: self.state.allocations.get(row, "node") for row in self.victims}
+        slots = self.capacity.slots
+        return [
+            row
+            for row, node in work.counted(nodes.items(), 3)
+            if not (slots[node] and self.is_needed(row, node, slots.item(node)))
+        ]
 
     def _keeps_placement(self, spared: int, placed: Counter[int]) -> bool:
         node = self.state.allocations.get(spared, "node")
@@ -120,7 +141,7 @@ class Trial:
 
     def _release(self, row: int, sign: int) -> None:
         work.spend(30)
-        parts = self.state.supplied_parts(row)
+        parts = self._parts(row)
         self.capacity.release(row, parts, sign)
         self.labels.release(row, sign)
         self.counts[self.state.allocations.get(row, "agent_type")] += sign

@@ -44,6 +44,16 @@ class VictimSet:
     devices: Devices
 
 
+def needs_all(state: State, free: Column, demand: Demand, rows: list[int]) -> bool:
+    """Return whether no proper subset of a node's candidates frees enough. `free` is by kind."""
+    held = [{kind: amount for kind, amount, _ in state.allocations.parts(row)} for row in rows]
+    return any(
+        free.item(kind) + sum(amounts) - min(amounts) < amount
+        for kind, amount in demand.node_parts
+        if (amounts := [each.get(kind, 0) for each in held])
+    )
+
+
 class VictimSearch:
     """The search for one request. `searched` counts node evaluations, including repeats."""
 
