@@ -31,6 +31,7 @@ from raftalloc.core.decide.idempotency import build_answered_event, lookup_outco
 from raftalloc.core.decide.migration import migrate
 from raftalloc.core.decide.node_load import measure_node
 from raftalloc.core.decide.quotas import apply_quotas
+from raftalloc.core.decide.refusals import build_refused_event
 from raftalloc.core.decide.reservations import cancel_reservation, reserve
 from raftalloc.core.decide.resize import resize
 from raftalloc.core.decide.termination import terminate
@@ -77,7 +78,7 @@ from raftalloc.core.model.commands import (
     Uncordon,
 )
 from raftalloc.core.model.costs import ReportUse, SetPrices
-from raftalloc.core.model.events import Event, EventRecord, LeaderTook, Refused
+from raftalloc.core.model.events import Event, EventRecord, LeaderTook
 from raftalloc.core.model.pools import (
     AbandonOrder,
     ConfirmRemoval,
@@ -160,7 +161,7 @@ def _apply_command(
     stored = lookup_outcome(state, envelope)
     if stored is not None:
         if stored.rejection is not None and not stored.replayed:
-            _emit(state, _rejection_event(envelope.command, stored.rejection), row, log)
+            _emit(state, build_refused_event(envelope.command, stored.rejection), row, log)
         return stored
     started = batch.members_started(row) if batch is not None else 0
     if started or (batch is not None and _may_batch_members(state, envelope.command)):
@@ -168,7 +169,7 @@ def _apply_command(
     else:
         result = _run_decision(state, decide(state, envelope.command, envelope.origin), row, log)
     if isinstance(result, Rejection):
-        event = _rejection_event(envelope.command, result)
+        event = build_refused_event(envelope.command, result)
         _emit(state, event, row, log)
         result = Outcome(REJECTED, rejection=result)
     result = result.with_index(state.index)
@@ -234,19 +235,6 @@ def _emit(state: State, event: Event, cause: int, log: ResultCollector) -> None:
     previous = previous_value(state, event)
     evolve(state, event)
     log.emit(event, cause, previous)
-
-
-def _rejection_event(command: Command, rejection: Rejection) -> Refused:
-    return Refused(
-        rejection.code,
-        rejection.field,
-        rejection.subject,
-        rejection.numbers,
-        getattr(command, "agent_id", ""),
-        getattr(command, "workflow_id", ""),
-        rejection.blocker,
-        getattr(command, "agent_type", "") if rejection.blocker else "",
-    )
 
 
 def decide(state: State, command: Command, origin: Origin) -> Decision:

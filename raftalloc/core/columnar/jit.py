@@ -5,13 +5,14 @@ kernel. Until then each runs interpreted, or uses an equivalent fallback if inte
 too slow or overflow.
 
 The compiled signature comes from the annotation text, so parameters must use the type names listed
-in `JitLoop.compile`. Bounds checks are on because some loops read untrusted input. A loop must not
-allocate arrays, or call into other modules: numba's cache tracks only one source file.
+in `JitLoop.compile` or have a sample value. Bounds checks are on because some loops read untrusted
+input. A loop must not allocate arrays, or call into other modules: numba's cache tracks only one
+source file.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Generic, ParamSpec, TypeVar
 
 import numpy as np
@@ -35,10 +36,18 @@ class JitLoop(Generic[Params, Result]):
     """A function whose `run` attribute is the fastest implementation loaded so far."""
 
     def __init__(
-        self, function: Callable[Params, Result], fallback: Callable[Params, Result] | None = None
+        self,
+        function: Callable[Params, Result],
+        fallback: Callable[Params, Result] | None = None,
+        samples: Mapping[str, Any] | None = None,
     ) -> None:
+        self._samples = samples or {}
         self.function = function
         self.run = self.fallback = fallback or function
+
+    @property
+    def is_compiled(self) -> bool:
+        return self.run is not self.fallback
 
     def compile(self, numba: Any, *, cache: bool) -> None:
         """Compile the function, or load it from numba's disk cache."""
@@ -50,6 +59,7 @@ class JitLoop(Generic[Params, Result]):
             "Slots": numba.int32[::1],
             "Mask": numba.boolean[::1],
             "Octets": numba.uint8[::1],
+            **{name: numba.typeof(sample) for name, sample in self._samples.items()},
         }
         hints = self.function.__annotations__
         signature = tuple(types[hint] for name, hint in hints.items() if name != "return")

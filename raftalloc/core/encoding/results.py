@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate, chain
 from operator import itemgetter
 from typing import Any, get_args
@@ -22,6 +22,7 @@ from raftalloc.core.encoding.blocks import LazySequence, MixedRecords, RecordCol
 from raftalloc.core.encoding.layout import UnionLayout
 from raftalloc.core.model.events import Event, EventRecord
 from raftalloc.core.model.records import Outcome
+from raftalloc.core.model.rejections import Rejection
 
 EVENTS = UnionLayout(get_args(Event))
 SETTLED = -1
@@ -65,9 +66,10 @@ def previous_values(events: Sequence[EventRecord]) -> Mapping[int, Event]:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class OutcomeColumns:
-    """Outcomes of successful fast-path commands: one (commands,) column per `Outcome` field.
+    """Outcomes of fast-path commands: one (commands,) column per `Outcome` field.
 
-    A DONE outcome is a renewal if it has a token, and a release otherwise.
+    A DONE outcome is a renewal if it has a token, and a release otherwise. `rejections` is keyed by
+    position, in order. A run that has any has no job arrays.
     """
 
     status: Column
@@ -75,34 +77,37 @@ class OutcomeColumns:
     count: Column
     token: Column
     index: int
+    rejections: Mapping[int, Rejection] = field(default_factory=dict)
 
     @property
     def allocation_ids(self) -> Column | list[range]:
         """The id each command granted or renewed, or 0; id ranges if there are job arrays."""
         starts = np.where(self.token != 0, self.subject, 0)
-        if is_broadcast(self.count):
+        if is_broadcast(self.count) or self.rejections:
             return starts
         ends = np.where(self.token != 0, self.subject + self.count, 0)
         return list(map(range, starts.tolist(), ends.tolist()))
 
     def subrange(self, first: int, end: int) -> OutcomeColumns:
         """Return the outcomes of commands [first, end)."""
-        selection = slice(first, end)
+        selection, known = slice(first, end), self.rejections
+        rejected = filter(known.__contains__, range(first, end) if known else ())
         return OutcomeColumns(
             self.status[selection],
             self.subject[selection],
             self.count[selection],
             self.token[selection],
             self.index,
+            {position - first: known[position] for position in rejected},
         )
 
     def outcomes(self) -> list[Outcome]:
         """Materialize the outcomes."""
         columns = (self.status, self.subject, self.count, self.token)
         return [
-            Outcome(status, subject, count, token, index=self.index)
-            for status, subject, count, token in zip(
-                *(column.tolist() for column in columns), strict=True
+            Outcome(status, subject, count, token, self.rejections.get(position), self.index)
+            for position, (status, subject, count, token) in enumerate(
+                zip(*(column.tolist() for column in columns), strict=True)
             )
         ]
 
@@ -140,8 +145,8 @@ class Outcomes(LazySequence[Outcome]):
 
     @property
     def slow_path_count(self) -> int:
-        """Number of commands decided on the slow path."""
-        return sum(len(part) for part in self.parts if isinstance(part, list))
+        """Number of commands decided by the slow path, which includes all rejections."""
+        return sum(len(part if isinstance(part, list) else part.rejections) for part in self.parts)
 
     def subrange(self, first: int, end: int) -> Outcomes:
         """Return the outcomes of commands [first, end) without materializing them."""

@@ -110,6 +110,8 @@ def begin_entry(state: State, index: int, at_ms: int) -> None:
     state.index = index
     state.now_ms = max(state.now_ms, at_ms)
     state.strings.sweep()
+    if state.fleet.filters.is_full:
+        state.fleet.filters.clear()
     state.reservations.has_sharing_changed = True  # Time decides which requests still fit a window.
     if state.quotas.history.enabled:
         advance_history(state)

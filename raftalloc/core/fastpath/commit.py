@@ -6,8 +6,9 @@ This is the columnar counterpart of `evolve.allocations`. Wherever order is visi
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from operator import attrgetter, getitem
 from typing import Any
 
 import numpy as np
@@ -15,22 +16,27 @@ from numpy.typing import NDArray
 
 from raftalloc.core.columnar.columns import Column, broadcast, is_broadcast
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.encoding.blocks import MixedRecords, RecordColumns, map_string_indices
+from raftalloc.core.encoding.blocks import MixedRecords, RecordColumns, records_to_columns
 from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
 from raftalloc.core.fastpath.eligibility import Batch
-from raftalloc.core.fastpath.kernel_arrays import KernelInput, KernelOutput
+from raftalloc.core.fastpath.kernel_arrays import NAME_COLUMNS, KernelInput, KernelOutput
 from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.events import RELEASED, Answered, Ended, Granted
-from raftalloc.core.model.records import DONE, GRANTED
+from raftalloc.core.model.nested import encode_nested
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.model.records import DONE, GRANTED, REJECTED
+from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import OutcomeBatch as Attempts
 
 _GRANTED, _ENDED, _ANSWERED = (EVENTS.type_ids[each] for each in (Granted, Ended, Answered))
-_STRING_COLUMNS = ("agent", "agent_type", "workflow", "principal")
-"""The allocation table's string columns, in interning order."""
+_ANSWERED_FIELDS = ("session", "sequence", "digest", "status", "subject", "count", "token")
+_details = attrgetter("code", "field", "subject", "numbers")
+_REQUIRED_NAMES = NAME_COLUMNS.index("again")
 _EMPTY = np.zeros(0, np.int64)
 
+_Index = slice | Mask
 TypeIds = NDArray[np.uint8]
 """The type id of each event, shape (events,)."""
 
@@ -57,25 +63,66 @@ class Run:
 
     def prefix(self, count: int) -> Run:
         """Return a view of the first `count` commands."""
-        if count == len(self.is_release):
+        return self.between(0, count)
+
+    def between(self, start: int, stop: int) -> Run:
+        """Return a view of commands [start, stop)."""
+        if stop - start == len(self.is_release):
             return self
-        release_count = int(self.is_release[:count].sum())
-        grants = count - release_count
-        parts = self.inputs.starts[grants]
-        input_lengths = (count, *[release_count] * 4, *[grants] * 4, grants + 1, parts, parts)
-        output_lengths = (count, count, *[grants] * 4, parts, *[release_count] * 3)
+        first, last = (int(np.count_nonzero(self.is_release[:end])) for end in (start, stop))
+        grants, releases = slice(start - first, stop - last), slice(first, last)
+        starts = self.inputs.starts[grants.start : grants.stop + 1]
+        parts = slice(starts.item(0), starts.item(-1))
         return Run(
             self.batch,
-            self.row,
-            slice(self.grant_slice.start, self.grant_slice.start + grants),
-            slice(self.release_slice.start, self.release_slice.start + release_count),
-            KernelInput(
-                *(column[:end] for column, end in zip(self.inputs, input_lengths, strict=True))
-            ),
-            KernelOutput(
-                *(column[:end] for column, end in zip(self.outputs, output_lengths, strict=True))
-            ),
+            self.row + start,
+            _shift(grants, self.grant_slice.start),
+            _shift(releases, self.release_slice.start),
+            *self._select(slice(start, stop), releases, grants, parts, starts - parts.start),
         )
+
+    def compress(self, is_kept: Mask, batch: Batch) -> Run:
+        """Return a copy of the commands in a mask, as the whole of a `batch` that has only those."""
+        releases, grants = is_kept[self.is_release], is_kept[~self.is_release]
+        parts = grants.repeat(np.diff(self.inputs.starts))
+        return Run(
+            batch,
+            0,
+            slice(0, batch.allocate.count),
+            slice(0, batch.release.count),
+            *self._select(is_kept, releases, grants, parts, batch.parts_before),
+        )
+
+    def _select(
+        self, commands: _Index, releases: _Index, grants: _Index, parts: _Index, starts: Column
+    ) -> tuple[KernelInput, KernelOutput]:
+        by_input = (commands, *[releases] * 4, *[grants] * 5, slice(None), parts, parts)
+        by_output = (commands, commands, *[grants] * 5, parts, *[releases] * 3)
+        return (
+            KernelInput._make(map(getitem, self.inputs._replace(starts=starts), by_input)),
+            KernelOutput._make(map(getitem, self.outputs, by_output)),
+        )
+
+
+def _shift(selection: slice, offset: int) -> slice:
+    return slice(selection.start + offset, selection.stop + offset)
+
+
+def advance(state: State, run: Run) -> None:
+    """Update the counters and tombstones, which the next command may read, for applied commands."""
+    outputs, allocations = run.outputs, state.allocations
+    state.next_id += len(outputs.rows)
+    state.token += len(outputs.rows)
+    allocations.timed_count += int(np.count_nonzero(outputs.ends_ms))
+    if count := len(run.inputs.allocation_ids):
+        reasons = broadcast(allocations.tombstones.intern_reason(RELEASED), count)
+        record_ends(state, run.inputs.allocation_ids, outputs, reasons)
+
+
+def record_ends(state: State, ids: Column, outputs: KernelOutput, reasons: Column) -> None:
+    """Uncount ended allocations and add their tombstones, given the ID of each reason."""
+    state.allocations.timed_count -= int(np.count_nonzero(outputs.released_ends_ms))
+    state.allocations.tombstones.add_batch(ids, reasons, state.now_ms)
 
 
 def finish_run(state: State, run: Run, count: int) -> tuple[EventColumns, OutcomeColumns]:
@@ -90,7 +137,7 @@ def finish_run(state: State, run: Run, count: int) -> tuple[EventColumns, Outcom
 def update_state(
     state: State, run: Run
 ) -> tuple[TypeIds, dict[int, RecordColumns], OutcomeColumns]:
-    """Update all but the sessions; return event type ids, events by type, and outcomes."""
+    """Update what `advance` left, except sessions; return event type ids, events by type, and outcomes."""
     outputs, releases, strings = run.outputs, run.is_release, run.batch.strings
     # Resolve node ids in one call, because the three lists mostly name the same nodes.
     nodes = strings.add(
@@ -140,19 +187,17 @@ def finish_releases(
     agents: Column,
     nodes: Column,
 ) -> RecordColumns:
-    """Release the strings of ended allocations, add tombstones and return `Ended` events.
+    """Release the strings of ended allocations and return `Ended` events.
 
     `reasons`, `agents` and `nodes` hold one index into `strings` per id.
     """
-    allocations, names = state.allocations, outputs.names
-    workflows = strings.add(names[:, _STRING_COLUMNS.index("workflow")], state.strings.texts)
+    names, optional = outputs.names[:, :_REQUIRED_NAMES], outputs.names[:, _REQUIRED_NAMES:]
+    workflows = strings.add(names[:, NAME_COLUMNS.index("workflow")], state.strings.texts)
     state.strings.release_all(names.reshape(-1))
-    allocations.timed_count -= int(np.count_nonzero(outputs.released_ends_ms))
-    allocations.tombstones.add_batch(
-        ids,
-        map_string_indices(reasons, strings.table, allocations.tombstones.intern_reason),
-        state.now_ms,
-    )
+    if np.count_nonzero(optional):
+        state.strings.release_all(optional[optional != 0])
+    if state.templates.watched:
+        _count_watched(state, strings, workflows, -1)
     return _build_events(
         _ENDED,
         len(ids),
@@ -166,7 +211,7 @@ def finish_releases(
 
 
 def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> RecordColumns:
-    """Intern the strings of new allocations, advance counters and return `Granted` events.
+    """Intern the strings of new allocations and return `Granted` events.
 
     `nodes` and `suppliers` are indices into the batch's strings.
     """
@@ -180,14 +225,22 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
         batch.origins, "principal", slice(run.row, run.row + len(run.is_release))
     )
     principals = principals[:count] if is_broadcast(principals) else principals[~run.is_release]
-    _intern_strings(state, outputs.rows, strings, (agents, types, workflows, principals))
-    ids = np.arange(state.next_id, state.next_id + count)
-    tokens = np.arange(state.token + 1, state.token + 1 + count)
+    names, optional = [agents, types, workflows, principals], {}
+    if batch.forms:
+        saved = batch.forms.saved
+        optional["wish"] = strings.add(
+            batch.forms.indices[grants], lambda used: [encode_nested(saved[at]) for at in used]
+        )
+    _intern_strings(state, outputs.rows, strings, names, optional.get("wish"))
+    if not allocate.is_all_default("protected"):
+        optional["protected"] = is_protected = allocate.column("protected")[grants]
+        state.allocations.table.columns["protected"][outputs.rows[is_protected != 0]] = 1
+    ids = np.arange(state.next_id - count, state.next_id)
+    tokens = np.arange(state.token + 1 - count, state.token + 1)
+    if state.templates.watched:
+        _count_watched(state, strings, workflows, +1)
     if state.pools.idle:
         state.pools.mark_used(state.fleet.ids_for_rows(np.unique(outputs.nodes).tolist()))
-    state.next_id += count
-    state.token += count
-    state.allocations.timed_count += int(np.count_nonzero(outputs.ends_ms))
     lengths, kinds, _ = allocate.streams["demand"]
     lengths, zeros = lengths[grants], broadcast(0, count)
     return _build_events(
@@ -208,23 +261,55 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
         ),
         node_id=nodes,
         suppliers=(lengths, suppliers),
-        devices=(zeros, _EMPTY, _EMPTY),
+        devices=_list_devices(state, run),
         token=tokens,
         expires_ms=outputs.expires_ms,
         ends_ms=outputs.ends_ms,
         lease_ttl_ms=allocate.column("lease_ttl_ms")[grants],
         reservation_id=zeros,
         waited_ms=zeros,
+        **optional,
     )
 
 
+def _list_devices(state: State, run: Run) -> tuple[Column, Column, Column]:
+    """Return the streams of `Granted.devices`: counts, numbers as strings, and units."""
+    inputs, masks = run.inputs, run.outputs.devices
+    (holders,) = masks.nonzero()
+    if not len(holders):
+        return broadcast(0, len(masks)), _EMPTY, _EMPTY
+    bits = np.unpackbits(masks[holders].view(np.uint8), bitorder="little")
+    owners, numbers = np.divmod(bits.nonzero()[0], 64)
+    units = np.minimum(inputs.amounts[inputs.kinds == state.kinds.column(GPU)], DEVICE_UNITS)
+    texts = run.batch.strings.add(numbers, lambda used: list(map(str, used)))
+    return np.bincount(holders[owners], minlength=len(masks)), texts, units[owners]
+
+
 def _intern_strings(
-    state: State, rows: Column, strings: EventStrings, string_columns: Sequence[Column]
+    state: State, rows: Column, strings: EventStrings, names: list[Column], saved: Column | None
 ) -> None:
     """Intern strings in row order, so that they get the same ids as on the slow path."""
-    numbers = state.strings.acquire_all(strings.table, np.array(string_columns).T.reshape(-1))
-    for position, name in enumerate(_STRING_COLUMNS):
-        state.allocations.table.columns[name][rows] = numbers[position :: len(_STRING_COLUMNS)]
+    columns = state.allocations.table.columns
+    if saved is None:
+        numbers = state.strings.acquire_all(strings.table, np.array(names).T.reshape(-1))
+        numbers = numbers.reshape(len(rows), -1)
+    else:
+        numbers = np.array([*names, saved]).T
+        used, indices = distinct(saved)
+        is_held = np.ones(numbers.shape, np.bool_)
+        is_held[:, -1] = is_saved = np.array([bool(strings.table[at]) for at in used])[indices]
+        numbers[is_held] = state.strings.acquire_all(strings.table, numbers[is_held])
+        columns["wish"][rows[is_saved]] = numbers[is_saved, -1]
+    for position, name in enumerate(NAME_COLUMNS[:_REQUIRED_NAMES]):
+        columns[name][rows] = numbers[:, position]
+
+
+def _count_watched(state: State, strings: EventStrings, workflows: Column, sign: int) -> None:
+    """Update the live counts of watched workflows. `tenant_guard` keeps them above zero."""
+    used, indices = distinct(workflows)
+    for index, count in zip(used, np.bincount(indices).tolist(), strict=True):
+        if watched := state.templates.watched.get(strings.table[index]):
+            watched.live += sign * count
 
 
 def record_outcomes(
@@ -236,35 +321,49 @@ def record_outcomes(
     )
     outputs = (outcomes.status, outcomes.subject, outcomes.count, outcomes.token)
     cached = [sequences, batch.digests()[selection], *outputs]
+    rejections = [each for row, each in outcomes.rejections.items() if sessions.item(row)]
     session_ids, _ = distinct(sessions[::-1])
     if 0 in session_ids:
         session_ids.remove(0)
         has_session = sessions != 0
         sessions, cached = sessions[has_session], [column[has_session] for column in cached]
+    streams = {
+        name: (column,) for name, column in zip(_ANSWERED_FIELDS, [sessions, *cached], strict=True)
+    }
+    streams["key"] = (broadcast(0, len(sessions)),)
+    answered = RecordColumns(EVENTS.layouts[_ANSWERED], len(sessions), ("",), streams)
+    rejected: dict[int, dict[int, Answered]] = {}
+    if rejections:
+        answered, events = _add_rejections(answered, rejections)
+        for event in events:
+            rejected.setdefault(event.session, {})[event.sequence] = event
     for session_id in reversed(session_ids):  # The most recently used session goes last.
         session_columns: list[Any] = cached
         if len(session_ids) > 1:
             (rows,) = (sessions == session_id).nonzero()
             session_columns = [column[rows] for column in cached]
-        state.sessions.record_batch(
-            Attempts(session_id, state.index, *session_columns), state.now_ms
-        )
-    sequences, digests, status, subject, count, token = cached
-    return RecordColumns(
-        EVENTS.layouts[_ANSWERED],
-        len(sessions),
-        ("",),
-        {
-            "session": (sessions,),
-            "sequence": (sequences,),
-            "key": (broadcast(0, len(sessions)),),
-            "digest": (digests,),
-            "status": (status,),
-            "subject": (subject,),
-            "count": (count,),
-            "token": (token,),
-        },
+        attempts = Attempts(session_id, state.index, *session_columns)
+        state.sessions.record_batch(attempts, rejected.get(session_id, {}), state.now_ms)
+    return answered
+
+
+def _add_rejections(
+    answered: RecordColumns, rejections: list[Rejection]
+) -> tuple[RecordColumns, list[Answered]]:
+    """Fill in the rejection fields of the rejected rows, and also return those rows as objects."""
+    is_rejected = answered.column("status") == REJECTED
+    rows = zip(
+        *(answered.column(name)[is_rejected].tolist() for name in _ANSWERED_FIELDS[:3]), strict=True
     )
+    events = [
+        Answered(session, sequence, "", digest, REJECTED, 0, 0, 0, *_details(rejection))
+        for (session, sequence, digest), rejection in zip(rows, rejections, strict=True)
+    ]
+    # Row 0 has the defaults, for the other commands.
+    details = records_to_columns(answered.layout, [Answered(0, 0, "", 0, 0, 0, 0, 0), *events])
+    details = details.take(is_rejected.cumsum() * is_rejected)
+    streams = {**details.streams, **answered.streams, "key": details.streams["key"]}
+    return replace(details, streams=streams), events
 
 
 def interleave_events(

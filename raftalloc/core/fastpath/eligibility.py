@@ -25,9 +25,9 @@ from raftalloc.core.encoding.blocks import (
 )
 from raftalloc.core.encoding.fields import StringTableBuilder
 from raftalloc.core.encoding.fingerprints import fingerprints, hash_strings
+from raftalloc.core.fastpath.forms import FORM_FIELDS, Forms, find_forms
 from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.commands import Allocate, Release, Renew
-from raftalloc.core.model.quantities import GPU
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
 
@@ -44,18 +44,17 @@ SUPPORTED_FIELDS: Final = (
     "duration_ms",
     "lease_ttl_ms",
     "wait_ms",
+    "protected",
+    *FORM_FIELDS,
 )
 """Allocate fields that the fast path supports. `wait_ms` is safe because a request that does not
-fit falls back to the slow path, which queues it.
+fit falls back to the slow path, which queues it. `forms` checks the policy and the placement spec.
 """
 SLOW_PATH_COLUMNS: Final = (
-    "devices",
     "reservation_id",
     "preemptor",
     "preempt_ms",
     "labels",
-    "again",
-    "wish",
     "replacement",
     "replaces",
 )
@@ -78,6 +77,7 @@ class Batch:
         run_end: For each command, the exclusive end of its run, or its own row if ineligible. A run
             holds either requests and releases, or renewals.
         sizes: Allocations requested by each eligible command; None if always one.
+        forms: The placement requirements of the requests; None if there are none.
         window: Maximum number of commands to prepare at once.
         slow_until: Rows before this one take the slow path.
         backoff: Length of the current slow-path stretch, in rows.
@@ -85,7 +85,7 @@ class Batch:
     """
 
     def __init__(self, envelopes: CommandColumns) -> None:
-        columns = envelopes.commands.columns
+        self.envelopes, columns = envelopes, envelopes.commands.columns
         type_ids = np.frombuffer(envelopes.commands.type_ids, np.uint8)
         self.is_grant, self.is_release = type_ids == _ALLOCATE, type_ids == _RELEASE
         self.is_renewal = type_ids == _RENEW
@@ -96,9 +96,10 @@ class Batch:
         self.strings = EventStrings(self.allocate.string_table or self.release.string_table)
         self.parts_before = np.zeros(self.allocate.count + 1, np.int64)
         self.sizes: Column | None = None
+        self.forms = find_forms(self.allocate) if self.allocate.count else None
         eligible = self.is_release.copy()
         if self.allocate.count:
-            eligible[self.is_grant] = eligible_requests(self.allocate)
+            eligible[self.is_grant] = eligible_requests(self.allocate, self.forms)
             self.allocate.column("demand").cumsum(out=self.parts_before[1:])
             if not self.allocate.is_all_default("count"):
                 self.sizes = np.ones(len(type_ids), np.int64)
@@ -211,7 +212,7 @@ def _empty_columns(type_id: int) -> RecordColumns:
 def is_state_eligible(state: State) -> bool:
     """Return whether only capacity, `quota_guard` and `queue_guard` can affect a command.
 
-    Call this after `settle`. Soft taints, soft borrowing rules, bursts that a release could end and
+    Call this after `settle`. Soft borrowing rules, bursts that a release could end and
     any work that is still due require the slow path.
     """
     return can_batch_releases(state) and not (
@@ -219,7 +220,6 @@ def is_state_eligible(state: State) -> bool:
         or state.is_sharing_due
         or state.budgets.dirty_rows
         or (state.budgets.by_row and state.budgets.deadlines.due(state.now_ms))
-        or state.fleet.has_taints(soft=True)
         or not state.quotas.soft.keys().isdisjoint(state.quotas.lending.configured_rows)
         or (state.quotas.soft and state.quotas.adjustments.activations)
         or any(burst.until_ms or burst.spent for burst in state.quotas.bursts.values())
@@ -254,18 +254,14 @@ def is_settled(state: State) -> bool:
     )
 
 
-def eligible_requests(allocates: RecordColumns) -> Mask:
-    """Return a mask of the requests that use only supported fields and no GPUs."""
+def eligible_requests(allocates: RecordColumns, forms: Forms | None) -> Mask:
+    """Return a mask of the requests that use only supported fields."""
     eligible = allocates.column("count") > 0
     for name in allocates.streams:
         if name not in SUPPORTED_FIELDS and not allocates.is_all_default(name):
             eligible &= allocates.default_mask(name)
-    lengths, kinds, _ = allocates.streams["demand"]
-    eligible &= lengths > 0
-    if GPU in allocates.string_table:
-        gpu = np.array([text == GPU for text in allocates.string_table], np.bool_)
-        eligible[np.repeat(np.arange(allocates.count), lengths)[gpu[kinds]]] = False
-    return eligible
+    eligible &= allocates.column("demand") > 0
+    return eligible & forms.supported() if forms else eligible
 
 
 def count_new_attempts(state: State, batch: Batch, row: int, stop: int) -> int:

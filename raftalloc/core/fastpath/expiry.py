@@ -12,12 +12,13 @@ import numpy as np
 
 from raftalloc.core.columnar.columns import Column, broadcast
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.encoding.blocks import MixedRecords
+from raftalloc.core.encoding.blocks import MixedRecords, map_string_indices
 from raftalloc.core.encoding.results import EVENTS, SETTLED, EventColumns, ResultCollector
 from raftalloc.core.evolve.queue import on_order_changed
 from raftalloc.core.fastpath import commit, kernel_arrays, quota_guard, runner, tenant_guard
 from raftalloc.core.fastpath.eligibility import SLOW_PATH_COLUMNS, can_batch_releases
 from raftalloc.core.fastpath.kernel import KERNEL
+from raftalloc.core.fastpath.kernel_call import KernelCall
 from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.events import DURATION_ENDED, LEASE_EXPIRED, Ended
 from raftalloc.core.placement.at_risk import awaited_rows
@@ -62,11 +63,16 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
     )
     for delta in deltas:
         quota_guard.apply_delta(state, delta)
-    done = runner.run_kernel(state, inputs, outputs, kernel_arrays.EMPTY_GUARD)
+    done = KernelCall(state, inputs, outputs, kernel_arrays.EMPTY_GUARD).apply(0, len(rows))
     assert done == len(rows), "the kernel rejected an eligible release"
     quota_guard.reconcile(state, deltas, done)
     strings = EventStrings((LEASE_EXPIRED, DURATION_ENDED))
     duration_ended = (outputs.released_ends_ms > 0) & (outputs.released_ends_ms <= state.now_ms)
+    reasons = duration_ended.astype(np.int64)
+    reason_ids = map_string_indices(
+        reasons, strings.table, state.allocations.tombstones.intern_reason
+    )
+    commit.record_ends(state, inputs.allocation_ids, outputs, reason_ids)
     agents = strings.add(inputs.agents, state.strings.texts)
     nodes = strings.add(outputs.released_nodes, state.fleet.ids_for_rows)
     ended = commit.finish_releases(
@@ -74,7 +80,7 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
         inputs.allocation_ids,
         outputs,
         strings,
-        duration_ended.astype(np.int64),
+        reasons,
         agents,
         nodes,
     )

@@ -9,18 +9,19 @@ from __future__ import annotations
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.fastpath import quota_guard, tenant_guard
+from raftalloc.core.fastpath import quota_guard
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.queue_guard import (
     contended_providers,
     ranks_behind_planned,
     unplanned_nodes,
 )
-from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, kind_scope
 from raftalloc.core.placement.timeline import full_spare_table
 from raftalloc.core.scheduler import backfill
 from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.lending import NO_LIMIT
+from raftalloc.core.state.node_search import CLOSED
 from raftalloc.core.state.root import State
 
 DemandParts = list[tuple[int, int]]
@@ -66,10 +67,10 @@ def _fits_quota(state: State, quota: int, demand: DemandParts, members: int) -> 
 
 def _fits_capacity(state: State, run: Run, demand: DemandParts, members: int) -> bool:
     """Check whole members against unplanned nodes, and each other kind against providers."""
-    fleet, free = state.fleet, state.fleet.matrix.free
-    members_per_node = np.where(unplanned_nodes(state, run.inputs), members, 0)
+    fleet, free, number = state.fleet, state.fleet.matrix.free, run.inputs.filters.item(0)
+    is_open, excluded = fleet.filters.tiers[number] != CLOSED, fleet.filters.excluded[number]
+    members_per_node = np.where(unplanned_nodes(state) & is_open, members, 0)
     needs_node = False
-    ready = tenant_guard.open_providers(state)
     contended = np.flatnonzero(contended_providers(state))
     duration_ms = run.inputs.duration_ms.item(0)
     end_ms = state.now_ms + duration_ms if duration_ms else FOREVER_MS
@@ -78,12 +79,30 @@ def _fits_capacity(state: State, run: Run, demand: DemandParts, members: int) ->
             needs_node = True
             fitting = np.maximum(_free_until(state, kind, end_ms), 0) // amount
             np.minimum(members_per_node, fitting, out=members_per_node)
-        elif (
+            if state.kinds.names[kind] == GPU:
+                fitting = _members_on_devices(state, amount, excluded, end_ms)
+                np.minimum(members_per_node, fitting, out=members_per_node)
+            continue
+        usable = (row for row in fleet.providers() if not excluded.item(row) >> kind & 1)
+        if (
             fleet.matrix.capacity[contended, kind].any()
-            or sum(max(free.item(row, kind), 0) // amount for row in ready) < members
+            or sum(max(free.item(row, kind), 0) // amount for row in usable) < members
         ):
             return False
     return not needs_node or int(members_per_node.sum()) >= members
+
+
+def _members_on_devices(state: State, gpu: int, excluded: Column, end_ms: int) -> Column:
+    """Return the members that each node's GPUs can hold until `end_ms`."""
+    free = state.fleet.device_free.copy()
+    if state.reservations.any_upcoming():
+        spare = full_spare_table(state).arrays
+        points = np.flatnonzero(spare.times < end_ms)
+        np.minimum.at(free, spare.rows[points], spare.device_free[points])
+    free[(excluded[:, None] >> np.arange(free.shape[1]) & 1 == 1) | (free < 0)] = 0
+    units = min(gpu, DEVICE_UNITS)
+    members: Column = (free // units).sum(axis=1) // -(-gpu // units)
+    return members
 
 
 def _free_until(state: State, kind: int, end_ms: int) -> Column:

@@ -13,16 +13,15 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.columns import Column, broadcast
 from raftalloc.core.encoding.blocks import COMMANDS, CommandColumns, MixedRecords, RecordColumns
 from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
 from raftalloc.core.fastpath import commit
 from raftalloc.core.fastpath.eligibility import Batch
+from raftalloc.core.fastpath.forms import Forms
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release
 from raftalloc.core.model.events import Answered, Granted
-from raftalloc.core.model.nested import encode_nested
-from raftalloc.core.model.rules import RULES_2
-from raftalloc.core.model.saved_request import SavedRequest
+from raftalloc.core.model.saved_request import NO_SAVED_REQUEST
 from raftalloc.core.state.root import State
 
 _ALLOCATE: Final = COMMANDS.type_ids[Allocate]
@@ -57,7 +56,7 @@ def count_requested(envelopes: Sequence[CommandEnvelope]) -> int:
 
 
 def expand(batch: Batch, row: int, sizes: Column, already_started: int = 0) -> Expansion:
-    """Expand `len(sizes)` commands into single-allocation requests and releases."""
+    """Expand `len(sizes)` commands into single-allocation requests and releases. Size 0 drops one."""
     stop = row + len(sizes)
     grants, releases = (
         np.arange(prefix_counts[row], prefix_counts[stop])
@@ -66,7 +65,8 @@ def expand(batch: Batch, row: int, sizes: Column, already_started: int = 0) -> E
     are_grants = batch.is_grant[row:stop]
     type_ids = np.where(are_grants, np.uint8(_ALLOCATE), np.uint8(_RELEASE))
     allocate = batch.allocate.take(np.repeat(grants, sizes[are_grants]))
-    columns = {_ALLOCATE: _reset_fields(allocate, "count"), _RELEASE: batch.release.take(releases)}
+    release = batch.release.take(np.repeat(releases, sizes[~are_grants]))
+    columns = {_ALLOCATE: _reset_fields(allocate, "count"), _RELEASE: release}
     commands = MixedRecords(COMMANDS, np.repeat(type_ids, sizes).tobytes(), columns)
     origins = batch.origins.take(np.repeat(np.arange(row, stop), sizes))
     expanded = Batch(CommandColumns(commands, _reset_fields(origins, "session", "sequence")))
@@ -80,7 +80,7 @@ def _reset_fields(columns: RecordColumns, *names: str) -> RecordColumns:
 
 
 def finish_run(
-    state: State, expansion: Expansion, run: commit.Run, started: int, *, is_gang: bool = False
+    state: State, expansion: Expansion, run: commit.Run, started: int
 ) -> tuple[EventColumns, OutcomeColumns]:
     """Finish the first `started` members, which the kernel has applied.
 
@@ -99,8 +99,6 @@ def finish_run(
         events[_GRANTED] = _assign_request_ids(
             state, run, events[_GRANTED], request_ids[command_indices]
         )
-    if is_gang and state.rules_version >= RULES_2:
-        events[_GRANTED] = _mark_gang(state, run, events[_GRANTED], request_ids.item(0))
 
     first_members, selection = starts[:completed], slice(row, row + completed)
     outcomes = OutcomeColumns(
@@ -120,16 +118,11 @@ def finish_run(
     return EventColumns(MixedRecords(EVENTS, type_ids.tobytes(), by_type), causes), outcomes
 
 
-def _mark_gang(
-    state: State, run: commit.Run, granted: RecordColumns, gang_id: int
-) -> RecordColumns:
-    """Record gang membership, in both the allocation table and the `Granted` events."""
-    strings = run.batch.strings
-    text = encode_nested(SavedRequest(gang_id=gang_id, gang_size=granted.count))
-    saved = strings.add_constant(text, granted.count)
-    interned = state.strings.acquire_all(strings.table, saved)
-    state.allocations.table.columns["wish"][run.outputs.rows] = interned
-    return replace(granted, streams={**granted.streams, "wish": (saved,)})
+def mark_gang(members: Batch, gang_id: int) -> None:
+    """Add gang membership to the request that the expanded members will save."""
+    saved = members.forms.saved[0] if members.forms else NO_SAVED_REQUEST
+    count = members.allocate.count
+    members.forms = Forms([replace(saved, gang_id=gang_id, gang_size=count)], broadcast(0, count))
 
 
 def _assign_request_ids(

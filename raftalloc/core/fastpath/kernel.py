@@ -2,17 +2,18 @@
 
 Decisions match the slow path exactly: check quotas from leaf to root, then pick the feasible node
 with the lowest score, breaking ties by registration order. The loop updates the allocation table
-and its indexes in place. It stops at the first request that does not fit and leaves the rejection
-to the slow path.
+and its indexes in place. It stops at the first command that it cannot complete, and can go on after
+that one once `rejections` has decided it.
 
 The code must stay within numba's subset of Python. It also runs interpreted, far more slowly, so
-that it can be tested without numba. `runner` prepares its inputs.
+that it can be tested without numba. `kernel_call` prepares its inputs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
+from types import FunctionType
 from typing import Any, Final, Protocol
 
 import numpy as np
@@ -21,7 +22,7 @@ from raftalloc.core.columnar import columns, hash_index, unique, varints
 from raftalloc.core.columnar.deadline_index import add_deadline, remove_deadline
 from raftalloc.core.columnar.hash_index import find_row, home_slot, insert_row, rehash, remove_row
 from raftalloc.core.columnar.jit import JitLoop
-from raftalloc.core.fastpath import eligibility, kernel_reservations
+from raftalloc.core.fastpath import eligibility, kernel_placement, kernel_reservations
 from raftalloc.core.fastpath.kernel_arrays import (
     EMPTY_GUARD,
     AllocationArrays,
@@ -29,44 +30,33 @@ from raftalloc.core.fastpath.kernel_arrays import (
     FleetArrays,
     KernelInput,
     KernelOutput,
-    PlannedNodes,
     QueueGuard,
     QuotaArrays,
     allocate_output,
     build_allocation_arrays,
     build_release_input,
 )
+from raftalloc.core.fastpath.kernel_placement import try_place
 from raftalloc.core.fastpath.kernel_queue import (
-    consider_planned_nodes,
     fits_after_release,
     may_affect_plans,
     may_unblock_pending,
     update_spare_capacity,
 )
-from raftalloc.core.fastpath.kernel_reservations import (
-    charge_spare,
-    raise_horizons,
-    scan_for_longest,
-    search_for_longest,
-)
+from raftalloc.core.fastpath.kernel_reservations import charge_spare, raise_horizons
 from raftalloc.core.fastpath.quota_guard import build_quota_arrays, charge_quotas, fits_quotas
-from raftalloc.core.state import node_index
+from raftalloc.core.model.quantities import DEVICE_UNITS
+from raftalloc.core.state import node_index, node_search
 from raftalloc.core.state.allocation_indexes import link_part, unlink_part
-from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.lending import parent_load_delta
 from raftalloc.core.state.node_index import (
     EMPTY_NODE_TREE,
     NodeTree,
-    demand_fits,
-    first_fit,
-    intern_demand,
     mark_stale,
-    matches_demand,
     rebalance_leaves,
     reindex_stale,
-    set_best_node,
-    update_demand_cache,
 )
+from raftalloc.core.state.node_search import NO_NODES, add_to_devices
 from raftalloc.core.state.root import State
 from raftalloc.core.state.spare_capacity import NO_SPARE
 
@@ -76,6 +66,7 @@ LOOPS: Final[Sequence[JitLoop[..., Any]]] = (
     hash_index.find_all,
     eligibility.find_runs,
     eligibility.count_in_sequence,
+    node_search.best_node,
     varints.read_into,
     varints.write_into,
 )
@@ -111,21 +102,22 @@ def run(
 ) -> tuple[int, int, int]:
     """Apply commands in order until one fails or could affect a pending request.
 
-    Return the number applied and the table's new free count and high-water mark.
+    Return the first command not applied, and the table's new free count and high-water mark.
     """
-    free, high_water, grant, release = table.free_count, table.high_water, 0, 0
+    free, high_water, granted = table.free_count, table.high_water, 0
+    grant, release = counters.start - counters.releases, counters.releases
     rehash(table.old_slots, table.ids, table.slots)
     if ranking.leaf_count[0] == 0:
-        rebalance_leaves(supply.serial, ranking)
-    done, stop, is_booked = 0, len(inputs.is_release), len(supply.spare.counts) > 0
+        rebalance_leaves(supply.nodes.serial, ranking)
+    done, stop, is_booked = counters.start, counters.stop, len(supply.spare.counts) > 0
     while True:
         # Skip reindexing between releases, which mostly hit the same few nodes. Keep a single call
         # site: this is the largest function, and the compiler inlines it.
         if done == stop or not inputs.is_release[done]:
             stale_count = ranking.stale_count[0]
-            reindex_stale(supply.score, supply.serial, supply.free, ranking)
+            reindex_stale(supply.nodes, ranking)
             if is_booked:
-                raise_horizons(stale_count, ranking, supply.spare)
+                raise_horizons(stale_count, supply, ranking)
         if done == stop:
             return done, free, high_water
         if inputs.is_release[done]:
@@ -145,14 +137,14 @@ def run(
             continue
         if sign > 0:
             free, high_water = (free - 1, high_water) if free > 0 else (free, high_water + 1)
-            insert_allocation(grant, row, inputs, outputs, table, counters)
+            insert_allocation(grant, granted, row, inputs, outputs, table, supply, counters)
             outputs.tokens[done] = table.token[row]
-            grant += 1
+            grant, granted = grant + 1, granted + 1
         outputs.subjects[done] = table.ids[row]
-        charge(row, sign, table, supply, limits, ranking)
+        charge(row, sign, counters.version, table, supply, limits, ranking)
         update_spare_capacity(row, sign, table, guard.planned)
         if is_booked:
-            charge_spare(row, sign, table, supply.spare)
+            charge_spare(row, sign, table, supply)
         if sign < 0:
             delete_allocation(release, row, table, outputs)
             table.free[free] = row
@@ -176,112 +168,18 @@ def find_releasable(release: int, inputs: KernelInput, table: AllocationArrays) 
     return row
 
 
-def try_place(
-    grant: int,
-    inputs: KernelInput,
-    outputs: KernelOutput,
-    now_ms: int,
-    supply: FleetArrays,
-    ranking: NodeTree,
-    planned: PlannedNodes,
-) -> bool:
-    """Choose the suppliers and the end. Return False if none fits or a plan may conflict."""
-    parts_start, parts_end = inputs.starts[grant], inputs.starts[grant + 1]
-    needs_node = False
-    for p in range(parts_start, parts_end):
-        if supply.on_node[inputs.kinds[p]]:
-            needs_node = True
-            continue
-        outputs.suppliers[p] = best_provider(inputs.kinds[p], inputs.amounts[p], supply)
-        if outputs.suppliers[p] < 0:
-            return False
-    outputs.nodes[grant], duration_ms = -1, inputs.duration_ms[grant]
-    outputs.ends_ms[grant] = now_ms + duration_ms if duration_ms > 0 else 0
-    if needs_node:
-        if len(ranking.sizes) > 0:
-            node = first_fit(parts_start, parts_end, inputs, supply, ranking)
-        else:
-            node = best_node(parts_start, parts_end, inputs, supply)
-        if node >= 0 and len(supply.spare.counts) > 0:
-            node = avoid_reservations(node, grant, inputs, outputs, supply, ranking)
-        if len(planned.nodes) > 0:
-            node = consider_planned_nodes(node, grant, inputs, now_ms, supply, planned)
-        if node < 0:
-            return False
-        outputs.nodes[grant] = node
-        for p in range(parts_start, parts_end):
-            if supply.on_node[inputs.kinds[p]]:
-                outputs.suppliers[p] = node
-    return True
-
-
-def avoid_reservations(
-    first: int,
-    grant: int,
-    inputs: KernelInput,
-    outputs: KernelOutput,
-    supply: FleetArrays,
-    ranking: NodeTree,
-) -> int:
-    """Return the best node that no reservation needs before the grant ends, or -1.
-
-    `first` is the best node that fits now. A grant without a duration that can run indefinitely
-    nowhere gets the latest end that fits, as in `scheduler.imposed_end`.
-    """
-    least_ms = end_ms = outputs.ends_ms[grant] if outputs.ends_ms[grant] > 0 else FOREVER_MS
-    while True:
-        if len(ranking.sizes) > 0:
-            node, until_ms = search_for_longest(
-                first, grant, least_ms, end_ms, inputs, supply, ranking
-            )
-        else:
-            node, until_ms = scan_for_longest(grant, least_ms, end_ms, inputs, supply)
-        if node >= 0 and until_ms < end_ms:
-            outputs.ends_ms[grant] = until_ms
-        if node >= 0 or least_ms < FOREVER_MS or supply.cutoff_ms == 0:
-            return node
-        least_ms = supply.cutoff_ms
-
-
-def best_provider(kind: int, amount: int, supply: FleetArrays) -> int:
-    """Return the provider with the least free capacity that suffices, or -1."""
-    best = -1
-    for row in supply.providers:
-        available = supply.free[row, kind]
-        if available >= amount and (best < 0 or available < supply.free[best, kind]):
-            best = row
-    return best
-
-
-def best_node(parts_start: int, parts_end: int, inputs: KernelInput, supply: FleetArrays) -> int:
-    """Return the lowest-scoring node that fits all node-scoped parts, or -1."""
-    best, best_score, best_serial = -1, 0, 0
-    for row in range(supply.nodes):
-        score = supply.score[row]
-        if best >= 0 and (
-            score > best_score or (score == best_score and supply.serial[row] > best_serial)
-        ):
-            continue
-        fits = supply.schedulable[row]
-        for p in range(parts_start, parts_end):
-            kind = inputs.kinds[p]
-            if supply.on_node[kind] and supply.free[row, kind] < inputs.amounts[p]:
-                fits = False
-        if fits:
-            best, best_score, best_serial = row, score, supply.serial[row]
-    return best
-
-
 def insert_allocation(
     grant: int,
+    granted: int,
     row: int,
     inputs: KernelInput,
     outputs: KernelOutput,
     table: AllocationArrays,
+    supply: FleetArrays,
     counters: Counters,
 ) -> None:
-    """Write and index a new allocation. `commit` interns its strings after the run."""
-    allocation_id, now_ms = counters.next_id + grant, counters.now_ms
+    """Write and index an allocation, after `granted` others. `commit` interns its strings later."""
+    allocation_id, now_ms = counters.next_id + granted, counters.now_ms
     ends_ms, ttl_ms = outputs.ends_ms[grant], inputs.lease_ttl_ms[grant]
     expires_ms = now_ms + ttl_ms if ttl_ms > 0 else 0
     if ends_ms > 0 and expires_ms > ends_ms:
@@ -290,7 +188,7 @@ def insert_allocation(
     table.ids[row] = table.request_ids[row] = allocation_id
     table.quota[row], table.priority[row] = inputs.quotas[grant], inputs.priority[grant]
     table.node[row] = outputs.nodes[grant]
-    table.token[row] = counters.token + grant
+    table.token[row] = counters.token + granted
     table.granted_ms[row] = now_ms
     table.expires_ms[row] = expires_ms
     table.ends_ms[row] = ends_ms
@@ -302,6 +200,9 @@ def insert_allocation(
         table.kinds[row, part] = inputs.kinds[parts_start + part]
         table.amounts[row, part] = inputs.amounts[parts_start + part]
         table.suppliers[row, part] = outputs.suppliers[parts_start + part]
+        if table.kinds[row, part] == supply.gpu_kind:
+            table.devices[row] = outputs.devices[grant]
+            table.device_amount[row] = min(table.amounts[row, part], DEVICE_UNITS)
     insert_row(row, allocation_id, table.slots)
     if ends_ms > 0 or expires_ms > 0:
         due_ms = expires_ms if expires_ms > 0 else ends_ms  # A lease never outlasts the duration.
@@ -326,19 +227,25 @@ def delete_allocation(
     table.agent[row] = table.agent_type[row] = table.workflow[row] = table.principal[row] = 0
     table.quota[row] = table.priority[row] = table.node[row] = table.kind_count[row] = 0
     table.granted_ms[row] = table.expires_ms[row] = table.ends_ms[row] = table.lease_ttl_ms[row] = 0
+    outputs.names[release, 4], outputs.names[release, 5] = table.again[row], table.wish[row]
+    # Writing a zero to an unused column would commit its memory.
     if table.protected[row] > 0:
         table.protected[row] = 0
+    for column in (table.devices, table.device_amount, table.again, table.wish):
+        if column[row] != 0:
+            column[row] = 0
 
 
 def charge(
     row: int,
     sign: int,
+    version: int,
     table: AllocationArrays,
     supply: FleetArrays,
     limits: QuotaArrays,
     ranking: NodeTree,
 ) -> None:
-    """Add (`sign` 1) or remove (-1) an allocation's usage on its suppliers and quotas."""
+    """Add (`sign` 1) or remove (-1) an allocation's usage on its suppliers, GPUs and quotas."""
     for part in range(table.kind_count[row]):
         kind, supplier = table.kinds[row, part], table.suppliers[row, part]
         amount = sign * table.amounts[row, part]
@@ -348,6 +255,10 @@ def charge(
         gained = max(before - amount, 0) - max(before, 0)
         supply.score[supplier] += gained * supply.weights[kind]
         charge_quotas(table.quota[row], kind, amount, limits)
+    if table.devices[row] != 0:
+        node, units = table.node[row], sign * table.device_amount[row]
+        add_to_devices(supply.device_used[node], table.devices[row], units)
+        add_to_devices(supply.nodes.device_free[node], table.devices[row], -units)
     quota = table.quota[row]
     while quota >= 0:
         limits.allocations[quota] += sign
@@ -355,6 +266,7 @@ def charge(
     for part in range(table.kind_count[row]):
         if is_first_on_supplier(row, part, table):
             update_supplier_list(row, part, sign, table, supply)
+            supply.changed[table.suppliers[row, part]] = version
             mark_stale(table.suppliers[row, part], ranking)
 
 
@@ -376,23 +288,19 @@ def update_supplier_list(
     else:
         unlink_part(row, part, supplier, table.list_head, table.list_next, table.list_prev)
     supply.allocations[supplier] += sign
-    supply.changed[supplier] = supply.changes
 
 
 def _warm_up(loop: KernelFunction) -> None:
     """Trigger compilation with an empty run that has the same array types as a real one."""
     empty, state = np.zeros(0, np.int64), State()
-    by_column, mask = np.zeros((2, 2), np.int64, order="F"), np.zeros(0, np.bool_)
-    schedulable = np.zeros(2, np.bool_)
-    schedulable.flags.writeable = False
-    allocations = state.allocations
-    fleet = 0, schedulable, empty, empty, mask, by_column, by_column, empty, empty, empty, empty
+    allocations, by_kind, by_device = state.allocations, NO_NODES.free, NO_NODES.device_free
+    fleet = NO_NODES, empty, empty, -1, by_kind, by_kind, by_device, *[empty] * 5
     loop(
         build_release_input([empty] * 4),
         allocate_output(0, 0, 0),
         build_allocation_arrays(allocations, allocations.id_index.slots[:0]),
-        Counters(1, 1, 1, 1),
-        FleetArrays._make([*fleet, 1, NO_SPARE, 0]),
+        Counters(1, 1, 1, 1, 1, 0, 0, 0),
+        FleetArrays._make([*fleet, NO_SPARE, 0]),
         build_quota_arrays(state),
         EMPTY_NODE_TREE,
         EMPTY_GUARD,
@@ -413,25 +321,14 @@ def hash_code(functions: Sequence[Callable[..., Any]]) -> str:
 
 
 def _with_version(version: str) -> KernelFunction:
-    """Wrap `run` in a closure over `version`, so that edits invalidate numba's cache.
+    """Return a copy of `run` named after `version`, so that edits invalidate numba's cache.
 
-    The cache tracks one source file and closure contents, but the kernel spans several files.
+    The cache tracks a function's name and source file, but the kernel spans several files. A wrapper
+    would do too, but compile the whole kernel a second time.
     """
-
-    def marked(
-        inputs: KernelInput,
-        outputs: KernelOutput,
-        table: AllocationArrays,
-        counters: Counters,
-        supply: FleetArrays,
-        limits: QuotaArrays,
-        ranking: NodeTree,
-        guard: QueueGuard,
-    ) -> tuple[int, int, int]:
-        assert len(version) > 0, "the closure must capture the version"
-        return run(inputs, outputs, table, counters, supply, limits, ranking, guard)
-
-    return marked
+    named = FunctionType(run.__code__, run.__globals__)
+    named.__qualname__ = f"run_{version}"
+    return named
 
 
 class Kernel:
@@ -452,13 +349,6 @@ class Kernel:
                 from numba.extending import register_jitable
             except ImportError:
                 return False
-            demand_helpers = (
-                intern_demand,
-                matches_demand,
-                demand_fits,
-                update_demand_cache,
-                set_best_node,
-            )
             table_helpers = (
                 find_releasable,
                 insert_allocation,
@@ -482,33 +372,30 @@ class Kernel:
                 may_unblock_pending,
                 fits_after_release,
                 may_affect_plans,
-                consider_planned_nodes,
                 update_spare_capacity,
             )
             placement_helpers = (
                 fits_quotas,
-                try_place,
-                avoid_reservations,
-                best_provider,
-                best_node,
                 charge,
                 charge_quotas,
                 parent_load_delta,
             )
             functions = (
-                run,
                 *placement_helpers,
                 *queue_helpers,
                 *allocation_helpers,
                 *node_index.COMPILED,
                 *kernel_reservations.COMPILED,
-                *demand_helpers,
+                *kernel_placement.COMPILED,
+                *node_search.COMPILED,
             )
             # The kernel allocates no arrays, so disable numba's costly per-call reference counting.
             options: dict[str, Any] = {"_nrt": False, "forceinline": True}
             for part in functions:
                 register_jitable(**options)(part)
-            compiled = numba.njit(cache=cache, **options)(_with_version(hash_code(functions)))
+            compiled = numba.njit(cache=cache, **options)(
+                _with_version(hash_code((run, *functions)))
+            )
             _warm_up(compiled)  # Compile now, not during the first batch.
             for loop in LOOPS:
                 loop.compile(numba, cache=cache)

@@ -15,17 +15,23 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fastpath.eligibility import SLOW_PATH_COLUMNS
 from raftalloc.core.state.allocations import AllocationTable
+from raftalloc.core.state.node_search import NodeArrays
 from raftalloc.core.state.spare_capacity import SpareArrays
 
 Mask = Any
 """Boolean, shape (n,). Typed `Any` because numba distinguishes read-only from writable masks."""
 
 
+NAME_COLUMNS: Final = ("agent", "agent_type", "workflow", "principal", "again", "wish")
+"""The allocation table's string columns, in interning order. The last two are optional."""
+
+
 class KernelInput(NamedTuple):
     """The commands of a run, in order. `is_release` separates releases from grants.
 
     Per release: `allocation_ids`, `tokens`, and the interned `agents` and `principals`.
-    Per grant: `quotas`, `priority`, `duration_ms` and `lease_ttl_ms`.
+    Per grant: `quotas`, `priority`, `duration_ms`, `lease_ttl_ms` and `filters`, its row in
+    `NodeFilters`.
     Grant i owns the parts `starts[i]:starts[i + 1]` of `kinds` and `amounts`.
     """
 
@@ -38,6 +44,7 @@ class KernelInput(NamedTuple):
     priority: Column
     duration_ms: Column
     lease_ttl_ms: Column
+    filters: Column
     starts: Column
     kinds: Column
     amounts: Column
@@ -46,22 +53,23 @@ class KernelInput(NamedTuple):
 def build_release_input(holders: Sequence[Column]) -> KernelInput:
     """Build a release-only input from columns of ids, tokens, agents and principals."""
     releases, starts = np.ones(len(holders[0]), np.bool_), np.zeros(1, np.int64)
-    return KernelInput._make([releases, *holders, *[_EMPTY] * 4, starts, _EMPTY, _EMPTY])
+    return KernelInput._make([releases, *holders, *[_EMPTY] * 5, starts, _EMPTY, _EMPTY])
 
 
 class KernelOutput(NamedTuple):
     """The results of a run. A node is -1 for an allocation without one.
 
     Per command: `subjects` (allocation ids) and `tokens` (0 for a release).
-    Per grant: `rows` in the allocation table, `nodes`, `expires_ms` and `ends_ms`.
+    Per grant: `rows` in the allocation table, `nodes`, `devices`, `expires_ms` and `ends_ms`.
     Per part: `suppliers`.
-    Per release: `released_nodes`, `released_ends_ms` and `names`, shape (releases, 4).
+    Per release: `released_nodes`, `released_ends_ms` and `names`, the row's `NAME_COLUMNS`.
     """
 
     subjects: Column
     tokens: Column
     rows: Column
     nodes: Column
+    devices: Column
     expires_ms: Column
     ends_ms: Column
     suppliers: Column
@@ -72,7 +80,8 @@ class KernelOutput(NamedTuple):
 
 def allocate_output(grants: int, parts: int, releases: int) -> KernelOutput:
     """Allocate zeroed output arrays."""
-    shapes = (*[grants + releases] * 2, *[grants] * 4, parts, releases, releases, (releases, 4))
+    names = releases, len(NAME_COLUMNS)
+    shapes = (*[grants + releases] * 2, *[grants] * 5, parts, releases, releases, names)
     return KernelOutput._make([np.zeros(shape, np.int64) for shape in shapes])
 
 
@@ -116,42 +125,60 @@ class AllocationArrays(NamedTuple):
     lease_ttl_ms: Column
     indices: Column
     protected: Column
+    devices: Column
+    device_amount: Column
+    again: Column
+    wish: Column
     slow_path_columns: tuple[Column, ...]
 
 
 class Counters(NamedTuple):
-    """The first grant's id and token (each rises by one), and the entry's index and time."""
+    """The scalar arguments of one call.
+
+    Attributes:
+        next_id: With `token`, the values for the first grant. Each rises by one.
+        version: The value for `FleetArrays.changed`.
+        start: With `stop`, the range of commands to apply.
+        releases: The number of releases before `start`.
+    """
 
     next_id: int
     token: int
     at_index: int
     now_ms: int
+    version: int
+    start: int
+    stop: int
+    releases: int
 
 
 class FleetArrays(NamedTuple):
     """The fleet's columns, indexed by fleet row.
 
     Attributes:
-        providers: Rows of the ready providers, in registration order.
-        on_node: For each kind, whether it is node-scoped.
-        changed: Per-row version, set to `changes` when a row is modified.
+        nodes: The inputs of a node search. Its `free` and `score` are the ones below.
+        tier_counts: See `NodeFilters`.
+        providers: Rows of the providers, in registration order.
+        gpu_kind: The column of GPUs, or -1.
+        device_room: Scratch space, shape (devices,).
+        changed: Per-row version, set when a row is modified.
         spare: Spare capacity at reservation starts; has no rows if no reservation is upcoming.
         cutoff_ms: The earliest end that a reservation may impose on a grant without a duration, or
             0 to leave that to the slow path.
     """
 
-    nodes: int
-    schedulable: Mask
-    serial: Column
+    nodes: NodeArrays
+    tier_counts: Column
     providers: Column
-    on_node: Mask
+    gpu_kind: int
     free: Column
     used: Column
+    device_used: Column
+    device_room: Column
     score: Column
     weights: Column
     allocations: Column
     changed: Column
-    changes: int
     spare: SpareArrays
     cutoff_ms: int
 
@@ -181,20 +208,26 @@ class QuotaArrays(NamedTuple):
 
 
 class PlannedNodes(NamedTuple):
-    """Nodes with planned starts, excluded from `FleetArrays.schedulable`.
+    """Nodes with planned starts, excluded from `NodeArrays.schedulable`.
 
     Attributes:
         behind: Per grant, whether it certainly ranks behind all requests with planned starts.
-        node_indices: Per start time, an index into `nodes`.
+        only_claims: Per node, whether its plans bind every grant, whatever its rank.
+        first_start: Node i has the start times `first_start[i]:first_start[i + 1]`.
         starts: The start times of these nodes' plans and reservations, in ms.
+        is_claim: Per start time, whether it also binds a grant that ends earlier.
         spare: Capacity left after all plans at each start time, shape (starts, kinds).
+        spare_devices: The same for GPUs, shape (starts, devices).
     """
 
     nodes: Column
     behind: Mask
-    node_indices: Column
+    only_claims: Mask
+    first_start: Column
     starts: Column
+    is_claim: Mask
     spare: Column
+    spare_devices: Column
 
 
 class QueueGuard(NamedTuple):
@@ -224,7 +257,9 @@ class QueueGuard(NamedTuple):
 _EMPTY_MASK: Final = np.zeros(0, np.bool_)
 _EMPTY: Final = np.zeros(0, np.int64)
 _EMPTY_MATRIX: Final = np.zeros((0, 0), np.int64)
-NO_PLANNED_NODES: Final = PlannedNodes(_EMPTY, _EMPTY_MASK, _EMPTY, _EMPTY, _EMPTY_MATRIX)
+NO_PLANNED_NODES: Final = PlannedNodes(
+    _EMPTY, _EMPTY_MASK, _EMPTY_MASK, _EMPTY, _EMPTY, _EMPTY_MASK, _EMPTY_MATRIX, _EMPTY_MATRIX
+)
 EMPTY_GUARD: Final = QueueGuard(
     no_grant=_EMPTY_MASK,
     no_release=_EMPTY_MASK,
@@ -259,6 +294,10 @@ _TABLE_COLUMNS = itemgetter(
     "lease_ttl_ms",
     "index",
     "protected",
+    "devices",
+    "device_amount",
+    "again",
+    "wish",
 )
 """Selects table columns in the field order of `AllocationArrays`."""
 _SLOW_PATH_COLUMNS = itemgetter(*SLOW_PATH_COLUMNS)

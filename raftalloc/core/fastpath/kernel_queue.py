@@ -14,6 +14,7 @@ from raftalloc.core.fastpath.kernel_arrays import (
     QueueGuard,
     QuotaArrays,
 )
+from raftalloc.core.state.node_search import add_to_devices
 
 
 def may_unblock_pending(
@@ -71,59 +72,18 @@ def may_affect_plans(
     return False
 
 
-def consider_planned_nodes(
-    best: int,
-    grant: int,
-    inputs: KernelInput,
-    now_ms: int,
-    supply: FleetArrays,
-    planned: PlannedNodes,
-) -> int:
-    """Return the best node overall, given `best` among the nodes without planned starts.
-
-    A node with plans qualifies if the grant ends before they start or fits alongside them. On a
-    conflict, queue order decides: the node is skipped if the grant certainly ranks behind. Return
-    -1 if that order is uncertain or no node fits.
-    """
-    duration_ms = inputs.duration_ms[grant]
-    for candidate in range(len(planned.nodes)):
-        row = planned.nodes[candidate]
-        if best >= 0 and (
-            supply.score[row] > supply.score[best]
-            or (
-                supply.score[row] == supply.score[best] and supply.serial[row] > supply.serial[best]
-            )
-        ):
-            continue
-        fits_now = fits_later = True
-        for p in range(inputs.starts[grant], inputs.starts[grant + 1]):
-            kind, amount = inputs.kinds[p], inputs.amounts[p]
-            if not supply.on_node[kind]:
-                continue
-            fits_now = fits_now and supply.free[row, kind] >= amount
-            for index in range(len(planned.node_indices)):
-                overlaps = duration_ms == 0 or now_ms + duration_ms > planned.starts[index]
-                if (
-                    planned.node_indices[index] == candidate
-                    and overlaps
-                    and planned.spare[index, kind] < amount
-                ):
-                    fits_later = False
-        if fits_now and fits_later:
-            best = row
-        elif fits_now and not planned.behind[grant]:
-            return -1
-    return best
-
-
 def update_spare_capacity(
     row: int, sign: int, table: AllocationArrays, planned: PlannedNodes
 ) -> None:
     """Update the spare capacity at each planned start after a grant or release."""
-    for index in range(len(planned.node_indices)):
-        if 0 < table.ends_ms[row] <= planned.starts[index]:
-            continue  # The allocation ends before this start.
-        for part in range(table.kind_count[row]):
-            if table.suppliers[row, part] == planned.nodes[planned.node_indices[index]]:
-                kind = table.kinds[row, part]
-                planned.spare[index, kind] -= sign * table.amounts[row, part]
+    for candidate in range(len(planned.nodes)):
+        if planned.nodes[candidate] != table.node[row]:
+            continue
+        for index in range(planned.first_start[candidate], planned.first_start[candidate + 1]):
+            if 0 < table.ends_ms[row] <= planned.starts[index]:
+                continue  # The allocation ends before this start.
+            for part in range(table.kind_count[row]):
+                if table.suppliers[row, part] == table.node[row]:
+                    planned.spare[index, table.kinds[row, part]] -= sign * table.amounts[row, part]
+            units = -sign * table.device_amount[row]
+            add_to_devices(planned.spare_devices[index], table.devices[row], units)

@@ -1,9 +1,8 @@
 """The kernel's node search among future reservations.
 
-A node's *horizon* for a demand is the first reservation start that leaves too little for it:
-`FOREVER_MS` if there is none, and 0 if the demand does not fit now. A grant may use the node if it
-ends by then. Best fit fills nodes up to their reservations, so the nodes that a grant must pass over
-gather at the front of the order. `NodeTree.horizons` lets a search skip them a leaf at a time.
+Best fit fills nodes up to their reservations, so the nodes whose horizon (see `state.node_search`)
+is too early for a grant gather at the front of the order. `NodeTree.horizons` lets a search skip them
+a leaf at a time.
 
 The code must stay within numba's subset of Python.
 """
@@ -12,101 +11,69 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftalloc.core.fastpath.kernel_arrays import AllocationArrays, FleetArrays, KernelInput
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.fastpath.kernel_arrays import AllocationArrays, FleetArrays
 from raftalloc.core.state.bookings import FOREVER_MS
-from raftalloc.core.state.node_index import NodeTree, demand_fits, find_leaf, intern_demand
+from raftalloc.core.state.node_index import NodeTree, demand_fits, find_leaf, node_suits
+from raftalloc.core.state.node_search import (
+    add_to_devices,
+    device_horizon,
+    first_shortage,
+)
 from raftalloc.core.state.spare_capacity import SpareArrays
 
 
-def node_horizon(row: int, grant: int, inputs: KernelInput, supply: FleetArrays) -> int:
-    """Return a node's horizon for a grant."""
-    spare, horizon_ms = supply.spare, FOREVER_MS
-    for p in range(inputs.starts[grant], inputs.starts[grant + 1]):
-        kind = inputs.kinds[p]
-        if supply.on_node[kind]:
-            if supply.free[row, kind] < inputs.amounts[p]:
-                return 0
-            horizon_ms = first_shortage(row, kind, inputs.amounts[p], horizon_ms, spare)
-    return horizon_ms
-
-
-def cached_horizon(row: int, demand: int, tree: NodeTree, spare: SpareArrays) -> int:
+def cached_horizon(row: int, demand: int, supply: FleetArrays, tree: NodeTree) -> int:
     """Return an indexed node's horizon for a demand in the tree's cache."""
     if tree.known_bits[row] >> demand & 1:
         return int(tree.node_horizons[demand, row])
-    cache = tree.demand_cache
-    horizon_ms = FOREVER_MS if demand_fits(row, tree.node_free, demand, cache) else 0
+    cache, nodes = tree.demand_cache, supply.nodes
+    horizon_ms = FOREVER_MS if node_suits(row, tree.node_free, demand, nodes, cache) else 0
+    if horizon_ms > 0 and cache.gpus[demand] > 0:
+        excluded = nodes.excluded[cache.filters[demand], row]
+        horizon_ms = device_horizon(
+            row, cache.gpus[demand], excluded, nodes.device_free, supply.spare
+        )
     for part in range(cache.sizes[demand]):
-        kind = tree.kinds[cache.slots[demand, part]]
-        horizon_ms = first_shortage(row, kind, cache.amounts[demand, part], horizon_ms, spare)
+        kind, amount = tree.kinds[cache.slots[demand, part]], cache.amounts[demand, part]
+        horizon_ms = first_shortage(row, kind, amount, horizon_ms, supply.spare)
     if demand < len(cache.sizes) - 1:  # The last entry is shared.
         tree.node_horizons[demand, row] = horizon_ms
         tree.known_bits[row] |= 1 << demand
     return horizon_ms
 
 
-def first_shortage(row: int, kind: int, amount: int, until_ms: int, spare: SpareArrays) -> int:
-    """Return the first start at which a row has less than `amount`, or `until_ms` if earlier."""
+def limit_by_reservations(room: Column, row: int, end_ms: int, spare: SpareArrays) -> None:
+    """Lower each GPU's `room` to what it has left at the reservation starts before `end_ms`."""
     for point in range(spare.first[row], spare.first[row] + spare.counts[row]):
-        if spare.times[point] >= until_ms:
-            break
-        if spare.free[kind, point] < amount:
-            return int(spare.times[point])
-    return until_ms
-
-
-def scan_for_longest(
-    grant: int, least_ms: int, end_ms: int, inputs: KernelInput, supply: FleetArrays
-) -> tuple[int, int]:
-    """Do what `search_for_longest` does, without an index."""
-    best, best_ms = -1, least_ms - 1
-    for row in range(supply.nodes):
-        if not supply.schedulable[row]:
-            continue
-        until_ms = min(node_horizon(row, grant, inputs, supply), end_ms)
-        if until_ms > best_ms or (
-            until_ms == best_ms
-            and best >= 0
-            and (supply.score[row], supply.serial[row]) < (supply.score[best], supply.serial[best])
-        ):
-            best, best_ms = row, until_ms
-    return best, best_ms
+        for device in range(len(room) if spare.times[point] < end_ms else 0):
+            room[device] = min(room[device], spare.device_free[point, device])
 
 
 def search_for_longest(
-    first: int,
-    grant: int,
-    least_ms: int,
-    end_ms: int,
-    inputs: KernelInput,
-    supply: FleetArrays,
-    tree: NodeTree,
+    first: int, demand: int, least_ms: int, end_ms: int, supply: FleetArrays, tree: NodeTree
 ) -> tuple[int, int]:
-    """Return the node on which a grant can run longest, up to `end_ms`, and until when.
+    """Do what `find_best_node` does, for a demand in the tree's cache.
 
-    Ties go to the best fit. The node is -1 if none lasts until `least_ms`. `first` is the first
-    node in the tree's order on which the grant fits now.
+    `first` is the first node in the tree's order that suits it now.
     """
-    cache = tree.demand_cache
-    start, end = inputs.starts[grant], inputs.starts[grant + 1]
-    demand = intern_demand(start, end, inputs, supply.on_node, tree.slots, cache)
-    if cached_horizon(first, demand, tree, supply.spare) >= end_ms:
+    if cached_horizon(first, demand, supply, tree) >= end_ms:
         return first, end_ms
     bounded, best, best_ms = bounding_demand(demand, tree), -1, least_ms - 1
-    first_leaf = find_leaf(supply.score[first], supply.serial[first], tree)
+    first_leaf = find_leaf(supply.score[first], supply.nodes.serial[first], tree)
     # Unless only `end_ms` will do, start with the most promising leaves, to rule out most others.
     is_loose = least_ms < end_ms
     while is_loose:
         leaf = highest_leaf(first_leaf, bounded, tree)
         bound_ms = tree.horizons[leaf, bounded]
-        row, until_ms = search_leaf(leaf, demand, bounded, best_ms, end_ms, tree, supply.spare)
+        row, until_ms = search_leaf(leaf, demand, bounded, best_ms, end_ms, supply, tree)
         if row >= 0:
             best_ms = until_ms - 1  # An earlier leaf wins a tie.
         is_loose = tree.horizons[leaf, bounded] < bound_ms
     for index in range(first_leaf, tree.leaf_count[0]):
         leaf = tree.order[index]
         if tree.horizons[leaf, bounded] > best_ms:
-            row, until_ms = search_leaf(leaf, demand, bounded, best_ms, end_ms, tree, supply.spare)
+            row, until_ms = search_leaf(leaf, demand, bounded, best_ms, end_ms, supply, tree)
             if row >= 0:
                 best, best_ms = row, until_ms
             if best_ms == end_ms:
@@ -130,8 +97,8 @@ def search_leaf(
     bounded: int,
     best_ms: int,
     end_ms: int,
+    supply: FleetArrays,
     tree: NodeTree,
-    spare: SpareArrays,
 ) -> tuple[int, int]:
     """Return a leaf's first node that lasts longest, or -1 if none beats `best_ms`, and its end.
 
@@ -142,10 +109,10 @@ def search_leaf(
         tree.sizes[leaf] if demand_fits(leaf, tree.max_free, bounded, cache) else 0
     ):
         row = tree.rows[leaf, position]
-        horizon_ms = cached_horizon(row, bounded, tree, spare)
+        horizon_ms = cached_horizon(row, bounded, supply, tree)
         latest_ms = max(latest_ms, horizon_ms)
         if horizon_ms > best_ms and bounded != demand:
-            horizon_ms = cached_horizon(row, demand, tree, spare)
+            horizon_ms = cached_horizon(row, demand, supply, tree)
         if horizon_ms >= end_ms:
             return int(row), end_ms
         if horizon_ms > best_ms:
@@ -170,8 +137,13 @@ def bounding_demand(demand: int, tree: NodeTree) -> int:
 
 
 def covers(larger: int, smaller: int, tree: NodeTree) -> bool:
-    """Return whether one cached demand needs at least as much of every kind as another."""
+    """Return whether one cached demand needs the same nodes as another, and at least as much."""
     cache = tree.demand_cache
+    if (
+        cache.filters[larger] != cache.filters[smaller]
+        or cache.tiers[larger] != cache.tiers[smaller]
+    ):
+        return False
     for part in range(cache.sizes[smaller]):
         amount = 0
         for other in range(cache.sizes[larger]):
@@ -182,29 +154,33 @@ def covers(larger: int, smaller: int, tree: NodeTree) -> bool:
     return True
 
 
-def raise_horizons(stale_count: int, tree: NodeTree, spare: SpareArrays) -> None:
+def raise_horizons(stale_count: int, supply: FleetArrays, tree: NodeTree) -> None:
     """Extend the leaves' bounds to the nodes that `reindex_stale` has just repositioned."""
     for index in range(stale_count):
         row = tree.stale[index]
         leaf, tree.known_bits[row] = tree.leaf_by_row[row], 0
         for demand in range(tree.demand_cache.entry_count[0] if leaf >= 0 else 0):
             if tree.horizons[leaf, demand] < FOREVER_MS:
-                horizon_ms = cached_horizon(row, demand, tree, spare)
+                horizon_ms = cached_horizon(row, demand, supply, tree)
                 tree.horizons[leaf, demand] = max(tree.horizons[leaf, demand], horizon_ms)
 
 
-def charge_spare(row: int, sign: int, table: AllocationArrays, spare: SpareArrays) -> None:
+def charge_spare(row: int, sign: int, table: AllocationArrays, supply: FleetArrays) -> None:
     """Update the spare capacity at the starts before an allocation's end, for a grant or release."""
+    spare = supply.spare
     for part in range(table.kind_count[row]):
         supplier = table.suppliers[row, part]
         for point in range(spare.first[supplier], spare.first[supplier] + spare.counts[supplier]):
             if 0 < table.ends_ms[row] <= spare.times[point]:
                 break
             spare.free[table.kinds[row, part], point] -= sign * table.amounts[row, part]
+            if table.kinds[row, part] == supply.gpu_kind:
+                units = -sign * table.device_amount[row]
+                add_to_devices(spare.device_free[point], table.devices[row], units)
 
 
 COMPILED: Final = (
-    node_horizon, cached_horizon, first_shortage, scan_for_longest, search_for_longest,
-    highest_leaf, search_leaf, bounding_demand, covers, raise_horizons, charge_spare,
+    cached_horizon, limit_by_reservations, search_for_longest, highest_leaf, search_leaf,
+    bounding_demand, covers, raise_horizons, charge_spare,
 )  # fmt: skip
 """Functions compiled into the kernel."""

@@ -31,11 +31,9 @@ from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.kernel_arrays import (
     EMPTY_GUARD,
     NO_PLANNED_NODES,
-    KernelInput,
     PlannedNodes,
     QueueGuard,
 )
-from raftalloc.core.fastpath.pressure_guard import schedulable_nodes
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
 from raftalloc.core.placement import timeline
@@ -108,23 +106,11 @@ def _planned_rows(state: State) -> list[int]:
     return [row for row in map(state.fleet.row, names) if row >= 0]
 
 
-def unplanned_nodes(state: State, inputs: KernelInput) -> Mask:
-    """Return a mask of the schedulable nodes that have no planned start.
-
-    The same array is returned until its inputs change, because the node index is cached by its
-    identity.
-    """
-    mask, plans = schedulable_nodes(state, inputs), state.planned_starts
-    rows = _planned_rows(state)
-    if not rows:
-        return mask
-    cached = plans.mask_cache
-    if cached is None or cached[0] != rows or cached[1] is not mask:
-        unplanned = mask.copy()
-        unplanned[rows] = False
-        unplanned.flags.writeable = False
-        cached = plans.mask_cache = rows, mask, unplanned
-    return cached[2]
+def unplanned_nodes(state: State) -> Mask:
+    """Return a new mask of the nodes that have no planned start."""
+    mask = state.fleet.is_node.copy()
+    mask[_planned_rows(state)] = False
+    return mask
 
 
 def build_queue_guard(state: State, run: Run) -> QueueGuard:
@@ -175,12 +161,12 @@ def contended_providers(state: State) -> Mask:
 
 def _build_planned_nodes(state: State, run: Run) -> PlannedNodes:
     """Compute each planned node's spare capacity at every planned or reserved start time."""
-    fleet, schedulable = state.fleet, schedulable_nodes(state, run.inputs)
-    nodes = [row for row in _planned_rows(state) if schedulable[row]]
+    fleet = state.fleet
+    nodes = [row for row in _planned_rows(state) if fleet.is_node[row] and fleet.is_ready[row]]
     if not nodes:
         return NO_PLANNED_NODES
-    indices, starts, spare = [], [], []
-    for index, row in enumerate(nodes):
+    first_start, starts, spare, spare_devices = [0], [], [], []
+    for row in nodes:
         node_plans = state.planned_starts.on_supplier(fleet.ids[row])
         reservation_starts = [
             window.event.start_ms for window in state.reservations.upcoming_on(fleet.ids[row])
@@ -188,20 +174,26 @@ def _build_planned_nodes(state: State, run: Run) -> PlannedNodes:
         for start_ms in dict.fromkeys(
             reservation_starts + [plan.event.start_ms for plan in node_plans]
         ):
-            free = timeline.project_row_cached(state, row, start_ms)[0].copy()
+            free, devices = map(np.copy, timeline.project_row_cached(state, row, start_ms))
             for plan in node_plans:
                 if plan.is_active(start_ms):
                     for kind, amount in plan.amounts[fleet.ids[row]].items():
                         free[state.kinds.column(kind)] -= amount
-            indices.append(index)
+                    for device, units in plan.devices.get(fleet.ids[row], {}).items():
+                        devices[device] -= units
             starts.append(start_ms)
             spare.append(free)
+            spare_devices.append(devices)
+        first_start.append(len(starts))
     return PlannedNodes(
         np.array(nodes),
         ranks_behind_planned(state, run),
-        np.array(indices),
+        np.zeros(len(nodes), np.bool_),
+        np.array(first_start),
         np.array(starts),
+        np.zeros(len(starts), np.bool_),
         np.array(spare),
+        np.array(spare_devices),
     )
 
 

@@ -2,9 +2,10 @@
 
 `apply_run` is the entry point. For each run:
 
-1. `eligibility`, `pressure_guard` and `queue_guard` decide how many commands can be batched.
+1. `eligibility`, `tenant_guard` and `queue_guard` decide how many commands can be batched.
 2. `prepare_run` converts them to arrays, after `job_arrays` has expanded any job arrays.
-3. `kernel` places and charges them, within the limits checked by `quota_guard`.
+3. `kernel` places and charges them, within the limits checked by `quota_guard`. It skips the
+   commands that `rejections` decides.
 4. `commit` updates the rest of the state and builds the events and outcomes.
 
 Renewals need no kernel and go to `renewals`.
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -31,34 +32,28 @@ from raftalloc.core.fastpath import (
     tenant_guard,
 )
 from raftalloc.core.fastpath.eligibility import (
+    WINDOW_MIN,
     Batch,
     count_new_attempts,
     is_settled,
     is_state_eligible,
 )
+from raftalloc.core.fastpath.forms import assign_filters
 from raftalloc.core.fastpath.gangs import gang_fits
 from raftalloc.core.fastpath.kernel import KERNEL
-from raftalloc.core.fastpath.pressure_guard import count_same_class
+from raftalloc.core.fastpath.kernel_call import KernelCall
 from raftalloc.core.fastpath.queue_guard import (
     build_queue_guard,
     count_before_overtaking,
     queue_allows_fast_path,
-    unplanned_nodes,
 )
-from raftalloc.core.fastpath.quota_guard import build_quota_arrays
+from raftalloc.core.fastpath.rejections import Rejections
 from raftalloc.core.model.commands import COUNT_MAX, Allocate, Command, CommandEnvelope, Origin
-from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.model.rules import RULES_2
-from raftalloc.core.placement.timeline import full_spare_table
-from raftalloc.core.state.node_index import EMPTY_NODE_TREE, NodeTree
-from raftalloc.core.state.quotas import Quotas
 from raftalloc.core.state.root import State
-from raftalloc.core.state.spare_capacity import NO_SPARE
 
 RUN_MIN: Final = 8
 """Shorter runs do not repay the setup cost."""
-RANKED_MIN: Final = 64
-"""Minimum number of both requests and nodes for which the sorted node index pays off."""
 
 
 def is_batch(envelopes: Sequence[CommandEnvelope]) -> bool:
@@ -107,12 +102,15 @@ def apply_run(state: State, batch: Batch, row: int, results: ResultCollector) ->
         batch.back_off(row, RUN_MIN)
         return 0
     run, stop = run.prefix(eligible), row + eligible
-    done = execute_run(state, run)
+    rejections = Rejections(state, run)
+    done = execute_run(state, run, rejections)
     if done == stop - row:
         batch.window, batch.backoff = 2 * batch.window, 0
     else:
         batch.back_off(row + done, 1, done)
-    if done:
+    if rejections.by_position:
+        results.add_run(*rejections.finish_run(done))
+    elif done:
         results.add_run(*commit.finish_run(state, run, done))
     return done
 
@@ -194,9 +192,11 @@ def start_gang(state: State, envelope: CommandEnvelope, row: int, results: Resul
     count = len(run.is_release)
     if count_eligible(state, run) < count or not gang_fits(state, run):
         return False
+    if state.rules_version >= RULES_2:
+        job_arrays.mark_gang(run.batch, state.next_id)
     started = execute_run(state, run)
     assert started == count, "the kernel started only part of a gang"
-    events, _ = job_arrays.finish_run(state, expansion, run, started, is_gang=True)
+    events, _ = job_arrays.finish_run(state, expansion, run, started)
     results.emit_batch(EventColumns(events.rows, events.causes + row))
     return True
 
@@ -236,16 +236,19 @@ def prepare_run(state: State, batch: Batch, row: int, stop: int) -> commit.Run:
     find, release, allocate = state.strings.fast_find, batch.release, batch.allocate
     principals = batch.origins.map_strings("principal", find, slice(row, stop))
     parts = batch.demand_slice(grants)
+    quotas = allocate.map_strings("agent_type", partial(_find_quota_row, state), grants)
+    priority = allocate.column("priority")[grants].copy()
     inputs = kernel_arrays.KernelInput(
         releases,
         release.column("allocation_id")[release_slice].copy(),
         release.column("token")[release_slice].copy(),
         release.map_strings("agent_id", find, release_slice),
         principals[releases],
-        allocate.map_strings("agent_type", partial(_find_quota_row, state), grants),
-        allocate.column("priority")[grants].copy(),
+        quotas,
+        priority,
         allocate.column("duration_ms")[grants].copy(),
         allocate.column("lease_ttl_ms")[grants].copy(),
+        assign_filters(state, batch.forms, grants, quotas, priority),
         batch.parts_before[grants.start : grants.stop + 1] - parts.start,
         batch.map_kinds(grants, state.kinds.column),
         allocate.streams["demand"][2][parts].copy(),
@@ -257,9 +260,9 @@ def prepare_run(state: State, batch: Batch, row: int, stop: int) -> commit.Run:
 
 
 def _find_quota_row(state: State, agent_type: str) -> int:
-    """Return the quota row, or -1 if it is missing, forbidden or has capacity of its own."""
+    """Return the quota row, or -1 if it is missing or forbidden."""
     quotas = state.quotas
-    row = -1 if tenant_guard.has_own_capacity(state, agent_type) else quotas.row(agent_type)
+    row = quotas.row(agent_type)
     return -1 if row >= 0 and quotas.implicit[row] and quotas.rejects_unknown() else row
 
 
@@ -267,14 +270,14 @@ def count_eligible(state: State, run: commit.Run) -> int:
     """Count the leading commands that pass every check possible before the kernel runs."""
     eligible = count_new_attempts(state, run.batch, run.row, run.row + len(run.is_release))
     quotas, kinds, starts = run.inputs.quotas, run.inputs.kinds, run.inputs.starts
-    if not (all_in_range(quotas, 0) and all_in_range(kinds, 0)):
-        known = quotas >= 0
+    if not all(all_in_range(each, 0) for each in (quotas, kinds, run.inputs.filters)):
+        known = (quotas >= 0) & (run.inputs.filters >= 0)
         known[np.repeat(np.arange(len(known)), np.diff(starts))[kinds < 0]] = False
         eligible = min(eligible, np.flatnonzero(~run.is_release).item(known.argmin()))
     if eligible and state.templates.watched:
-        eligible = tenant_guard.count_unwatched(state, run.prefix(eligible))
-    if eligible and state.fleet.throttled:
-        eligible = count_same_class(state, run.prefix(eligible))
+        eligible = tenant_guard.count_before_trigger(state, run.prefix(eligible))
+    if eligible and state.reservations.shared:
+        eligible = tenant_guard.count_before_draw(state, run.prefix(eligible))
     return (
         count_before_overtaking(state, run.prefix(eligible))
         if eligible and state.queue.requests
@@ -282,115 +285,32 @@ def count_eligible(state: State, run: commit.Run) -> int:
     )
 
 
-def execute_run(state: State, run: commit.Run) -> int:
-    """Run the kernel within per-agent limits and budgets; return the number applied."""
-    guard = build_queue_guard(state, run)
-    if not quota_guard.has_agent_limits_or_budgets(state):
-        return run_kernel(state, run.inputs, run.outputs, guard)
-    admitted = quota_guard.admit(state, run)
-    run = run.prefix(len(admitted))
-    done = run_kernel(state, run.inputs, run.outputs, guard) if admitted else 0
-    quota_guard.reconcile(state, admitted, done)
+def execute_run(state: State, run: commit.Run, rejections: Rejections | None = None) -> int:
+    """Run the kernel, and return the number of commands applied or passed to `rejections`."""
+    call = KernelCall(state, run.inputs, run.outputs, build_queue_guard(state, run))
+    done, count = 0, len(run.is_release)
+    window = count
+    while done < count:
+        stop = min(done + window, count)
+        applied = _apply_within_limits(state, call, run, done, stop)
+        if applied:
+            commit.advance(state, run.between(done, done + applied))
+        # The window bounds the checks that `quota_guard` repeats after each rejection.
+        done, window = done + applied, max(2 * applied, WINDOW_MIN)
+        if done < stop:
+            if rejections is None or not rejections.try_reject(done):
+                break
+            done += 1
     return done
 
 
-def run_kernel(
-    state: State,
-    inputs: kernel_arrays.KernelInput,
-    outputs: kernel_arrays.KernelOutput,
-    guard: kernel_arrays.QueueGuard,
+def _apply_within_limits(
+    state: State, call: KernelCall, run: commit.Run, start: int, stop: int
 ) -> int:
-    """Call the kernel and update counters and caches; return the number of commands applied."""
-    assert KERNEL.run is not None, "the kernel is not loaded"
-    allocations, matrix, quotas = state.allocations, state.fleet.matrix, state.quotas
-    supply, limits = _build_fleet_arrays(state, inputs), build_quota_arrays(state)  # May pause.
-    # Save rows for open snapshots first: growing may leave the hash index empty until the kernel
-    # rehashes it.
-    allocations.preserve_batch(inputs.allocation_ids)
-    old_slots = allocations.reserve(len(inputs.quotas), len(state.fleet.ids))
-    spare_version = 0 if supply.spare is NO_SPARE else state.spare_cache.version
-    index = _get_node_index(state, supply, inputs, spare_version)
-    used_before = quotas.used.copy() if quotas.history.enabled else None
-    counters = kernel_arrays.Counters(state.next_id, state.token + 1, state.index, state.now_ms)
-    done, free_count, high = KERNEL.run(
-        inputs,
-        outputs,
-        kernel_arrays.build_allocation_arrays(allocations, old_slots),
-        counters,
-        supply,
-        limits,
-        index,
-        guard,
-    )
-    matrix.version = supply.changes
-    if index is not EMPTY_NODE_TREE:
-        state.fleet.node_index.finish_batch(matrix, spare_version)
-    allocations.sync_counts(free_count, high)
-    if done:
-        state.shares.clear()
-        state.timeline_cache.clear()
-    if done and used_before is not None:
-        _record_usage_history(quotas, used_before)
-    return done
-
-
-def _get_node_index(
-    state: State,
-    supply: kernel_arrays.FleetArrays,
-    inputs: kernel_arrays.KernelInput,
-    spare_version: int,
-) -> NodeTree:
-    """Return the node index, building it once linear scans have cost about as much as a sort."""
-    fleet, ranking = state.fleet, state.fleet.node_index
-    if fleet.node_count < RANKED_MIN:
-        return EMPTY_NODE_TREE
-    index = ranking.resume(supply.schedulable, fleet.matrix, inputs.kinds, spare_version)
-    if index is not None:
-        return index
-    ranking.full_scans += len(inputs.quotas)
-    if ranking.full_scans < RANKED_MIN:
-        return EMPTY_NODE_TREE
-    return ranking.rebuild(
-        supply.schedulable, supply.serial, fleet.matrix, inputs.kinds, spare_version
-    )
-
-
-@lru_cache(maxsize=8)
-def _node_scoped_mask(kinds: tuple[str, ...]) -> kernel_arrays.Mask:
-    return np.array([kind_scope(kind) == NODE for kind in kinds], np.bool_)
-
-
-def _record_usage_history(quotas: Quotas, used_before: Column) -> None:
-    """Add the run's net change per quota and kind to historical usage, at one timestamp."""
-    for row, kind in np.argwhere(quotas.used != used_before).tolist():
-        delta = quotas.used.item(row, kind) - used_before.item(row, kind)
-        quotas.history.charge((row,), kind, delta)
-    quotas.rescale_history()
-
-
-def _build_fleet_arrays(
-    state: State, inputs: kernel_arrays.KernelInput
-) -> kernel_arrays.FleetArrays:
-    fleet, matrix = state.fleet, state.fleet.matrix
-    spare, cutoff_ms = NO_SPARE, 0
-    if state.reservations.any_upcoming():
-        spare = full_spare_table(state).arrays
-        # Plans and budgets treat an imposed end differently from a requested one.
-        if state.rules_version >= RULES_2 and not (state.planned_starts.by_id or state.has_budgets):
-            cutoff_ms = state.reservations.earliest_cutoff_ms(state.now_ms)
-    return kernel_arrays.FleetArrays(
-        len(fleet.ids),
-        unplanned_nodes(state, inputs),
-        fleet.serial,
-        np.array(tenant_guard.open_providers(state), np.int64),
-        _node_scoped_mask(tuple(state.kinds.names)),
-        matrix.free,
-        matrix.used,
-        matrix.score,
-        matrix.weights,
-        np.asarray(fleet.allocations),
-        matrix.row_versions,
-        matrix.version + 1,
-        spare,
-        cutoff_ms,
-    )
+    """Apply commands [start, stop) within per-agent limits and budgets; return the count."""
+    if not quota_guard.has_agent_limits_or_budgets(state):
+        return call.apply(start, stop)
+    admitted = quota_guard.admit(state, run.between(start, stop))
+    applied = call.apply(start, start + len(admitted))
+    quota_guard.reconcile(state, admitted, applied)
+    return applied

@@ -1,38 +1,56 @@
-"""Send the commands that dedicated pools, shared reservations or triggers concern to the slow path.
-
-The kernel places every request outside the dedicated pools, which is right for all other tenants.
-"""
+"""Stop a run before a draw from a shared reservation, or a change that may fire a trigger."""
 
 from __future__ import annotations
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
 
 
-def has_own_capacity(state: State, agent_type: str) -> bool:
-    """Return whether an agent type may use capacity that is closed to others."""
-    return bool(state.admitted_pools(agent_type)) or state.shares_reservation(agent_type)
+def count_before_draw(state: State, run: Run) -> int:
+    """Count the commands before the first request that a shared reservation has room for."""
+    inputs, reservations = run.inputs, state.reservations
+    members: dict[int, list[int]] = {}
+    for quota in work.counted(distinct(inputs.quotas)[0], 10):
+        for name in state.tenant_names(state.quotas.names[quota]):
+            for group_id in reservations.shared.get(name, ()):
+                members.setdefault(group_id, []).append(quota)
+    may_draw = np.zeros(len(inputs.quotas), np.bool_)
+    for group_id, quotas in work.counted(members.items(), 50 + len(may_draw) // 20):
+        group = reservations.groups[group_id]
+        most = group.amounts.most_remaining()
+        room = np.array([most.get(kind, 0) for kind in state.kinds.names])
+        fits = np.logical_and.reduceat(inputs.amounts <= room[inputs.kinds], inputs.starts[:-1])
+        ends_in_time = inputs.duration_ms <= group.first.until_ms - state.now_ms
+        may_draw |= fits & ends_in_time & np.isin(inputs.quotas, quotas)
+    return int(np.flatnonzero(~run.is_release)[may_draw].min(initial=len(run.is_release)))
 
 
-def open_providers(state: State) -> list[int]:
-    """Return the ready providers outside dedicated pools, in registration order."""
-    fleet, is_open = state.fleet, state.fleet.access_mask(())
-    return [row for row in fleet.providers() if fleet.is_ready[row] and is_open[row]]
-
-
-def count_unwatched(state: State, run: Run) -> int:
-    """Count the leading commands of workflows that no conditional reservation waits for."""
-    watched = np.zeros(len(run.is_release), np.bool_)
-    watched[~run.is_release] = run.batch.allocate.map_strings(
-        "workflow_id", state.templates.watched.__contains__, run.grant_slice
+def count_before_trigger(state: State, run: Run) -> int:
+    """Count the commands before the first that might start or finish a watched workflow."""
+    watched, find = state.templates.watched, state.strings.fast_find
+    numbers = {name: number for number, name in enumerate(watched)}
+    workflows = np.full(len(run.is_release), -1)
+    workflows[~run.is_release] = run.batch.allocate.map_strings(
+        "workflow_id", lambda name: numbers.get(name, -1), run.grant_slice
     )
     rows = state.allocations.find_rows(run.inputs.allocation_ids)
-    watched[np.flatnonzero(run.is_release)[rows >= 0]] = is_watched(state, rows[rows >= 0])
-    return int(np.flatnonzero(watched).min(initial=len(watched)))
+    names, indices = distinct(state.allocations.table.columns["workflow"][rows].astype(np.int64))
+    by_name = {find(name): number for name, number in numbers.items()}
+    released = np.array([by_name.get(name, -1) for name in names], np.int64)[indices]
+    workflows[run.is_release] = np.where(rows >= 0, released, -1)
+    count, live = len(workflows), [each.live for each in watched.values()]
+    for number in work.counted(distinct(workflows[workflows >= 0])[0], 10):
+        # Grants may be rejected, so only releases count.
+        (positions,) = (workflows == number).nonzero()
+        is_last = run.is_release[positions].cumsum() >= live[number]
+        count = int(positions[is_last].min(initial=count))
+    return count
 
 
 def is_watched(state: State, rows: Column) -> Mask:

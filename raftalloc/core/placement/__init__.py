@@ -5,6 +5,7 @@ A member takes all its node resources from one node, and each cluster-wide kind 
     pipeline       filter, score and select
     demand         a request compiled to matrix columns
     free_capacity  the capacity visible to a decision
+    best_fit       the compiled search for the default policy
     filters        node feasibility
     pools          the providers and future nodes that pools offer
     packing        the size that an elastic pool needs

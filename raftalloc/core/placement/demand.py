@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cached_property
 
-from raftalloc.core.model.commands import FGD, IN, LEAST_WASTE, POLICY_NUMBERS, Constraint
+import numpy as np
+
+from raftalloc.core.model.commands import BEST_FIT, FGD, IN, LEAST_WASTE, POLICY_NUMBERS, Constraint
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU, NODE, Vector, kind_scope
+from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)
 """Policies that depend on the typical workload."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Demand:
     """The requirements of one member, split into node and provider resources.
 
@@ -33,10 +37,25 @@ class Demand:
     throttleable: bool = False
     admitted: tuple[str, ...] = ()
 
-    @property
+    @cached_property
     def parts(self) -> tuple[tuple[int, int], ...]:
         """`(column, amount)` for every requested kind."""
         return self.node_parts + self.provider_parts
+
+    @cached_property
+    def node_kinds(self) -> Column:
+        """The columns of `node_parts`."""
+        return np.array([column for column, _ in self.node_parts], np.int64)
+
+    @cached_property
+    def node_amounts(self) -> Column:
+        """The amounts of `node_parts`."""
+        return np.array([amount for _, amount in self.node_parts], np.int64)
+
+    @cached_property
+    def is_best_fit(self) -> bool:
+        """Whether `best_fit` alone ranks the nodes, regardless of where other allocations are."""
+        return self.policy == BEST_FIT and not (self.spec.scorers or self.spec.has_topology_rules)
 
     @property
     def constraints_and_pool(self) -> tuple[Constraint, ...]:

@@ -10,8 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.model.quantities import DEVICE_UNITS
+from raftalloc.core.state.allocations import unpack_devices
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.node_search import pick_devices
 
 INFEASIBLE = 1 << 40
 """A shortfall larger than any node's GPU capacity."""
@@ -58,13 +60,8 @@ def device_shortfall(device_free: Column, models: Mask, gpu: int) -> Column:
 
 def choose_devices(free: NDArray[np.int64], models: Mask, gpu: int) -> Devices | None:
     """Select devices on one node, or return None. Both arrays have shape `(devices,)`."""
-    if gpu < DEVICE_UNITS:
-        candidates = [d for d in np.flatnonzero(models).tolist() if free[d] >= gpu]
-        if not candidates:
-            return None
-        return ((min(candidates, key=lambda device: (int(free[device]), device)), gpu),)
-    whole = np.flatnonzero(models & (free == DEVICE_UNITS)).tolist()
-    count = gpu // DEVICE_UNITS
-    return (
-        tuple((device, DEVICE_UNITS) for device in whole[:count]) if len(whole) >= count else None
-    )
+    usable = [
+        units * is_model for units, is_model in zip(free.tolist(), models.tolist(), strict=True)
+    ]
+    picked = unpack_devices(pick_devices(usable, 0, gpu))
+    return tuple([(device, min(gpu, DEVICE_UNITS)) for device in picked]) or None

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from raftalloc.core import work
 from raftalloc.core.model.commands import FIRST_FIT, SPREAD, WORST_FIT
+from raftalloc.core.placement.best_fit import best_fit_node
 from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.devices import Devices
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.lookahead import (
@@ -47,6 +49,24 @@ def place(
         suppliers[column] = row
     if not demand.node_parts:
         return Placement(-1, suppliers, ())
+    # The compiled search needs no masks, and its choice rarely fails the exact check.
+    node = best_fit_node(state, capacity, demand, end_ms) if allowed_nodes is None else None
+    if node == -1:
+        return None
+    devices = None if node is None else fit_for_duration(state, capacity, node, demand, end_ms)
+    if node is None or devices is None:
+        node, devices = _search_masks(state, capacity, demand, end_ms, allowed_nodes)
+        if node < 0:
+            return None
+    for column, _ in demand.node_parts:
+        suppliers[column] = node
+    return Placement(node, suppliers, devices)
+
+
+def _search_masks(
+    state: State, capacity: FreeCapacity, demand: Demand, end_ms: int, allowed_nodes: Mask | None
+) -> tuple[int, Devices]:
+    """Return the best node that lasts until `end_ms` under any policy, or -1, and its devices."""
     mask = feasible_nodes(state, capacity, demand)
     if allowed_nodes is not None:
         mask &= allowed_nodes
@@ -56,11 +76,10 @@ def place(
     while True:
         row = choose_node(state, capacity, demand, mask)
         if row < 0:
-            return None
+            return -1, ()
         devices = fit_for_duration(state, capacity, row, demand, end_ms)
         if devices is not None:
-            suppliers.update((column, row) for column, _ in demand.node_parts)
-            return Placement(row, suppliers, devices)
+            return row, devices
         mask[row] = False
         failures += 1
         if failures == EXCLUDED_MIN:

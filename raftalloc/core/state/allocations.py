@@ -360,7 +360,8 @@ def pack_devices(devices: Iterable[int]) -> int:
 
 def unpack_devices(bits: int) -> list[int]:
     """Return the device numbers in a mask."""
-    return [device for device in range(64) if bits >> device & 1] if bits else []
+    count = 64 if bits < 0 else bits.bit_length()
+    return [device for device in range(count) if bits >> device & 1]
 
 
 def earlier_deadline(a_ms: int, b_ms: int) -> int:

@@ -29,6 +29,7 @@ from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX, Vector
 from raftalloc.core.state.allocations import unpack_devices
 from raftalloc.core.state.matrix import Column, Matrix, exact_sum
+from raftalloc.core.state.node_filters import NodeFilters
 from raftalloc.core.state.node_index import NodeIndex
 from raftalloc.core.state.node_load import LoadReports
 
@@ -49,6 +50,7 @@ class Fleet:
     def __init__(self) -> None:
         self.matrix = Matrix()
         self.node_index = NodeIndex()
+        self.filters = NodeFilters()
         self.load_reports = LoadReports()
         self.throttled: dict[int, NodeThrottled] = {}
         self.drains: dict[int, DrainTried] = {}
@@ -85,7 +87,6 @@ class Fleet:
         self._members: dict[str, dict[int, None]] = {}
         self._dedicated: dict[str, None] = {}
         self._access_masks: dict[tuple[str, ...], Mask] = {}
-        self._unthrottled_mask: tuple[Mask, Mask] | None = None
         self._tainted: dict[bool, dict[int, None]] = {False: {}, True: {}}
         self._taint_counts: dict[tuple[bool, tuple[Toleration, ...]], Column] = {}
         self._domains: dict[str, Column] = {}
@@ -194,15 +195,6 @@ class Fleet:
         """Return whether a GPU model is acceptable. Empty `models` accept any."""
         return not models or self._model_key(model) in map(self._model_key, models)
 
-    def unthrottled_mask(self) -> Mask:
-        """Return a cached, read-only (rows,) mask of ready, untainted and unthrottled nodes."""
-        eligible = self.eligible_mask((), ())
-        if self._unthrottled_mask is None or self._unthrottled_mask[0] is not eligible:
-            mask = eligible & ~self.is_throttled
-            mask.flags.writeable = False
-            self._unthrottled_mask = eligible, mask
-        return self._unthrottled_mask[1]
-
     def throttled_by(self, row: int) -> Vector:
         """Return the `(kind, percent)` thresholds that throttle a row."""
         event = self.throttled.get(row)
@@ -279,7 +271,7 @@ class Fleet:
         else:
             self._dedicated.pop(pool, None)
         self._access_masks.clear()
-        self._eligible_masks.clear()
+        self._clear_eligibility()
 
     def set_state(self, row: int, state: int, deadline_ms: int) -> None:
         """Set a row's state and drain deadline, cancelling any drain retry."""
@@ -287,7 +279,7 @@ class Fleet:
         self.deadlines_ms[row] = deadline_ms
         self.drains.pop(row, None)
         self.is_ready[row] = state == READY
-        self._eligible_masks.clear()
+        self._clear_eligibility()
         self.version += 1
 
     def set_throttled(self, row: int, event: NodeThrottled | None) -> None:
@@ -297,7 +289,7 @@ class Fleet:
         else:
             self.throttled[row] = event
         self.is_throttled[row] = event is not None
-        self._unthrottled_mask = None
+        self.filters.clear()
 
     def remove(self, row: int) -> None:
         """Remove a node or provider that has no allocations."""
@@ -430,7 +422,7 @@ class Fleet:
             grown_row = np.zeros(new_rows, getattr(self, name).dtype)
             grown_row[:old_rows] = getattr(self, name)
             setattr(self, name, grown_row)
-        self._eligible_masks.clear()
+        self._clear_eligibility()
         self._access_masks.clear()
         self._constraint_masks.clear()
         self._model_masks.clear()
@@ -455,7 +447,11 @@ class Fleet:
         self._lenient_matching = True
         self._constraint_masks.clear()
         self._model_masks.clear()
+        self._clear_eligibility()
+
+    def _clear_eligibility(self) -> None:
         self._eligible_masks.clear()
+        self.filters.clear()
 
     def _satisfies(self, row: int, constraints: tuple[Constraint, ...]) -> bool:
         return satisfies(self._attributes[row], constraints, decimals=self._lenient_matching)
@@ -467,7 +463,7 @@ class Fleet:
     def _update_masks(self, row: int) -> None:
         self.version += 1
         self._index_taints(row)
-        self._eligible_masks.clear()
+        self._clear_eligibility()
         self._taint_counts.clear()
         self._domains.clear()
         work.spend(2 * len(self._constraint_masks))

@@ -5,6 +5,9 @@ an upper bound on its nodes' free capacity, so a search skips leaves that cannot
 have already failed to. Changed nodes are repositioned once, before the next search. `NodeIndex`
 keeps the tree between batches, because sorting a large fleet costs more than placing a batch.
 
+The tree holds every node. Whether a node is open to a request is checked during the search, so a
+cordon or a new planned start needs no rebuild.
+
 `DemandCache` avoids most searches: agents repeat their demands, and `best_fit` picks the same node
 until it is full. For each of the first few distinct demands, it stores the best node or a key at
 which to resume searching. All later demands share the last entry, which is reset on each use.
@@ -19,9 +22,11 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.jit import Mask
 from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
 from raftalloc.core.state.bookings import FOREVER_MS
 from raftalloc.core.state.matrix import Matrix
+from raftalloc.core.state.node_search import NodeArrays, NodeDemand, has_devices
 
 LEAF_SIZE_MIN: Final = 32
 """Smallest leaf capacity, in nodes. Leaves start three-quarters full."""
@@ -152,73 +157,74 @@ def initial_leaf_fill(size: int) -> int:
 class NodeIndex:
     """A `NodeTree` cached between batches. Discarding it never changes a decision."""
 
-    __slots__ = (
-        "_eligible",
-        "_full_runs",
-        "_matrix_version",
-        "_score",
-        "_spare_version",
-        "_tree",
-        "full_scans",
-    )
-
     def __init__(self) -> None:
         self._tree: NodeTree | None = None
-        self._eligible: Any = None
+        self._members = (0, 0)
         self._score: Any = None
-        self._matrix_version = self._spare_version = self._full_runs = 0
+        self._schedulable = np.zeros(0, np.bool_)
+        self._matrix_version = self._spare_version = self._filter_epoch = self._full_runs = 0
         self.full_scans = 0
         """Number of requests placed by a full scan since the last rebuild."""
 
     def resume(
-        self, eligible: Any, matrix: Matrix, part_kinds: Column, spare_version: int
+        self,
+        members: tuple[int, int],
+        view: tuple[Mask, int],
+        matrix: Matrix,
+        part_kinds: Column,
+        spare_version: int,
     ) -> NodeTree | None:
         """Return the cached tree with changed nodes marked stale, or None if it needs a rebuild.
 
-        The `eligible` node mask is compared by identity, so it must be a new array whenever
-        eligibility changes. `spare_version` is that of the spare capacity table, or 0 if unused.
+        `members` changes whenever a node is added or removed. `view` is the schedulable mask and the
+        epoch of the filters. `spare_version` is that of the spare capacity table, or 0 if unused.
+        The kernel must run next.
         """
-        tree = self._tree
-        if tree is None or eligible is not self._eligible or matrix.score is not self._score:
+        tree, (schedulable, filter_epoch) = self._tree, view
+        if tree is None or members != self._members or matrix.score is not self._score:
             return None
         if len(part_kinds) and tree.slots[part_kinds].min() < 0:
             return None
         if spare_version and not len(tree.known_bits):
             return None
+        is_stale = schedulable != self._schedulable
         if matrix.version != self._matrix_version:
-            stale = np.flatnonzero(matrix.row_versions > self._matrix_version)
-            if len(stale) * _REBUILD_RATIO > len(tree.scratch_rows):
-                return None
-            tree.stale[: len(stale)], tree.stale_count[0], tree.is_stale[stale] = (
-                stale,
-                len(stale),
-                1,
-            )
+            is_stale |= matrix.row_versions > self._matrix_version
+        (stale,) = is_stale.nonzero()
+        if len(stale) * _REBUILD_RATIO > len(tree.scratch_rows):
+            return None
+        tree.stale[: len(stale)], tree.stale_count[0], tree.is_stale[stale] = stale, len(stale), 1
         cache = tree.demand_cache
         self._full_runs += cache.entry_count.item(0) == len(cache.sizes)
-        evicts = self._full_runs >= (_BOOKED_RUNS_PER_EVICTION if spare_version else 1)
+        evicts = filter_epoch != self._filter_epoch or self._full_runs >= (
+            _BOOKED_RUNS_PER_EVICTION if spare_version else 1
+        )
         if evicts:
             cache.entry_count[:] = cache.buckets[:] = tree.no_fit_bits[:] = self._full_runs = 0
         if spare_version and (evicts or spare_version != self._spare_version):
             tree.horizons[:], tree.known_bits[:] = FOREVER_MS, 0
+        self._schedulable, self._filter_epoch = view
         return tree
 
     def rebuild(
-        self, eligible: Any, serial: Column, matrix: Matrix, part_kinds: Column, spare_version: int
+        self,
+        members: tuple[int, int],
+        view: tuple[Mask, int],
+        rows: Column,
+        serial: Column,
+        matrix: Matrix,
+        part_kinds: Column,
+        spare_version: int,
     ) -> NodeTree:
         """Build a new tree in O(n log n), keeping previously indexed kinds if there are few."""
         if self._tree is not None:
             kinds = np.union1d(self._tree.kinds, part_kinds)
             part_kinds = kinds if len(kinds) <= _RETAINED_KINDS_MAX else part_kinds
         self._tree = build_node_tree(
-            np.flatnonzero(eligible),
-            matrix.score,
-            serial,
-            part_kinds,
-            matrix.free,
-            is_booked=spare_version > 0,
+            rows, matrix.score, serial, part_kinds, matrix.free, is_booked=spare_version > 0
         )
-        self._eligible, self._score, self.full_scans = eligible, matrix.score, 0
+        self._members, self._score, self.full_scans = members, matrix.score, 0
+        self._schedulable, self._filter_epoch = view
         return self._tree
 
     def finish_batch(self, matrix: Matrix, spare_version: int) -> None:
@@ -226,10 +232,9 @@ class NodeIndex:
         self._matrix_version, self._spare_version = matrix.version, spare_version
 
 
-def first_fit(start: int, end: int, requests: Any, supply: Any, tree: NodeTree) -> int:
-    """Return the first node in key order that fits request parts [start, end), or -1."""
-    cache = tree.demand_cache
-    demand = intern_demand(start, end, requests, supply.on_node, tree.slots, cache)
+def first_fit(demand: int, nodes: NodeArrays, tree: NodeTree) -> int:
+    """Return the first node in key order that suits a cached demand, or -1."""
+    cache, serial = tree.demand_cache, nodes.serial
     if cache.best[demand] >= 0:
         return int(cache.best[demand])
     min_score = cache.next_scores[demand]
@@ -241,13 +246,10 @@ def first_fit(start: int, end: int, requests: Any, supply: Any, tree: NodeTree) 
             continue
         if demand_fits(leaf, tree.max_free, demand, cache):
             for position in range(tree.sizes[leaf]):
-                row = tree.rows[leaf, position]
-                if tree.keys[leaf, position] >= min_score and demand_fits(
-                    row, tree.node_free, demand, cache
-                ):
-                    score, serial = tree.keys[leaf, position], supply.serial[row]
-                    set_best_node(row, score, serial, demand, cache)
-                    cache.next_scores[demand], cache.next_serials[demand] = score, serial
+                row, score = tree.rows[leaf, position], tree.keys[leaf, position]
+                if score >= min_score and node_suits(row, tree.node_free, demand, nodes, cache):
+                    set_best_node(row, score, serial[row], demand, cache)
+                    cache.next_scores[demand], cache.next_serials[demand] = score, serial[row]
                     return int(row)
             if tree.is_loose[leaf]:
                 tighten_bound(leaf, tree)
@@ -273,28 +275,29 @@ def mark_stale(row: int, tree: NodeTree) -> None:
         tree.stale_count[0] += 1
 
 
-def reindex_stale(score: Column, serial: Column, free: Column, tree: NodeTree) -> None:
+def reindex_stale(nodes: NodeArrays, tree: NodeTree) -> None:
     """Reposition all stale nodes."""
     for index in range(tree.stale_count[0]):
         row = tree.stale[index]
         tree.is_stale[row] = 0
         if tree.leaf_by_row[row] >= 0:
-            reposition_node(row, score[row], serial, free, tree)
+            reposition_node(row, nodes, tree)
     tree.stale_count[0] = 0
 
 
-def reposition_node(row: int, score: int, serial: Column, free: Column, tree: NodeTree) -> None:
+def reposition_node(row: int, nodes: NodeArrays, tree: NodeTree) -> None:
     """Move a node to the position for its new score, splitting the leaf if it fills."""
+    score, serial = nodes.score[row], nodes.serial
     remove_from_leaf(row, tree.leaf_by_row[row], tree)
     index = find_leaf(score, serial[row], tree)
     leaf = tree.order[index]
     insert_into_leaf(row, score, leaf, serial, tree)
     for slot in range(len(tree.kinds)):
-        tree.node_free[row, slot] = free[row, tree.kinds[slot]]
+        tree.node_free[row, slot] = nodes.free[row, tree.kinds[slot]]
         tree.max_free[leaf, slot] = max(tree.max_free[leaf, slot], tree.node_free[row, slot])
     no_fit_bits = tree.no_fit_bits[leaf]
     tree.no_fit_bits[leaf] = update_demand_cache(
-        row, score, serial[row], tree.node_free, no_fit_bits, tree.demand_cache
+        row, score, serial[row], tree.node_free, no_fit_bits, nodes, tree.demand_cache
     )
     if tree.sizes[leaf] < tree.rows.shape[1]:
         return
@@ -395,13 +398,6 @@ def fill_leaf(leaf: int, first: int, count: int, serial: Column, tree: NodeTree)
     tighten_bound(leaf, tree)
 
 
-COMPILED: Final = (
-    initial_leaf_fill, first_fit, tighten_bound, mark_stale, reindex_stale, reposition_node,
-    remove_from_leaf, find_leaf, insert_into_leaf, split_leaf, rebalance_leaves, fill_leaf,
-)  # fmt: skip
-"""Functions compiled into the fast-path kernel."""
-
-
 class DemandCache(NamedTuple):
     """The best node for recent demands. Shapes are (demands,) unless given.
 
@@ -411,6 +407,8 @@ class DemandCache(NamedTuple):
         sizes: Number of node-scoped parts.
         slots: (demands, parts) positions in `NodeTree.kinds`.
         amounts: (demands, parts) requested amounts.
+        filters: With `tiers`, the row of `NodeFilters` and the tier in it that a node must have.
+        gpus: The GPU amount, which is also one of the parts.
         best: First node in key order that fits, or `_UNKNOWN`.
         scores: With `serials`, the key of `best`.
         next_scores: With `next_serials`, a key below which no node but `best` fits.
@@ -421,6 +419,9 @@ class DemandCache(NamedTuple):
     sizes: Column
     slots: Column
     amounts: Column
+    filters: Column
+    tiers: Column
+    gpus: Column
     best: Column
     scores: Column
     serials: Column
@@ -429,59 +430,56 @@ class DemandCache(NamedTuple):
 
 
 def new_demand_cache() -> DemandCache:
-    sizes, *search_state = np.zeros((6, _DEMANDS_MAX), np.int64)
+    sizes, *search_state = np.zeros((9, _DEMANDS_MAX), np.int64)
     slots, amounts = np.zeros((2, _DEMANDS_MAX, KINDS_PER_REQUEST_MAX), np.int64)
     known, homes = np.zeros(1, np.int64), np.zeros(_HASH_BUCKETS, np.int64)
     return DemandCache(known, homes, sizes, slots, amounts, *search_state)
 
 
 def intern_demand(
-    start: int, end: int, requests: Any, on_node: Any, slots: Column, cache: DemandCache
+    demand: NodeDemand, tier: int, on_node: Mask, slots: Column, cache: DemandCache
 ) -> int:
-    """Find or create the cache entry for parts [start, end). `slots` is `NodeTree.slots`."""
-    digest = 0
-    for p in range(start, end):
-        digest = (digest * 31 + requests.kinds[p] + requests.amounts[p]) & 0xFFFF_FFFF
+    """Find or create the cache entry for a demand within one tier. `slots` is `NodeTree.slots`."""
+    digest = demand.filter * 31 + tier
+    for p in range(len(demand.kinds)):
+        digest = (digest * 31 + demand.kinds[p] + demand.amounts[p]) & 0xFFFF_FFFF
     bucket = (digest ^ digest >> 7 ^ digest >> 13) & (_HASH_BUCKETS - 1)
     while cache.buckets[bucket] > 0:
-        if matches_demand(start, end, requests, on_node, slots, cache.buckets[bucket] - 1, cache):
+        if matches_demand(demand, tier, on_node, slots, cache.buckets[bucket] - 1, cache):
             return int(cache.buckets[bucket] - 1)
         bucket = (bucket + 1) & (_HASH_BUCKETS - 1)
-    position = min(cache.entry_count[0], len(cache.sizes) - 1)
-    if position < len(cache.sizes) - 1:
-        cache.buckets[bucket] = position + 1
+    entry = min(cache.entry_count[0], len(cache.sizes) - 1)
+    if entry < len(cache.sizes) - 1:
+        cache.buckets[bucket] = entry + 1
     size = 0
-    for p in range(start, end):
-        if on_node[requests.kinds[p]]:
-            cache.slots[position, size] = slots[requests.kinds[p]]
-            cache.amounts[position, size] = requests.amounts[p]
+    for p in range(len(demand.kinds)):
+        if on_node[demand.kinds[p]]:
+            cache.slots[entry, size] = slots[demand.kinds[p]]
+            cache.amounts[entry, size] = demand.amounts[p]
             size += 1
-    cache.sizes[position], cache.entry_count[0] = size, position + 1
-    cache.best[position] = _UNKNOWN
-    cache.next_scores[position] = cache.next_serials[position] = _INT64_MIN
-    return int(position)
+    cache.sizes[entry], cache.entry_count[0] = size, entry + 1
+    cache.filters[entry], cache.tiers[entry], cache.gpus[entry] = demand.filter, tier, demand.gpu
+    cache.best[entry] = _UNKNOWN
+    cache.next_scores[entry] = cache.next_serials[entry] = _INT64_MIN
+    return int(entry)
 
 
 def matches_demand(
-    start: int,
-    end: int,
-    requests: Any,
-    on_node: Any,
-    slots: Column,
-    demand: int,
-    cache: DemandCache,
+    demand: NodeDemand, tier: int, on_node: Mask, slots: Column, entry: int, cache: DemandCache
 ) -> bool:
-    """Return whether a request's node-scoped parts equal a cached demand."""
+    """Return whether a demand's filter, tier and node-scoped parts equal a cache entry's."""
+    if cache.filters[entry] != demand.filter or cache.tiers[entry] != tier:
+        return False
     size = 0
-    for p in range(start, end):
-        kind = requests.kinds[p]
+    for p in range(len(demand.kinds)):
+        kind = demand.kinds[p]
         if on_node[kind]:
-            if size == cache.sizes[demand] or cache.amounts[demand, size] != requests.amounts[p]:
+            if size == cache.sizes[entry] or cache.amounts[entry, size] != demand.amounts[p]:
                 return False
-            if cache.slots[demand, size] != slots[kind]:
+            if cache.slots[entry, size] != slots[kind]:
                 return False
             size += 1
-    return bool(size == cache.sizes[demand])
+    return bool(size == cache.sizes[entry])
 
 
 def demand_fits(row: int, free: Column, demand: int, cache: DemandCache) -> bool:
@@ -492,8 +490,25 @@ def demand_fits(row: int, free: Column, demand: int, cache: DemandCache) -> bool
     return True
 
 
+def node_suits(row: int, free: Column, demand: int, nodes: NodeArrays, cache: DemandCache) -> bool:
+    """Return whether a node passes a cached demand's filter and has the capacity and GPUs."""
+    number, gpu = cache.filters[demand], cache.gpus[demand]
+    return bool(
+        demand_fits(row, free, demand, cache)
+        and nodes.tiers[number, row] == cache.tiers[demand]
+        and nodes.schedulable[row]
+        and (gpu == 0 or has_devices(nodes.device_free[row], nodes.excluded[number, row], gpu))
+    )
+
+
 def update_demand_cache(
-    row: int, score: int, serial: int, free: Column, no_fit_bits: int, cache: DemandCache
+    row: int,
+    score: int,
+    serial: int,
+    free: Column,
+    no_fit_bits: int,
+    nodes: NodeArrays,
+    cache: DemandCache,
 ) -> int:
     """Update the cached demands after a node's key or free capacity changed.
 
@@ -506,8 +521,8 @@ def update_demand_cache(
         is_behind = score > resume_score or (
             score == resume_score and serial >= cache.next_serials[demand]
         )
-        if (is_behind and not no_fit_bits >> demand & 1) or not demand_fits(
-            row, free, demand, cache
+        if (is_behind and not no_fit_bits >> demand & 1) or not node_suits(
+            row, free, demand, nodes, cache
         ):
             continue
         no_fit_bits &= ~(1 << demand)
@@ -528,6 +543,13 @@ def set_best_node(row: int, score: int, serial: int, demand: int, cache: DemandC
     """Record a node as the best fit for a cached demand."""
     cache.best[demand], cache.scores[demand], cache.serials[demand] = row, score, serial
 
+
+COMPILED: Final = (
+    initial_leaf_fill, first_fit, tighten_bound, mark_stale, reindex_stale, reposition_node,
+    remove_from_leaf, find_leaf, insert_into_leaf, split_leaf, rebalance_leaves, fill_leaf,
+    intern_demand, matches_demand, demand_fits, node_suits, update_demand_cache, set_best_node,
+)  # fmt: skip
+"""Functions compiled into the fast-path kernel."""
 
 EMPTY_NODE_TREE: Final = build_node_tree(
     _EMPTY, _EMPTY, _EMPTY, _EMPTY, np.zeros((2, 2), np.int64, order="F")

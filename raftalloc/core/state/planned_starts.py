@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from typing import Protocol, TypeVar
 
 from raftalloc.core.model.events import Granted, Promised
-from raftalloc.core.state.fleet import Mask
 
 T = TypeVar("T")
 PLANNED_STARTS_MAX = 256
@@ -75,7 +74,6 @@ class PlannedStarts:
         self.held: dict[int, None] = {}
         self.version = 0
         self.dropped_count = 0
-        self.mask_cache: tuple[list[int], Mask, Mask] | None = None
         """For `fastpath.queue_guard`: (planned rows, node mask, that mask without those rows)."""
         self._by_supplier: dict[str, dict[int, None]] = {}
 

@@ -14,6 +14,7 @@ In both cases, a retry whose outcome has expired gets `KEY_EXPIRED` rather than 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -71,6 +72,12 @@ class OutcomeBatch:
             self.token.item(position),
         )
         return outcome, self.index
+
+    def between(self, start: int, stop: int) -> OutcomeBatch:
+        """Return a view of the positions [start, stop)."""
+        columns = (self.sequence, self.digest, self.status, self.subject, self.count, self.token)
+        views: list[Any] = [column[start:stop] for column in columns]
+        return OutcomeBatch(self.session, self.index, *views)
 
     def values(self, first: int) -> list[Any]:
         """Return the `Answered` columns from position `first`, omitting the rejection fields."""
@@ -223,10 +230,24 @@ class Sessions:
         if not self.key_counts[principal]:
             del self.key_counts[principal]
 
-    def record_batch(self, batch: OutcomeBatch, now_ms: int) -> None:
-        """Store a batch of one session's outcomes, with the same effect as `record` on each."""
-        session = self.sessions[batch.session]
-        session.outcomes.add_batch(batch)
+    def record_batch(
+        self, batch: OutcomeBatch, rejected: Mapping[int, Answered], now_ms: int
+    ) -> None:
+        """Store a batch of one session's outcomes, with the same effect as `record` on each.
+
+        `rejected` has the complete outcomes of its rejections, by ascending sequence.
+        """
+        session, start = self.sessions[batch.session], 0
+        for sequence, outcome in rejected.items():
+            position = batch.find(sequence)
+            if start < position:
+                session.outcomes.add_batch(batch.between(start, position))
+            session.outcomes.add(sequence, (outcome, batch.index))
+            start = position + 1
+        if start < len(batch.sequence):
+            session.outcomes.add_batch(
+                batch.between(start, len(batch.sequence)) if start else batch
+            )
         self._touch(session, now_ms)
 
     def _touch(self, session: Session, now_ms: int) -> None:

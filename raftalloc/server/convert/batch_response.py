@@ -120,11 +120,11 @@ def _classify_outcomes(
 ) -> tuple[Mask, Mask, Mask]:
     """Return masks of candidate single grants, simple releases and brief renewals."""
     if isinstance(part, OutcomeColumns):
-        granted, is_release = part.status == GRANTED, part.token == 0
+        is_done, has_token = part.status == DONE, part.token != 0
         return (
-            granted & (part.count == 1),
-            is_release,
-            ~(granted | is_release) & rows.brief_renewals,
+            (part.status == GRANTED) & (part.count == 1),
+            is_done & ~has_token,
+            is_done & has_token & rows.brief_renewals,
         )
     is_grant, is_release, is_renewal = np.array(
         [

@@ -70,7 +70,7 @@ class ReplayCost:
         outcomes = applied.outcomes
         for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):
             if isinstance(part, OutcomeColumns):
-                self._cost += SLOW_COMMAND_COST + int(part.count.sum())
+                self._cost += (1 + len(part.rejections)) * SLOW_COMMAND_COST + int(part.count.sum())
             else:
                 granted = (outcome.count for outcome in part if outcome.status == GRANTED)
                 self.add_slow_path(len(part), sum(count - 1 for count in granted))

@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core import settle
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import CommandColumns
-from raftalloc.core.fastpath import kernel, quota_guard, runner
+from raftalloc.core.fastpath import kernel, kernel_call, quota_guard, runner
 from raftalloc.core.fastpath.kernel import KERNEL, Kernel, hash_code, run
 from raftalloc.core.fastpath.runner import count_eligible
 from raftalloc.core.machine import apply
@@ -122,7 +122,7 @@ def test_a_fleet_of_many_nodes_is_filled_the_same_in_batches(seed, monkeypatch):
     And more different demands than are remembered. Between the entries some nodes change one by one, or others are
     there, and now and then another kind is asked for.
     """
-    monkeypatch.setattr(runner, "RANKED_MIN", 1)
+    monkeypatch.setattr(kernel_call, "RANKED_MIN", 1)
     compiled = Kernel()
     assert compiled.load()
     assert compiled.run is not None

@@ -17,6 +17,7 @@ from raftalloc.core.model import commands, records
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, Origin
 from raftalloc.core.model.events import Ended
 from raftalloc.core.model.periods import DAY
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import Outcome
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import SEQUENCE_WINDOW
@@ -145,7 +146,8 @@ def test_what_runs_out_together_ends_as_one_by_one(twice: Twice, monkeypatch, fi
                 cpu=1,
                 lease_ttl_ms=dice.choice(times),
                 duration_ms=dice.choice((0, *times)),
-                requeue=at % 50 == 0,
+                requeue=at % 50 == 1,
+                terms=PlacementSpec(labels=(("app", "x"),) * (at % 50 == 0)),
                 wait_ms=10,
             )
             for at in range(300)

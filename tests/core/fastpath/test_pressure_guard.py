@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.fastpath import runner
+from raftalloc.core.fastpath import kernel_call
 from raftalloc.core.model.commands import CRITICAL, LOW, MeasureNode, SetQueue, SwitchRules
 from raftalloc.core.model.events import Granted
 from tests.core.fastpath.test_queue_guard import crowd, large
@@ -16,7 +16,7 @@ from tests.core.support.walk import Walk
 @pytest.mark.parametrize("indexed", [False, True])
 def test_both_classes_stay_on_the_fast_path(monkeypatch, indexed):
     if indexed:
-        monkeypatch.setattr(runner, "RANKED_MIN", 1)
+        monkeypatch.setattr(kernel_call, "RANKED_MIN", 1)
     cluster = Talk()
     cluster.rig.judged = False
     cluster.ask(1, SwitchRules(2), SetQueue(cpu_threshold=80), quota("a"))

@@ -11,7 +11,7 @@ from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.encoding.results import OutcomeColumns, Outcomes, filter_by_type
 from raftalloc.core.evolve.reservations import _at_risk_suited_to
-from raftalloc.core.fastpath import kernel, runner
+from raftalloc.core.fastpath import kernel, kernel_call, runner
 from raftalloc.core.invariants import check
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
@@ -238,7 +238,7 @@ def test_all_paths_agree_on_a_booked_fleet(seed, nodes, rules, preemption):
 @pytest.mark.parametrize("compiled", [False, True])
 def test_the_index_skips_only_nodes_that_a_reservation_needs(compiled, monkeypatch):
     """Many leaves, more shapes than are cached, and a fleet that fills until ends are imposed."""
-    monkeypatch.setattr(runner, "RANKED_MIN", 1)
+    monkeypatch.setattr(kernel_call, "RANKED_MIN", 1)
     loaded = kernel.Kernel()
     assert not compiled or loaded.load()
     replicas = Replicas(loaded.run or kernel.run)
@@ -254,7 +254,7 @@ def test_the_index_skips_only_nodes_that_a_reservation_needs(compiled, monkeypat
 
 @pytest.fixture(params=[1, 1000], ids=["indexed", "scanned"])
 def replicas(request, monkeypatch):
-    monkeypatch.setattr(runner, "RANKED_MIN", request.param)
+    monkeypatch.setattr(kernel_call, "RANKED_MIN", request.param)
     return Replicas()
 
 
@@ -293,7 +293,7 @@ def test_the_kernel_imposes_the_latest_end_unless_it_is_near(replicas):
     applied = replicas.ask([allocate(cpu=10, lease_ttl_ms=9 * HOUR_MS)] * 3)
     ends = [(event.node_id, event.ends_ms, event.expires_ms) for event in granted(applied)]
     assert ends == [("n2", 3 * HOUR_MS, 3 * HOUR_MS), ("n1", 2 * HOUR_MS, 2 * HOUR_MS)]
-    assert (replicas.in_kernel, applied.outcomes[2].status) == (2, REJECTED)
+    assert (replicas.in_kernel, applied.outcomes[2].status) == (3, REJECTED)
 
 
 def test_a_cancelled_reservation_reopens_a_node_that_searches_skipped(replicas):
@@ -387,13 +387,13 @@ def test_a_reservation_at_risk_stops_only_releases_that_could_serve_it(replicas)
 def test_a_reservation_at_risk_stops_only_expiries_that_could_serve_it(replicas, monkeypatch):
     large, _ = put_at_risk(replicas, lease_ttl_ms=1000)
     replicas.ask([commands.Renew(each.allocation_id, each.token, "a") for each in large], 1)
-    run_kernel, counts = runner.run_kernel, []
+    run_kernel, counts = kernel_call.KernelCall.apply, []
 
     def recorded(*arguments):
         counts.append(run_kernel(*arguments))
         return counts[-1]
 
-    monkeypatch.setattr(runner, "run_kernel", recorded)
+    monkeypatch.setattr(kernel_call.KernelCall, "apply", recorded)
     applied = replicas.ask([commands.Tick()], 2000)
     assert counts == [12, 12]
     assert [event.node_id for event in filter_by_type(applied.events, ReservationMoved)] == ["n1"]

@@ -6,7 +6,7 @@ import pytest
 
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import CommandColumns
-from raftalloc.core.fastpath import runner
+from raftalloc.core.fastpath import kernel_call
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import SPREAD, Command, CommandEnvelope, Entry, Release
@@ -40,7 +40,7 @@ def test_a_fleet_fills_and_empties_as_if_all_nodes_were_looked_at(demands, monke
             set(),
         )
         for ranked_min, state in states.items():
-            monkeypatch.setattr(runner, "RANKED_MIN", ranked_min)
+            monkeypatch.setattr(kernel_call, "RANKED_MIN", ranked_min)
             applied = apply(state, entry, index)
             told.add(entries.encode_events(applied.events))
         assert len(told) == 1

@@ -22,6 +22,7 @@ from raftalloc.core.machine import ApplyResult, apply, fold, next_due_ms
 from raftalloc.core.model.commands import CommandEnvelope, Entry
 from raftalloc.core.query import reservations as reservation_views
 from raftalloc.core.query import views
+from raftalloc.core.state.node_search import best_node
 from raftalloc.core.state.root import State
 from tests.core.oracle.audit import Audit
 
@@ -32,12 +33,14 @@ WRITING_STEPS = 250
 @contextmanager
 def in_batches(loop: kernel.KernelFunction | None = kernel.run) -> Iterator[None]:
     """Whatever is plain is decided as columns, by the loop as it is before it is compiled; with None, nothing is."""
-    before = KERNEL.run, runner.RUN_MIN
+    before = KERNEL.run, runner.RUN_MIN, best_node.run
     KERNEL.run, runner.RUN_MIN = loop, 1  # type: ignore[misc]
+    if loop is None:
+        best_node.run = best_node.fallback
     try:
         yield
     finally:
-        KERNEL.run, runner.RUN_MIN = before  # type: ignore[misc]
+        KERNEL.run, runner.RUN_MIN, best_node.run = before  # type: ignore[misc]
 
 
 class Rig:

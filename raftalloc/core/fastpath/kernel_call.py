@@ -1,0 +1,155 @@
+"""Bind the kernel to the state for one run, and keep the state's caches in step with it."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.fastpath import kernel_arrays
+from raftalloc.core.fastpath.kernel import KERNEL
+from raftalloc.core.fastpath.kernel_arrays import (
+    Counters,
+    FleetArrays,
+    KernelInput,
+    KernelOutput,
+    QueueGuard,
+)
+from raftalloc.core.fastpath.queue_guard import unplanned_nodes
+from raftalloc.core.fastpath.quota_guard import build_quota_arrays
+from raftalloc.core.model.quantities import GPU, NODE, kind_scope
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.core.placement.timeline import full_spare_table
+from raftalloc.core.state.node_index import EMPTY_NODE_TREE, NodeTree
+from raftalloc.core.state.node_search import NodeArrays
+from raftalloc.core.state.quotas import Quotas
+from raftalloc.core.state.root import State
+from raftalloc.core.state.spare_capacity import NO_SPARE
+
+RANKED_MIN: Final = 64
+"""Minimum number of both requests and nodes for which the sorted node index pays off."""
+
+
+class KernelCall:
+    """The kernel's arguments for one run. They stay valid while only the kernel changes the state."""
+
+    def __init__(
+        self, state: State, inputs: KernelInput, outputs: KernelOutput, guard: QueueGuard
+    ) -> None:
+        self._state, self._inputs, self._outputs, self._guard = state, inputs, outputs, guard
+        self._supply, self._limits = _build_fleet_arrays(state), build_quota_arrays(state)
+        self._spare_version = 0 if self._supply.spare is NO_SPARE else state.spare_cache.version
+        self._index = _get_node_index(state, self._supply, inputs, self._spare_version)
+        # Save rows for open snapshots first: growing may leave the hash index empty until the kernel
+        # rehashes it.
+        state.allocations.preserve_batch(inputs.allocation_ids)
+
+    def apply(self, start: int, stop: int) -> int:
+        """Apply commands [start, stop) until one cannot be, and return the number applied."""
+        assert KERNEL.run is not None, "the kernel is not loaded"
+        state, inputs = self._state, self._inputs
+        allocations, matrix, quotas = state.allocations, state.fleet.matrix, state.quotas
+        releases = int(np.count_nonzero(inputs.is_release[:start]))
+        old_slots = allocations.reserve(len(inputs.quotas) - start + releases, len(state.fleet.ids))
+        used_before = quotas.used.copy() if quotas.history.enabled else None
+        matrix.version += 1
+        counters = Counters(
+            state.next_id,
+            state.token + 1,
+            state.index,
+            state.now_ms,
+            matrix.version,
+            start,
+            stop,
+            releases,
+        )
+        done, free_count, high = KERNEL.run(
+            inputs,
+            self._outputs,
+            kernel_arrays.build_allocation_arrays(allocations, old_slots),
+            counters,
+            self._supply,
+            self._limits,
+            self._index,
+            self._guard,
+        )
+        if self._index is not EMPTY_NODE_TREE:
+            state.fleet.node_index.finish_batch(matrix, self._spare_version)
+        allocations.sync_counts(free_count, high)
+        if done > start:
+            state.shares.clear()
+            state.timeline_cache.clear()
+            if used_before is not None:
+                _record_usage_history(quotas, used_before)
+        return done - start
+
+
+def _get_node_index(
+    state: State, supply: FleetArrays, inputs: KernelInput, spare_version: int
+) -> NodeTree:
+    """Return the node index, building it once linear scans have cost about as much as a sort."""
+    fleet, ranking = state.fleet, state.fleet.node_index
+    if fleet.node_count < RANKED_MIN:
+        return EMPTY_NODE_TREE
+    members = fleet.node_count, fleet.next_serial
+    view = supply.nodes.schedulable, fleet.filters.epoch
+    index = ranking.resume(members, view, fleet.matrix, inputs.kinds, spare_version)
+    if index is not None:
+        return index
+    ranking.full_scans += len(inputs.quotas)
+    if ranking.full_scans < RANKED_MIN:
+        return EMPTY_NODE_TREE
+    rows = np.flatnonzero(fleet.is_node)
+    return ranking.rebuild(
+        members, view, rows, fleet.serial, fleet.matrix, inputs.kinds, spare_version
+    )
+
+
+@lru_cache(maxsize=8)
+def _node_scoped_mask(kinds: tuple[str, ...]) -> kernel_arrays.Mask:
+    return np.array([kind_scope(kind) == NODE for kind in kinds], np.bool_)
+
+
+def _record_usage_history(quotas: Quotas, used_before: Column) -> None:
+    """Add the net change per quota and kind to historical usage, at one timestamp."""
+    for row, kind in np.argwhere(quotas.used != used_before).tolist():
+        delta = quotas.used.item(row, kind) - used_before.item(row, kind)
+        quotas.history.charge((row,), kind, delta)
+    quotas.rescale_history()
+
+
+def _build_fleet_arrays(state: State) -> FleetArrays:
+    fleet, matrix, filters = state.fleet, state.fleet.matrix, state.fleet.filters
+    spare, cutoff_ms = NO_SPARE, 0
+    if state.reservations.any_upcoming():
+        spare = full_spare_table(state).arrays
+        # Plans and budgets treat an imposed end differently from a requested one.
+        if state.rules_version >= RULES_2 and not (state.planned_starts.by_id or state.has_budgets):
+            cutoff_ms = state.reservations.earliest_cutoff_ms(state.now_ms)
+    return FleetArrays(
+        NodeArrays(
+            unplanned_nodes(state),
+            _node_scoped_mask(tuple(state.kinds.names)),
+            filters.tiers,
+            filters.excluded,
+            matrix.free,
+            fleet.device_free,
+            matrix.score,
+            fleet.serial,
+        ),
+        filters.tier_counts,
+        np.array(fleet.providers(), np.int64),
+        state.kinds.column(GPU),
+        matrix.free,
+        matrix.used,
+        fleet.device_used,
+        np.zeros(fleet.device_free.shape[1], np.int64),
+        matrix.score,
+        matrix.weights,
+        np.asarray(fleet.allocations),
+        matrix.row_versions,
+        spare,
+        cutoff_ms,
+    )

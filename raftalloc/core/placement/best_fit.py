@@ -1,0 +1,106 @@
+"""Prepare a demand for the compiled `best_fit` search, which the kernel uses too."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.columnar.jit import Column, Octets
+from raftalloc.core.model.quantities import KINDS_MAX, NODE, kind_scope
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.pools import ready_providers
+from raftalloc.core.placement.timeline import spare_table
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.state.bookings import FOREVER_MS
+from raftalloc.core.state.node_search import CLOSED, NodeArrays, NodeDemand, best_node, bit
+from raftalloc.core.state.root import State
+from raftalloc.core.state.spare_capacity import NO_SPARE
+
+_ALL_KINDS: Final = np.ones(KINDS_MAX, np.bool_)
+
+
+def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: int) -> int | None:
+    """Return the best node that may last until `end_ms`, -1 if none can, or None if unsupported.
+
+    The search ignores planned starts, and reservations that the spare capacity table lacks.
+    """
+    if not (demand.is_best_fit and best_node.is_compiled):
+        return None
+    fleet, spare = state.fleet, NO_SPARE
+    if capacity.planned_starts is not None and state.reservations.any_upcoming():
+        if capacity.free is not fleet.matrix.free or state.planned_starts.held:
+            return None  # The table does not count tentative members or victims.
+        spare = spare_table(state).arrays
+    number = filter_number(state, demand)
+    if number < 0:
+        return None
+    work.spend(5 + len(fleet.ids) // 100)
+    nodes = NodeArrays(
+        fleet.is_ready[: len(fleet.ids)],
+        _ALL_KINDS,
+        fleet.filters.tiers,
+        fleet.filters.excluded,
+        capacity.free,
+        capacity.device_free,
+        capacity.score,
+        fleet.serial,
+    )
+    wanted = NodeDemand(demand.node_kinds, demand.node_amounts, demand.gpu, number)
+    end_ms = end_ms or FOREVER_MS
+    return best_node.run(wanted, end_ms, end_ms, nodes, spare)[0]
+
+
+def filter_key(state: State, demand: Demand) -> Hashable:
+    """Return everything about a demand that its filter depends on."""
+    pool = demand.spec.pool
+    return (
+        demand.models,
+        demand.constraints,
+        demand.spec.tolerations,
+        demand.admitted,
+        demand.throttleable and bool(state.fleet.throttled),
+        pool,
+        pool in state.pools.by_name,
+    )
+
+
+def filter_number(state: State, demand: Demand) -> int:
+    """Return a demand's row in `Fleet.filters`, adding it if needed, or -1 if the table is full."""
+    filters, key = state.fleet.filters, filter_key(state, demand)
+    number = filters.numbers.get(key, -1)
+    if number < 0 and not filters.is_full:
+        work.spend(50 + len(state.fleet.ids) // 50)
+        number = filters.add(key, *_rank_nodes(state, demand), _find_exclusions(state, demand))
+    return number
+
+
+def _rank_nodes(state: State, demand: Demand) -> tuple[Octets, int]:
+    """Return each row's tier, and the number of tiers."""
+    fleet, is_open = state.fleet, eligible_nodes(state, demand)
+    if demand.throttleable:
+        is_open = is_open & ~fleet.is_throttled
+    tiers = np.where(is_open, np.uint8(0), np.uint8(CLOSED))
+    if not fleet.has_taints(soft=True):
+        return tiers, 1
+    taints = fleet.count_untolerated_taints(demand.spec.tolerations, soft=True)
+    counts, tiers[is_open] = np.unique(taints[is_open], return_inverse=True)
+    assert len(counts) <= CLOSED, "nodes have more soft taints than the API accepts"
+    return tiers, len(counts)
+
+
+def _find_exclusions(state: State, demand: Demand) -> Column:
+    fleet = state.fleet
+    excluded = np.zeros(len(fleet.is_node), np.int64)
+    if demand.models:
+        for device, matches in enumerate(fleet.model_mask(demand.models).T):
+            excluded[~matches] |= bit(device)
+    excluded[list(fleet.providers())] = -1
+    for column, kind in enumerate(state.kinds.names if fleet.providers() else ()):
+        if kind_scope(kind) != NODE:
+            work.spend(5 + len(fleet.providers()) // 4)
+            excluded[ready_providers(state, demand, column)] &= ~bit(column)
+    return excluded

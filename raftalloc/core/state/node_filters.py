@@ -1,0 +1,56 @@
+"""A cache of the requirements that do not depend on usage, as one table row per distinct filter.
+
+`placement.best_fit` fills it, and the fleet clears it when a node's eligibility may have changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core.columnar.jit import Column, Octets
+
+FILTERS_MAX: Final = 128
+
+
+class NodeFilters:
+    """Filters by key. A number stays valid until `clear`, so a search must not call that.
+
+    Attributes:
+        numbers: Each filter's row in the arrays.
+        tiers: (filters, rows) a node's rank by untolerated soft taints, from 0, or `CLOSED`.
+        tier_counts: (filters,) the number of ranks.
+        excluded: (filters, rows) bit masks: a node's GPUs of other models, or the kind columns that
+            a provider may not supply. Most rows stay zero, and so take no memory.
+        epoch: Changes whenever a number may have changed its meaning.
+    """
+
+    def __init__(self) -> None:
+        self.numbers: dict[Hashable, int] = {}
+        self.epoch = 0
+        self._allocate(0)
+
+    def clear(self) -> None:
+        self.numbers.clear()
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.numbers) == FILTERS_MAX
+
+    def add(self, key: Hashable, tiers: Octets, tier_count: int, excluded: Column) -> int:
+        """Store a filter and return its number. The table must not be full."""
+        if not self.numbers:
+            self._allocate(len(tiers))
+        number = self.numbers[key] = len(self.numbers)
+        self.tiers[number], self.tier_counts[number] = tiers, tier_count
+        (rows,) = excluded.nonzero()
+        self.excluded[number, rows] = excluded[rows]
+        return number
+
+    def _allocate(self, rows: int) -> None:
+        self.tiers = np.zeros((FILTERS_MAX, rows), np.uint8)
+        self.tier_counts = np.zeros(FILTERS_MAX, np.int64)
+        self.excluded = np.zeros((FILTERS_MAX, rows), np.int64)
+        self.epoch += 1
