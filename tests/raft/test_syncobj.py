@@ -249,7 +249,7 @@ def test_followers_hear_that_a_long_entry_is_committed_before_the_leader_is_busy
         leader = await group.leader()
         await leader.propose(b"x")
         log: Any = leader._core
-        transport = log._gate
+        transport = log.gate
         send = transport.send
 
         def noted(node: Any, message: dict[str, Any]) -> None:
@@ -259,7 +259,7 @@ def test_followers_hear_that_a_long_entry_is_committed_before_the_leader_is_busy
         def busy(replica_id: str, index: int, entry: bytes) -> None:
             other: Any = group.replicas[replica_id]._core
             if entry == long and replica_id != leader.replica_id:
-                patience.append(other._SyncObj__raftElectionDeadline - CLOCK.monotonic())
+                patience.append(other.raft.election_deadline - CLOCK.monotonic())
             elif entry == long:
                 assert told[-2:] == [(index, True), (index, True)]
 

@@ -1,25 +1,59 @@
-"""One replica's handlers over a log in memory, for schedules of a few messages; what it sends is kept."""
+"""One replica's production protocol, driven by hand, for schedules of a few messages.
+
+Benches share a clock that moves only when a schedule says so. Use them within `stopped_clock`.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections import deque
-from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from unittest import mock
+
+import pysyncobj.syncobj
 
 from raftalloc.errors import NoLeader
 from raftalloc.ports import RaftMember
-from raftalloc.raft.protocol.fast_election import FastElectionMixin
-from raftalloc.raft.protocol.quorum import CANDIDATE, FOLLOWER, LEADER
+from raftalloc.raft import membership
+from raftalloc.raft.config import Timing
+from raftalloc.raft.membership import Peer
+from raftalloc.raft.node.interfaces import NodeHooks, NoSnapshotMachine
+from raftalloc.raft.protocol.core import RaftCore
+from raftalloc.raft.transport.base import Transport
+from raftalloc.raft.wal.journal import Journal
+from raftalloc.raft.wal.segments import Identity
+from raftalloc.security.keyring import NO_ENCRYPTION
+from tests.simulation.disk import SimulatedDisk
+from tests.simulation.rng import Dice
 
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
-@dataclass(frozen=True)
-class Peer:
-    id: str
-
+    from raftalloc.raft.transport.base import Message
 
 A, B, C, D, E = (Peer(name) for name in "abcde")
-ENTRY = tuple[bytes, int, int]
+COMMAND = b"\x00x"
+ELECTION_SECONDS = 0.5
+"""The election timeout that every bench draws."""
+_CLOCK = SimpleNamespace(now=100.0)
+
+
+@contextlib.contextmanager
+def stopped_clock() -> Iterator[None]:
+    """Make pysyncobj read the benches' time."""
+    _CLOCK.now = 100.0
+    with mock.patch.object(pysyncobj.syncobj, "monotonicTime", now):
+        yield
+
+
+def now() -> float:
+    return _CLOCK.now
+
+
+def wait(seconds: float) -> None:
+    _CLOCK.now += seconds
 
 
 def seats_of(*ids: str, learners: tuple[str, ...] = ()) -> tuple[RaftMember, ...]:
@@ -30,161 +64,160 @@ def seats_of(*ids: str, learners: tuple[str, ...] = ()) -> tuple[RaftMember, ...
     )
 
 
-class MemoryLog(list[ENTRY]):
-    """As our journal, before any compaction."""
-
-    first_index = 1
-    base_members = b""
-    promise = b""
-    change_sequence = durable_sequence = 0
-
-    @property
-    def durable_index(self) -> int:
-        return len(self)
-
-    last_index = durable_index
-
-    def set_promise(self, members: bytes) -> None:
-        self.promise = members
-
-    def rebase(self, first_index: int, term_before: int, members: bytes) -> None:
-        assert (first_index, term_before) == (1, 0), "nothing is forgotten here"
-        self.base_members = members
-
-    def term_at(self, index: int) -> int:
-        return self[index - 1][2] if 0 < index <= len(self) else -1
-
-    def add(self, command: bytes, index: int, term: int) -> None:
-        self.append((command, index, term))
-
-    def append_entries(self, entries: list[ENTRY]) -> None:
-        self.extend(entries)
-
-    def setRaftCommitIndex(self, commit: int) -> None:  # noqa: N802 - pysyncobj's name
-        """Kept by the replica itself."""
+def journal_of(terms: list[int]) -> Journal:
+    """A log on a simulated disk with one durable entry for each term."""
+    dice = Dice(0, "journal")
+    journal = Journal(SimulatedDisk(dice), "/raft", Identity("simulation", "a"), token=dice.token)
+    for index, term in enumerate(terms, 1):
+        journal.add(COMMAND, index, term)
+    journal.flush()
+    return journal
 
 
-class _Base:
-    """What of SyncObj the handlers stand on."""
+class _Recorder(Transport):
+    """Keeps the messages that pass the durability gate."""
 
-    def __init__(self, terms: list[int], others: tuple[Peer, ...], term: int, me: Peer) -> None:
-        self.time = 100.0
-        self.sent: deque[tuple[Peer, dict[str, Any]]] = deque()
-        self.conf = SimpleNamespace(
-            raftMinTimeout=0.3, raftMaxTimeout=0.6, appendEntriesPeriod=0.05
-        )
-        self.selfNode = self._SyncObj__selfNode = me
-        self._SyncObj__otherNodes = set(others)
-        self._SyncObj__raftLog = MemoryLog(
-            (b"%d" % entry_term, index, entry_term) for index, entry_term in enumerate(terms, 1)
-        )
-        self._SyncObj__raftState = FOLLOWER
-        self._SyncObj__raftCurrentTerm = term
-        self._SyncObj__raftCommitIndex = 1
-        self._SyncObj__raftLastApplied = 1
-        self._SyncObj__raftElectionDeadline = self.time + 1
-        self._SyncObj__transferInProgress = False
-        self._SyncObj__votedForNodeId: object = None
-        self._SyncObj__raftLeader = None
-        self._SyncObj__leaderCommitIndex = 1
-        self._SyncObj__transport = SimpleNamespace(send=self.note_sent)
-        self._SyncObj__raftNextIndex = dict.fromkeys(others, len(terms) + 1)
-        self._SyncObj__raftMatchIndex = dict.fromkeys(others, 0)
-        self._SyncObj__lastResponseTime = dict.fromkeys(others, 0.0)
-        self._SyncObj__newAppendEntriesTime = self.time
+    def __init__(self, me: Peer, others: tuple[Peer, ...]) -> None:
+        super().__init__(me.id, {node.id: node for node in others})
+        self.sent: deque[tuple[Peer, Message]] = deque()
 
-    def note_sent(self, node: Peer, message: dict[str, Any]) -> bool:
-        self.sent.append((node, message))
+    def pack(self, message: Message) -> Message:
+        return message
+
+    def send_packed(self, node: Peer, packed: Message) -> bool:
+        self.sent.append((node, packed))
         return True
 
-    def _SyncObj__setState(self, state: int) -> None:  # noqa: N802
-        self._SyncObj__raftState = state
+    def addNode(self, node: Peer) -> None:  # noqa: N802 - pysyncobj's name
+        self._nodes[node.id] = node
 
-    def _SyncObj__setCurrentTerm(self, term: int, voted_for: object) -> None:  # noqa: N802
-        self._SyncObj__raftCurrentTerm, self._SyncObj__votedForNodeId = term, voted_for
-
-    def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
-        self._SyncObj__raftState = LEADER
-
-    def _SyncObj__deleteEntriesFrom(self, index: int) -> None:  # noqa: N802
-        del self._SyncObj__raftLog[index - 1 :]
-
-    def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
-        return 0.5
+    def dropNode(self, node: Peer) -> None:  # noqa: N802 - pysyncobj's name
+        del self._nodes[node.id]
 
 
-class Bench(FastElectionMixin, _Base):
-    """A replica of a group with `others`; `terms` of the entries of its log. seats: none before a group begins."""
+class Bench:
+    """A follower in a cluster with `others`, whose log has entries of `terms`.
 
-    own_incarnation = b""
+    Empty `seats` means that the cluster has not been bootstrapped. No peer is connected at first.
+    """
 
     def __init__(
         self,
         terms: list[int],
         *,
         others: tuple[Peer, ...] = (B, C),
-        term: int = 0,
+        term: int | None = None,
         me: Peer = A,
         learners: tuple[str, ...] = (),
         seats: tuple[RaftMember, ...] | None = None,
+        incarnation: bytes = b"i" * 16,
     ) -> None:
-        super().__init__(terms, others, term or max(terms), me)
-        if seats is None:
-            ids = sorted({me.id, *(peer.id for peer in others)} - set(learners))
-            seats = seats_of(*ids, learners=learners)
-        if seats:
-            self._configurations = [(0, seats)]
-            self.apply_configuration()
+        everyone = seats_of(*sorted({me, *others} - set(learners)), learners=learners)
+        self.journal = journal = journal_of(terms)
+        journal.ensure_incarnation(incarnation)
+        journal.setCurrentTerm(max(terms) if term is None else term, None)
+        if seats != ():
+            journal.rebase(1, 0, membership.encode(seats or everyone))
+        journal.flush()
+        self.transport = _Recorder(me, others)
+        self.sent = self.transport.sent
+        self.tasks: list[Any] = []
+        self.host: Any = SimpleNamespace(
+            peers={},
+            initial_members=everyone,
+            timing=Timing(tail_entries=0),
+            directory="/raft",
+            log_disk=SimulatedDisk(Dice(0, "spool")),
+            keyring=NO_ENCRYPTION,
+            clock=SimpleNamespace(monotonic=now),
+            rng=SimpleNamespace(random=lambda: 2 / 3),
+            driver=mock.Mock(next_tick_at=0.0),
+            machine=NoSnapshotMachine(),
+            hooks=NodeHooks(),
+            apply_entry=lambda index, entry: index,
+            dispatch_message=mock.Mock(),
+            spawn=self._spawn,
+            fail=mock.Mock(),
+            not_leader_error=lambda: NoLeader("nobody"),
+        )
+        self.core = RaftCore(me, others, journal, self.transport, self.host)
+        self.raft, self.configurations = self.core.raft, self.core.configurations
 
-    @property
-    def incarnation(self) -> bytes:
-        return self.own_incarnation
+    @classmethod
+    def candidate(cls, terms: list[int], term: int, **options: Any) -> Bench:
+        """A replica that has just begun to campaign for `term`."""
+        bench = cls(terms, term=term - 1, **options)
+        bench.campaign()
+        return bench
 
-    def flush_proposals(self) -> None:
-        """Nobody proposes anything."""
+    @classmethod
+    def leader(cls, terms: list[int], **options: Any) -> Bench:
+        """The elected leader of the last of `terms`. Its first entry of that term is the no-op."""
+        term = terms[-1]
+        bench = cls.candidate(terms[: terms.index(term)], term, **options)
+        bench.from_voters({"type": "response_vote", "term": term})
+        for index in range(bench.journal.last_index + 1, len(terms) + 1):
+            bench.journal.add(COMMAND, index, term)
+        bench.sync()
+        bench.sent.clear()
+        return bench
 
-    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
-        return False
-
-    def now(self) -> float:
-        return self.time
-
-    def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        self.begin_round()
-
-    def register_peer(self, member: RaftMember) -> Peer:
-        return Peer(member.replica_id)
+    def _spawn(self, work: Any) -> None:
+        """Run a background task if there is an event loop, and otherwise only count it."""
+        try:
+            self.tasks.append(asyncio.get_running_loop().create_task(work))
+        except RuntimeError:
+            self.tasks.append(work.close())
 
     @property
     def terms(self) -> list[int]:
-        return [term for _, _, term in self._SyncObj__raftLog]
+        return [term for _, _, term in self.journal[:]]
 
-    def lead(self) -> None:
-        self._SyncObj__raftState = LEADER
+    @property
+    def seconds_to_election(self) -> float:
+        return self.raft.election_deadline - _CLOCK.now
 
-    def stand(self) -> None:
-        self._SyncObj__raftState = CANDIDATE
+    def connect(self) -> None:
+        for name in self.configurations.peers:
+            self.transport.notify_connected(name)
+
+    def sync(self) -> None:
+        """Make the log durable, which releases the held messages."""
+        self.journal.flush()
+        self.journal.on_durable()
+
+    def tick(self) -> None:
+        self.core.tick()
+        self.sync()
+
+    def handle(self, node: Peer, message: Message) -> None:
+        self.core.handle(node, message)
+        self.sync()
+
+    def from_voters(self, message: Message) -> None:
+        """Deliver the same response from each other voter."""
+        for member in self.configurations.members:
+            if member.is_voter and member.replica_id != self.raft.self_node:
+                self.handle(Peer(member.replica_id), message | {"inc": member.incarnation})
+
+    def campaign(self) -> None:
+        """Time out and win the pre-vote."""
+        term = self.raft.term
+        wait(1.0)
+        self.tick()
+        self.from_voters(
+            {"type": "pre_vote_answer", "term": term + 1, "granted": True, "current": term}
+        )
+        self.tick()
 
     def append(self, leader: Peer, term: int, previous: int, terms: list[int], commit: int) -> None:
         """A message of `leader`, whose log agrees with ours up to `previous`."""
         entries = [
-            (b"%d" % entry_term, index, entry_term)
-            for index, entry_term in enumerate(terms, previous + 1)
+            (COMMAND, index, entry_term) for index, entry_term in enumerate(terms, previous + 1)
         ]
         self.handle(
-            leader,
-            {
-                "type": "append_entries",
-                "term": term,
-                "commit_index": commit,
-                "entries": entries,
-                "prevLogIdx": previous,
-                "prevLogTerm": self.terms[previous - 1],
-            },
+            leader, append_entries(term, previous, self.journal.term_at(previous), entries, commit)
         )
-
-    def leadership_lost_error(self) -> Exception:
-        return NoLeader("nobody")
 
     def answer(
         self,
@@ -208,3 +241,16 @@ class Bench(FastElectionMixin, _Base):
                 "inc": inc,
             },
         )
+
+
+def append_entries(
+    term: int, previous: int, previous_term: int, entries: list[Any], commit: int
+) -> Message:
+    return {
+        "type": "append_entries",
+        "term": term,
+        "commit_index": commit,
+        "entries": entries,
+        "prevLogIdx": previous,
+        "prevLogTerm": previous_term,
+    }

@@ -134,7 +134,7 @@ class WatchedReplica(Replica):
 
     @property
     def log(self) -> Any:
-        """pysyncobj's object, for the oracles; None before `start` and after `stop`."""
+        """The protocol's core, for the oracles; None before `start` and after `stop`."""
         return self._core
 
 

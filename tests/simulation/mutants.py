@@ -1,6 +1,6 @@
 """Mutants: each removes one safeguard, to show that the simulator detects the resulting bug.
 
-`stock` replaces all of `raftalloc/raft/protocol/handlers.py` with the handlers of pysyncobj 0.3.17.
+`stock` passes messages to the handler of pysyncobj 0.3.17 without any of the checks around it.
 Defect ids such as S1 and A1 are listed in docs/internals/consensus.md.
 """
 
@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
-
-from pysyncobj import SyncObj
 
 from raftalloc.client.throttle.state import LimiterState
 from raftalloc.core import machine
@@ -21,16 +19,19 @@ from raftalloc.core.state.fleet import Fleet
 from raftalloc.core.state.reservation_templates import Template
 from raftalloc.core.state.sessions import Sessions
 from raftalloc.core.throttle import timers
-from raftalloc.raft import syncobj
-from raftalloc.raft.protocol.conf_change import ConfChangeMixin
+from raftalloc.raft.protocol.adapter import Adapter, LogView
+from raftalloc.raft.protocol.applier import Applier
+from raftalloc.raft.protocol.conf_change import ConfChanger
+from raftalloc.raft.protocol.configurations import Configurations
+from raftalloc.raft.protocol.core import RaftCore
 from raftalloc.raft.protocol.durability_gate import DurabilityGate
-from raftalloc.raft.protocol.handlers import HandlersMixin
-from raftalloc.raft.protocol.interim_leader import InterimLeaderMixin
-from raftalloc.raft.protocol.quorum import LEADER, QuorumMixin
-from raftalloc.raft.protocol.read_index import ReadIndexMixin
-from raftalloc.raft.protocol.replication import ReplicationMixin
-from raftalloc.raft.protocol.snapshot_install import SnapshotInstallMixin
-from raftalloc.raft.protocol.snapshot_send import SnapshotSendMixin
+from raftalloc.raft.protocol.election import Election
+from raftalloc.raft.protocol.follower import Follower
+from raftalloc.raft.protocol.interim_leader import InterimLeader
+from raftalloc.raft.protocol.read_index import ReadIndex
+from raftalloc.raft.protocol.replication import Inflights, Replicator
+from raftalloc.raft.protocol.snapshot_install import SnapshotReceiver
+from raftalloc.raft.protocol.snapshot_send import SnapshotSender
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.service import series
 from raftalloc.service.fsm.clock import ClusterClock
@@ -40,6 +41,7 @@ from raftalloc.service.peers.divergence import SnapshotVerifier
 from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
 from tests.simulation import faults
 from tests.simulation import mutants_pools as pools
+from tests.simulation import mutants_raft as raft
 from tests.simulation import mutants_rates as rates
 from tests.simulation import mutants_snapshots as snapshots
 from tests.simulation.disk import SimulatedFile
@@ -47,7 +49,6 @@ from tests.simulation.disk import SimulatedFile
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_LOG: Any = syncobj._SyncObjCore
 WIRE = (faults.LOSS, faults.SLOW, faults.ONE_WAY, faults.ISOLATE, faults.AIM)
 TAILS = (faults.FLOOD, faults.ISOLATE, faults.ONE_WAY, faults.SLOW, faults.KILL)
 CUTS = (faults.ISOLATE, faults.ONE_WAY, faults.RING, faults.PAUSE, faults.SLOW, faults.BREAK)
@@ -56,6 +57,11 @@ CHANGES = (*faults.CHANGES, faults.ISOLATE, faults.KILL, faults.SLOW, faults.ONE
 WIPES = (faults.LOST_DISK, faults.ISOLATE, faults.SLOW, faults.AIM, faults.FLOOD)
 SNAPSHOTS = (faults.AWAY, faults.WIPE, faults.KILL, faults.POWER, faults.AIM, faults.SLOW)
 KILLS = (faults.KILL, faults.KILL_ALL, faults.AIM, faults.ISOLATE, faults.SLOW)
+CUT_ALWAYS = (
+    (Follower, "_skip_held_entries", lambda self, previous, entries: (previous, entries)),
+    (LogView, "from_previous", raft.show_any_suffix),
+    (Follower, "_must_truncate", lambda self, previous, entries: False),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,75 +75,6 @@ class Mutant:
     faults: tuple[str, ...]
 
 
-def _commit_all(self: Any, verified: int) -> int:
-    return int(self._last_index_and_term()[0])
-
-
-def _cut_always(self: Any, previous: int, entries: Any) -> None:
-    if previous < self._last_index_and_term()[0]:
-        self._SyncObj__deleteEntriesFrom(previous + 1)
-    for entry in entries:
-        self._SyncObj__raftLog.add(*entry)
-
-
-def _any_term(self: Any, message: Any) -> bool:
-    return True
-
-
-def _rewind(self: Any, node: Any, next_index: int, *, success: bool) -> None:
-    """Behave like pysyncobj, except that a successful response can also rewind progress."""
-    if success:
-        self._SyncObj__raftMatchIndex[node] = next_index - 1
-    self._SyncObj__raftNextIndex[node] = min(next_index, self._last_index_and_term()[0] + 1)
-
-
-def _no_cut(self: Any, previous: int, entries: Any) -> None:
-    """Keep conflicting entries."""
-    last = self._last_index_and_term()[0]
-    for entry in entries:
-        if entry[1] > last:
-            self._SyncObj__raftLog.add(*entry)
-
-
-def _count_votes(self: Any, node: Any) -> int:
-    """Count duplicated votes."""
-    self._votes[1].add((node, self.now(), len(self._votes[1])))
-    return 1 + len({voter for voter in self._votes[1] if isinstance(voter, tuple)})
-
-
-def _vote_in_memory(self: Any, term: int, voted_for: Any) -> None:
-    self._SyncObj__raftCurrentTerm = term
-    self._SyncObj__votedForNodeId = voted_for
-    if voted_for is None or voted_for == self.selfNode.id:
-        self._SyncObj__raftLog.setCurrentTerm(term, voted_for)
-
-
-def _stand_at_once(self: Any) -> None:
-    """No pre-vote."""
-
-
-def _commit_early(self: Any) -> None:
-    """Commit the leader's whole log without a quorum."""
-    if self._SyncObj__raftState == LEADER:
-        last = self._last_index_and_term()[0]
-        if self._SyncObj__raftCommitIndex < last:
-            self._SyncObj__raftCommitIndex = last
-            self._SyncObj__raftLog.setRaftCommitIndex(last)
-    _ASK(self)
-
-
-def _take_committed_seats(self: Any) -> None:
-    commit = self._SyncObj__raftCommitIndex
-    every = self._configurations
-    self._configurations = [each for each in every if each[0] <= commit] or every[:1]
-    _TAKE_SEATS(self)
-    self._configurations = every
-
-
-_TAKE_SEATS = ConfChangeMixin.apply_configuration
-_ASK = HandlersMixin.maybe_start_pre_vote
-
-
 def _wall_clock(self: Any, applied_ms: int) -> int:
     return int(self._clock.wall_ms())
 
@@ -149,28 +86,28 @@ MUTANTS = {
             "commit-unverified",
             "S1",
             "a follower commits entries not matched against the leader's log",
-            ((HandlersMixin, "_commit_limit", _commit_all),),
+            ((Follower, "_limit_commit", lambda self, leader_commit, verified: leader_commit),),
             TAILS,
         ),
         Mutant(
             "cut-always",
             "S2",
             "a follower truncates its log on every append",
-            ((HandlersMixin, "_append_new_entries", _cut_always),),
+            CUT_ALWAYS,
             WIRE,
         ),
         Mutant(
             "never-cut",
             "S2",
             "a follower keeps conflicting entries",
-            ((HandlersMixin, "_append_new_entries", _no_cut),),
+            ((Follower, "_skip_held_entries", raft.keep_conflicts),),
             CUTS,
         ),
         Mutant(
             "answers-of-any-term",
             "S3",
             "responses from other terms are accepted",
-            ((HandlersMixin, "_check_response_term", _any_term),),
+            ((Replicator, "_is_current", lambda self, response: self._raft.is_leader),),
             WIRE,
         ),
         Mutant(
@@ -178,8 +115,8 @@ MUTANTS = {
             "S3",
             "a stale response undoes replication progress",
             (
-                (HandlersMixin, "_update_progress", _rewind),
-                (HandlersMixin, "_append_new_entries", _cut_always),
+                (Replicator, "_record_progress", raft.rewind),
+                *CUT_ALWAYS,
             ),
             WIRE,
         ),
@@ -187,14 +124,20 @@ MUTANTS = {
             "votes-counted",
             "S12",
             "a duplicated vote counts twice",
-            ((HandlersMixin, "_tally_votes", _count_votes),),
+            (
+                (
+                    Election,
+                    "_is_new_vote",
+                    lambda self, node: node in self._configurations.voter_ids,
+                ),
+            ),
             (faults.LOSS, faults.AIM, faults.KILL, faults.ISOLATE),
         ),
         Mutant(
             "vote-not-kept",
             "S4",
             "a vote is lost on restart",
-            ((SyncObj, "_SyncObj__setCurrentTerm", _vote_in_memory),),
+            ((Election, "on_vote_request", raft.vote_in_memory),),
             KILLS,
         ),
         Mutant(
@@ -221,77 +164,80 @@ MUTANTS = {
             "counts-itself",
             "S5",
             "a leader counts its own unsynced entries toward a quorum",
-            ((QuorumMixin, "_own_match", lambda self: self._last_index_and_term()[0]),),
+            ((LogView, "durable_entry", raft.read_unsynced),),
             CUTS_OF_POWER,
         ),
         Mutant(
             "votes-twice",
             "Raft 5.2",
             "a replica votes more than once per term",
-            ((HandlersMixin, "_can_vote_for", lambda self, node: True),),
+            ((Election, "on_vote_request", raft.vote_again),),
             CUTS,
         ),
         Mutant(
             "votes-for-the-short",
             "Raft 5.4.1",
             "a replica votes for a candidate with an outdated log",
-            ((HandlersMixin, "_is_candidate_up_to_date", lambda self, message: True),),
+            (
+                (Election, "is_up_to_date", lambda self, request: True),
+                (Election, "on_vote_request", raft.vote_for_any_log),
+            ),
             KILLS,
         ),
         Mutant(
             "no-consistency-check",
             "Raft 5.3",
             "a follower skips the log consistency check",
-            ((HandlersMixin, "_find_conflict", lambda self, previous, term: 0),),
+            ((Follower, "on_append", raft.accept_any_previous_term),),
             CUTS,
         ),
         Mutant(
             "commit-alone",
             "Raft 5.3",
             "a leader commits without a quorum",
-            ((HandlersMixin, "maybe_start_pre_vote", _commit_early),),
+            ((Adapter, "tick", raft.commit_alone),),
             KILLS,
         ),
         Mutant(
             "commits-old-terms",
             "Raft 5.4.2",
             "a leader commits an earlier term's entry by counting replicas",
-            ((QuorumMixin, "_may_commit", lambda self, index: True),),
+            ((LogView, "durable_entry", raft.read_as_current_term),),
             (*CUTS, faults.KILL, faults.AIM),
         ),
         Mutant(
             "leads-without-disk",
             "A1",
             "a leader with a stalled disk does not step down",
-            ((QuorumMixin, "_check_disk_progress", lambda self: None),),
+            ((Election, "check_disk_progress", lambda self: None),),
             (faults.SLOW_DISK, faults.ISOLATE),
         ),
         Mutant(
             "false-leader",
             "A1",
             "an isolated leader does not step down",
-            ((QuorumMixin, "_check_quorum", lambda self: None),),
+            ((Adapter, "_build_conf", raft.default_fallback_timeout),),
             (faults.ISOLATE, faults.RING),
         ),
         Mutant(
             "read-without-quorum",
             "Raft 8",
             "a leader serves reads without confirming its leadership",
-            ((ReadIndexMixin, "_confirmed_round", lambda self: self._round + 1),),
+            ((ReadIndex, "_confirmed_round", lambda self: self.round + 1),),
             (faults.ISOLATE, faults.PAUSE, faults.RING, faults.DRIFT),
         ),
         Mutant(
             "no-pre-vote",
             "A2",
             "a rejoining replica deposes a healthy leader",
-            ((HandlersMixin, "maybe_start_pre_vote", _stand_at_once),),
+            ((Election, "_needs_pre_vote", lambda self: False),),
             (faults.ISOLATE,),
         ),
         Mutant(
             "guests-disturb",
             "Raft 4.2.3",
             "a non-member deposes a healthy leader",
-            ((HandlersMixin, "_is_disruptive", lambda self, node: False),),
+            ((RaftCore, "_is_disruptive", lambda self, node: False),),
             CHANGES,
         ),
         Mutant(
@@ -299,8 +245,8 @@ MUTANTS = {
             "S9",
             "a membership change starts before the previous one commits",
             (
-                (ConfChangeMixin, "_is_uncommitted", lambda self, since: False),
-                (ConfChangeMixin, "check_majority_reachable", lambda self, seats: None),
+                (ConfChanger, "_is_change_pending", lambda self: False),
+                (ConfChanger, "_check_majority_reachable", lambda self, seats: None),
             ),
             CHANGES,
         ),
@@ -308,21 +254,28 @@ MUTANTS = {
             "learner-votes",
             "Raft 4.2.1",
             "a learner's vote counts",
-            ((HandlersMixin, "_tally_votes", lambda self, node: 1 + len(self._votes[1])),),
+            ((Election, "_is_new_vote", lambda self, node: node not in self._votes),),
             CHANGES,
         ),
         Mutant(
             "learner-counts",
             "Raft 4.2.1",
             "a learner counts toward the commit quorum",
-            ((QuorumMixin, "_counts_for_commit", lambda self, node: True),),
+            ((Adapter, "set_peers", raft.count_learners),),
+            CHANGES,
+        ),
+        Mutant(
+            "removed-counts-itself",
+            "Raft 4.2.2",
+            "a removed voter counts itself toward a quorum",
+            ((Adapter, "set_peers", raft.count_self),),
             CHANGES,
         ),
         Mutant(
             "config-applied-on-commit-only",
             "Raft 4.1",
             "a configuration takes effect only when committed",
-            ((ConfChangeMixin, "apply_configuration", _take_committed_seats),),
+            ((Configurations, "_activate", raft.activate_committed),),
             CHANGES,
         ),
         Mutant(
@@ -330,8 +283,8 @@ MUTANTS = {
             "S4",
             "a replica votes after losing its disk",
             (
-                (ConfChangeMixin, "_matches_incarnation", lambda self, node, incarnation: True),
-                (ConfChangeMixin, "_may_vote", lambda self: True),
+                (Configurations, "_matches_incarnation", lambda self, node, incarnation: True),
+                (Configurations, "may_vote", lambda self: True),
             ),
             WIPES,
         ),
@@ -346,7 +299,7 @@ MUTANTS = {
             "older-snapshot-wins",
             "S14",
             "a stale snapshot replaces newer state",
-            ((SnapshotInstallMixin, "_needs_snapshot", lambda self, index: True),),
+            ((SnapshotReceiver, "_needs_snapshot", lambda self, index: True),),
             (faults.AWAY, faults.LOSS, faults.SLOW, faults.AIM),
         ),
         Mutant(
@@ -367,47 +320,35 @@ MUTANTS = {
             "apply-while-installing",
             "Raft 7",
             "entries are applied during snapshot installation",
-            (
-                (
-                    SnapshotInstallMixin,
-                    "is_paused",
-                    property(lambda self: bool(self._needed_snapshot_index)),
-                ),
-            ),
+            ((Applier, "is_paused", property(lambda self: self.needed_snapshot_index > 0)),),
             (*SNAPSHOTS, faults.KILL_ALL, faults.ISOLATE),
         ),
         Mutant(
             "leads-without-state",
             "S8",
             "a replica without state campaigns",
-            (
-                (
-                    SnapshotInstallMixin,
-                    "maybe_start_pre_vote",
-                    SnapshotSendMixin.maybe_start_pre_vote,
-                ),
-            ),
+            ((InterimLeader, "may_lead", lambda self: True),),
             (faults.WIPE, faults.KILL, faults.KILL_ALL),
         ),
         Mutant(
             "nobody-hands-on",
             "S8",
             "a replica with the longest log but no state never becomes interim leader",
-            ((InterimLeaderMixin, "_can_campaign_while_paused", lambda self: False),),
+            ((InterimLeader, "on_outdated_candidate", lambda self, request: None),),
             (faults.WIPE, faults.KILL_ALL, faults.AWAY),
         ),
         Mutant(
             "no-snapshots-sent",
             "Raft 7",
             "a follower behind the compacted log gets no snapshot",
-            ((SnapshotSendMixin, "_send_snapshot", snapshots.keep_quiet),),
+            ((SnapshotSender, "send", snapshots.keep_quiet),),
             (faults.AWAY, faults.KILL),
         ),
         Mutant(
             "transfer-begins-anew",
             "A3",
             "compaction restarts snapshot transfers",
-            ((SnapshotSendMixin, "compact", snapshots.begin_transfers_anew),),
+            ((SnapshotSender, "compact", snapshots.begin_transfers_anew),),
             (faults.AWAY, faults.SLOW),
         ),
         Mutant(
@@ -416,9 +357,9 @@ MUTANTS = {
             "replication has no flow control",
             (
                 (
-                    ReplicationMixin,
-                    "_may_send",
-                    lambda self, flight: not (flight.probing and flight.probe_sent),
+                    Inflights,
+                    "is_open",
+                    property(lambda self: not (self.probing and self.probe_sent)),
                 ),
             ),
             (faults.AWAY, faults.SLOW),
@@ -539,13 +480,9 @@ MUTANTS = {
             "S1-S3, S12",
             "pysyncobj's unmodified handlers",
             (
-                (
-                    _LOG,
-                    "handle",
-                    lambda self, *got: SyncObj._SyncObj__onMessageReceived(self, *got),
-                ),
-                (HandlersMixin, "maybe_start_pre_vote", _stand_at_once),
-                (_LOG, "_onTick", SyncObj._onTick),
+                (RaftCore, "handle", raft.handle_unchecked),
+                (LogView, "from_previous", raft.show_any_suffix),
+                (Election, "_needs_pre_vote", lambda self: False),
             ),
             WIRE,
         ),

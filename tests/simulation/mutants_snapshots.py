@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.raft.protocol.snapshot_send import SnapshotSendMixin
+from raftalloc.raft.protocol.snapshot_send import SnapshotSender
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.fsm.recovery import decode_snapshot
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from raftalloc.ports import RaftSnapshot
 
 _QUEUE = Engine._queue_snapshot
-_COMPACT = SnapshotSendMixin.compact
+_COMPACT = SnapshotSender.compact
 
 
 def clear_always(self: Any, index: int, term: int, members: bytes) -> None:
@@ -38,7 +38,7 @@ async def keep_in_memory(self: Any, image: RaftSnapshot) -> None:
 
 def begin_transfers_anew(self: Any, index: int) -> None:
     """A compaction takes nobody into account."""
-    self._snapshot_transfers.clear()
+    self.transfers.clear()
     _COMPACT(self, index)
 
 

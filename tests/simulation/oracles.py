@@ -106,15 +106,15 @@ class RaftOracle:
         seen = self._seen.get(life.replica_id)
         if seen is None:
             seen = self._seen[life.replica_id] = _Seen([])
-        journal = log._SyncObj__raftLog
-        term, commit = log._SyncObj__raftCurrentTerm, log._SyncObj__raftCommitIndex
+        journal = log.journal
+        term, commit = log.raft.term, log.raft.commit_index
         # Whatever changes the log raises its mark; most turns change nothing of all this.
-        now = (journal.change_sequence, term, commit, log._SyncObj__raftState)
+        now = (journal.change_sequence, term, commit, log.raft.role)
         if now == seen.looked_at:
             return
         seen.looked_at = now
         self._follow(life, journal, seen)
-        if log.is_raft_leader and self.leaders.get(term) != life.replica_id:
+        if log.raft.is_leader and self.leaders.get(term) != life.replica_id:
             self._new_leader(life.replica_id, term, seen)
             self._was_elected(life, term)
         if commit > seen.commit:
@@ -124,7 +124,7 @@ class RaftOracle:
     def sent(self, life: Life, receiver: str, message: dict[str, Any]) -> None:
         """A vote is cast when it leaves, and must be on the disk; so must what is acknowledged."""
         kind, term, sender = message["type"], message.get("term", 0), life.replica_id
-        journal = life.raft.log._SyncObj__raftLog
+        journal = life.raft.log.journal
         disk_term, disk_vote = journal.durable_vote
         if kind in ("request_vote", "response_vote"):
             candidate = sender if kind == "request_vote" else receiver
@@ -134,9 +134,7 @@ class RaftOracle:
             kind == "snapshot_answer" and message["taken"]
         ):
             # In a later term its end may have been cut again, in memory first; it was on the disk all the same.
-            is_kept = (
-                life.raft.log.term > term or journal.durable_index >= message["next_node_idx"] - 1
-            )
+            is_kept = life.raft.term > term or journal.durable_index >= message["next_node_idx"] - 1
         else:
             return
         if not is_kept:
@@ -162,7 +160,7 @@ class RaftOracle:
 
     def _check_configuration(self, life: Life, begin: int, end: int) -> None:
         """Where the new entries hold one, the last of them is the one that counts."""
-        journal = life.raft.log._SyncObj__raftLog
+        journal = life.raft.log.journal
         for index in range(end, max(begin, journal.first_index - 1), -1):
             command = journal[index - journal.first_index][0]
             if command[:1] == MEMBERSHIP:
@@ -235,11 +233,11 @@ class RaftOracle:
         In the very turn in which it commits it may give the next vote: `before`, who voted when it was looked at last.
         """
         log = life.raft.log
-        if not log.is_raft_leader:
+        if not log.raft.is_leader:
             return
         voters = voter_ids(life.raft.members)
-        held = {node.id for node, match in log._SyncObj__raftMatchIndex.items() if match >= commit}
-        if log._SyncObj__raftLog.durable_index >= commit:
+        held = {node.id for node, match in log.raft.match_index.items() if match >= commit}
+        if log.journal.durable_index >= commit:
             held.add(life.replica_id)
         copies = len(voters & held)
         if 2 * copies <= len(voters) and 2 * len(before & held) <= len(before):

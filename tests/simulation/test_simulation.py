@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftalloc.security.keyring import OVERHEAD_BYTES, Key
-from tests.simulation import directed, directed_snapshots, seed, stock
+from tests.simulation import directed, directed_snapshots, seed
 from tests.simulation.mutants import MUTANTS, applied
 
 ROOT = Path(__file__).parents[2]
@@ -44,6 +44,10 @@ BY_SCHEDULE = {
     "cut-always": "cut_only_at_a_conflict",
     "never-cut": "cut_at_a_conflict",
     "answers-of-any-term": "answers_of_another_term_do_not_count",
+    "answers-rewind": "answers_take_nothing_back",
+    "counts-itself": "a_leader_counts_only_its_durable_entries",
+    "no-consistency-check": "a_mismatch_is_rejected_and_truncates_nothing",
+    "removed-counts-itself": "a_removed_voter_does_not_count_itself",
     "votes-counted": "votes_are_collected_by_voter",
     "votes-twice": "one_vote_a_term",
     "no-pre-vote": "nobody_stands_unasked",
@@ -65,6 +69,18 @@ BY_SCHEDULE = {
     "no-window": "who_is_behind_gets_a_window",
     "compact-unsynced": "the_log_forgets_what_is_on_the_disk",
 }
+STOCK_DEFECTS = {
+    "a_snapshot_on_its_way_commits_nothing": "S1",
+    "cut_only_at_a_conflict": "S2",
+    "never_cut_what_is_committed": "S2",
+    "answers_of_another_term_do_not_count": "S3",
+    "entries_in_flight_are_not_sent_again": "S3",
+    "votes_are_collected_by_voter": "S12",
+    "a_higher_term_deposes": "A1",
+    "whoever_hears_a_leader_supports_nobody": "A2",
+    "a_conflicting_term_is_stepped_over_at_once": "A3",
+}
+"""Schedule -> the defect that it shows in the library's handler."""
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -163,21 +179,21 @@ def test_a_correction_that_is_taken_away_is_missed(mutant: str):
 
 @pytest.mark.parametrize("name", sorted(directed.SCHEDULES))
 def test_the_schedule_holds(name: str):
-    directed.SCHEDULES[name]()
+    directed.run(name)
 
 
 @pytest.mark.parametrize("mutant", sorted(BY_SCHEDULE))
 def test_the_schedule_fails_without_its_correction(mutant: str):
     with applied(mutant), pytest.raises(AssertionError):
-        directed.SCHEDULES[BY_SCHEDULE[mutant]]()
-    directed.SCHEDULES[BY_SCHEDULE[mutant]]()
+        directed.run(BY_SCHEDULE[mutant])
+    directed.run(BY_SCHEDULE[mutant])
 
 
-@pytest.mark.parametrize("schedule", sorted(stock.DEFECTS))
+@pytest.mark.parametrize("schedule", sorted(STOCK_DEFECTS))
 def test_the_librarys_own_handler_fails_the_schedule(schedule: str):
-    with stock.handlers(), pytest.raises((AssertionError, IndexError)):
-        directed.SCHEDULES[schedule]()
-    directed.SCHEDULES[schedule]()
+    with applied("stock"), pytest.raises((AssertionError, IndexError)):
+        directed.run(schedule)
+    directed.run(schedule)
 
 
 def test_the_schedules_about_snapshots_are_among_them():

@@ -1,86 +1,47 @@
-"""Interfaces from `RaftNode` down to the Raft protocol and up to the service."""
+"""Interfaces from the Raft protocol up to `RaftNode`, and from there up to the service."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Coroutine
 
-    from raftalloc.ports import RaftSnapshot
+    from raftalloc.errors import Unavailable
+    from raftalloc.ports import Clock, LogDisk, RaftSnapshot, Rng, SnapshotMachine
+    from raftalloc.raft.config import Timing
     from raftalloc.raft.membership import Configuration
+    from raftalloc.raft.node.driver import Driver
+    from raftalloc.raft.transport.base import Message
+    from raftalloc.security.keyring import Keyring
 
 
-class RaftCore(Protocol):
-    """The synchronous Raft state machine, implemented in `raft.syncobj`."""
+class Host(Protocol):
+    """The parts of `RaftNode` that the protocol uses. `RaftNode` documents them."""
 
-    term: int
-    commit_index: int
-    applied_index: int
-    role: str
-    leader_id: str
-    has_active_leader: bool
-    is_raft_leader: bool
-    is_ready_leader: bool
-    has_pending_work: bool
-    seconds_until_due: float
-    is_paused: bool
-    is_alone: bool
-    members: Configuration
-    committed_members: Configuration
-    is_member: bool
-    is_removed: bool
-    mismatched_members: set[str]
-    first_index: int
+    peers: dict[str, tuple[str, int]]
+    initial_members: Configuration
+    timing: Timing
+    directory: str
+    log_disk: LogDisk
+    keyring: Keyring
+    clock: Clock
+    rng: Rng
+    driver: Driver
+    machine: SnapshotMachine
+    hooks: NodeHooks
+    apply_entry: Callable[[int, bytes], object]
+    get_cluster_time: Callable[[int], int]
+    on_cluster_time: Callable[[int], None]
 
-    def tick(self) -> None:
-        """Perform all work that is due."""
+    def dispatch_message(self, replica_id: str, message: Message) -> None: ...
 
-    def extend_timeouts(self) -> None:
-        """Postpone the election and check-quorum timeouts after a local stall."""
+    def spawn(self, work: Coroutine[object, object, None]) -> None: ...
 
-    def campaign_now(self) -> None:
-        """Expire the election timeout."""
+    def fail(self, error: Exception) -> None: ...
 
-    def append(self, entry: bytes, callback: Callable[[object, Exception | None], None]) -> None:
-        """Propose an entry. `callback` receives the result of `apply`, or an error."""
-
-    def read(self, callback: Callable[[int, Exception | None], None]) -> None:
-        """Start a linearizable read. `callback` receives the applied read index, or an error."""
-
-    skips: Mapping[int, str]
-
-    def skip(self, index: int, at_ms: int, reason: str) -> bool:
-        """Mark an entry to be skipped. Return False if it is absent or already applied."""
-
-    def gossip(self, data: bytes) -> None:
-        """Broadcast data to the other members, best effort."""
-
-    def propose_conf_change(
-        self,
-        change: Callable[[Configuration], Configuration],
-        callback: Callable[[object, Exception | None], None],
-    ) -> int:
-        """Append the configuration that `change` produces and return its log index.
-
-        Calls `callback` once it is committed. Raises `Rejected` if the change is not allowed.
-        """
-
-    def progress(self) -> dict[str, tuple[int, float]]:
-        """Return (match index, seconds since last response) for each peer."""
-
-    def request_campaign(self, to_replica_id: str) -> bool:
-        """Send TimeoutNow to an up-to-date voter. Return whether it was sent."""
-
-    def compact(self, index: int) -> None:
-        """Discard entries up to `index`, keeping a tail for slow followers."""
-
-    def send_message(self, replica_id: str, message: dict[str, Any]) -> bool:
-        """Send a service message. Return False if it was dropped."""
-
-    def close(self) -> None:
-        """Close the WAL and the transport."""
+    def not_leader_error(self) -> Unavailable: ...
 
 
 @dataclass(frozen=True, slots=True)

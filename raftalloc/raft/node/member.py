@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from raftalloc.ports import Clock, LogDisk, Net, RaftMember, Rng, SnapshotMachine
     from raftalloc.raft.config import Timing
     from raftalloc.raft.membership import Configuration
-    from raftalloc.raft.node.interfaces import RaftCore
+    from raftalloc.raft.protocol.core import RaftCore
     from raftalloc.security.contexts import TlsContexts
 
 logger = logging.getLogger(__name__)
@@ -181,7 +181,7 @@ class RaftNode:
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._pending[future] = None
         try:
-            core.append(entry, partial(resolve_future, future))
+            core.applier.propose(entry, partial(resolve_future, future))
             self.driver.schedule_tick()
             return await future
         finally:
@@ -198,7 +198,7 @@ class RaftNode:
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._pending_reads[future] = None
         future.add_done_callback(lambda done: self._pending_reads.pop(done, None))
-        core.read(lambda index, error: resolve_future(future, index, error))
+        core.reads.read(lambda index, error: resolve_future(future, index, error))
         if not future.done():
             self.driver.schedule_tick()
         return await future
@@ -251,13 +251,13 @@ class RaftNode:
         return (
             self.initial_members
             if self._core is None
-            else self._core.members or self.initial_members
+            else self._core.configurations.members or self.initial_members
         )
 
     @property
     def committed_members(self) -> Configuration:
         """The latest committed configuration."""
-        return () if self._core is None else self._core.committed_members
+        return () if self._core is None else self._core.configurations.committed_members
 
     def progress(self) -> dict[str, tuple[int, float]]:
         """Return (match index, seconds since last response) for each peer. Leader only."""
@@ -266,17 +266,17 @@ class RaftNode:
     @property
     def is_member(self) -> bool:
         """Whether this replica is a voter or a learner. False after its disk was wiped."""
-        return self._core is not None and self._core.is_member
+        return self._core is not None and self._core.configurations.is_member
 
     @property
     def is_removed(self) -> bool:
         """Whether this replica has been removed from the cluster."""
-        return self._core is not None and self._core.is_removed
+        return self._core is not None and self._core.configurations.is_removed
 
     @property
     def mismatched_members(self) -> frozenset[str]:
         """Ids of the members that respond with the wrong incarnation. Leader only."""
-        return frozenset(self._core.mismatched_members) if self._core is not None else frozenset()
+        return frozenset(() if self._core is None else self._core.configurations.mismatched_members)
 
     async def stop(self) -> None:
         """Disconnect, close the WAL and stop applying entries. Idempotent."""
@@ -292,7 +292,7 @@ class RaftNode:
     def compact(self, index: int) -> None:
         """Allow compaction up to `index`, which must be applied and in a durable snapshot."""
         if self._core is not None and self._failure is None:
-            self._core.compact(index)
+            self._core.snapshot_sender.compact(index)
 
     @property
     def peer_ids(self) -> tuple[str, ...]:
@@ -309,12 +309,11 @@ class RaftNode:
         """Register `callback(sender_id, message)` for messages whose `type` is `kind`."""
         self._listeners[kind] = callback
 
-    def dispatch_message(self, replica_id: str, message: dict[str, Any]) -> bool:
-        """Pass a service message to its listener. Return False if it has none."""
+    def dispatch_message(self, replica_id: str, message: dict[str, Any]) -> None:
+        """Pass a service message to its listener, if it has one."""
         callback = self._listeners.get(message["type"])
         if callback is not None:
             callback(replica_id, message)
-        return callback is not None
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a background task whose failure stops the node."""
@@ -368,21 +367,21 @@ class RaftNode:
     @property
     def skips(self) -> Mapping[int, str]:
         """The reason for each skipped entry, by index, excluding compacted entries."""
-        return {} if self._core is None else self._core.skips
+        return {} if self._core is None else self._core.journal.skips
 
     @property
     def first_index(self) -> int:
         """The first index after the compacted prefix, or 0 if the log is not open."""
-        return 0 if self._core is None else self._core.first_index
+        return 0 if self._core is None else self._core.journal.first_index
 
     def learn_skip(self, index: int, at_ms: int, reason: str) -> bool:
         """Skip an entry that peers skip. Return False if it is absent or already applied."""
-        return self._core is not None and self._core.skip(index, at_ms, reason)
+        return self._core is not None and self._core.applier.skip(index, at_ms, reason)
 
     @property
     def is_leader(self) -> bool:
         """Whether this replica is the leader and has applied an entry of its own term."""
-        return self._core is not None and self._failure is None and self._core.is_ready_leader
+        return self._core is not None and self._failure is None and self._core.raft.is_ready_leader
 
     @property
     def role(self) -> str:
@@ -403,22 +402,22 @@ class RaftNode:
     @property
     def term(self) -> int:
         """Raft's current term."""
-        return 0 if self._core is None else self._core.term
+        return 0 if self._core is None else self._core.raft.term
 
     @property
     def commit_index(self) -> int:
         """Raft's commit index."""
-        return 0 if self._core is None else self._core.commit_index
+        return 0 if self._core is None else self._core.raft.commit_index
 
     @property
     def is_paused(self) -> bool:
         """Whether applying is paused to await or install a snapshot."""
-        return self._core is not None and self._core.is_paused
+        return self._core is not None and self._core.applier.is_paused
 
     @property
     def applied_index(self) -> int:
         """The last applied index, counting no-op and configuration entries."""
-        return 0 if self._core is None else self._core.applied_index
+        return 0 if self._core is None else self._core.raft.applied_index
 
     def _tick(self, was_stalled: bool) -> float:
         """Run one tick and return the seconds until the next."""
@@ -429,15 +428,15 @@ class RaftNode:
             core.extend_timeouts()
         core.tick()
         self._gossip(core)
-        if core.is_raft_leader or core.has_active_leader:
+        if core.raft.is_leader or core.election.has_active_leader():
             self._leaderless_since = None
         elif self._leaderless_since is None:
             self._leaderless_since = self.clock.monotonic()
-        was_leader, self._was_raft_leader = self._was_raft_leader, core.is_raft_leader
+        was_leader, self._was_raft_leader = self._was_raft_leader, core.raft.is_leader
         if was_leader and not self._was_raft_leader:
             lost = OutcomeUnknown("leadership was lost before the entry was applied")
             fail_futures(self._pending, lost)
-        was_leader, self._was_ready_leader = self._was_ready_leader, core.is_ready_leader
+        was_leader, self._was_ready_leader = self._was_ready_leader, core.raft.is_ready_leader
         if self._was_ready_leader and not was_leader:
             self.on_leader_ready()
         if core.has_pending_work:

@@ -1,8 +1,5 @@
-"""The Raft algorithm, as mixins that `raft.syncobj` combines with pysyncobj's `SyncObj`.
+"""The Raft protocol: pysyncobj's algorithm, and the objects that check and extend it.
 
-Start with `quorum` (elections and commit), `handlers` (incoming messages) and `replication`.
-
-The mixins form one object, so member names must be unique across them, except for overrides. Names
-that start with `_SyncObj__` are private members of pysyncobj. Labels such as S1 and A2 refer to the
-defect table in docs/internals/consensus.md.
+Start with `adapter`, which wraps the library, and `core`, which connects the other objects to it.
+Labels such as S1 and A2 refer to the defect table in docs/internals/consensus.md.
 """

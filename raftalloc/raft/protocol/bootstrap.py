@@ -19,13 +19,17 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.raft import membership
-from raftalloc.raft.protocol.conf_change import ConfChangeMixin
 
 if TYPE_CHECKING:
-    from raftalloc.raft.membership import Configuration
+    from raftalloc.raft.membership import Configuration, Peer
+    from raftalloc.raft.protocol.adapter import Adapter
+    from raftalloc.raft.protocol.configurations import Configurations
+    from raftalloc.raft.protocol.durability_gate import DurabilityGate
+    from raftalloc.raft.transport.base import Message
+    from raftalloc.raft.wal.journal import Journal
 
 logger = logging.getLogger(__name__)
 
@@ -45,45 +49,57 @@ class _Greeting:
     promise: bytes
 
 
-class BootstrapMixin(ConfChangeMixin):
+class Bootstrap:
     """Agrees on the initial configuration, or waits for an existing leader."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._initial_members: Configuration = ()
+    def __init__(
+        self,
+        raft: Adapter,
+        journal: Journal,
+        transport: DurabilityGate,
+        configurations: Configurations,
+        initial_members: Configuration,
+    ) -> None:
+        self._raft = raft
+        self._journal = journal
+        self._transport = transport
+        self._configurations = configurations
+        self._initial_members = initial_members
+        self._replica_id = raft.self_node.id
         self._greetings: dict[str, _Greeting] = {}
         self._next_greeting_at = 0.0
         self._bootstrap_warning_at: float | None = None
-        super().__init__(*arguments, **options)
 
-    def init_membership(self, members: Configuration, *, is_legacy_log: bool) -> None:
-        """Load the configuration, once, after WAL recovery.
+    def adopt_initial_members(self) -> None:
+        """Skip the agreement for a legacy log, which predates stored configurations."""
+        if not self._is_done:
+            self._finish_bootstrap(membership.encode(self._initial_members))
 
-        A legacy log, which predates stored configurations, adopts `members` directly.
-        """
-        self._initial_members = members
-        self.load_configurations()
-        if is_legacy_log and not self._configurations:
-            self._finish_bootstrap(membership.encode(members))
+    @property
+    def _is_done(self) -> bool:
+        return bool(self._configurations.members)
 
     def send_greetings(self) -> None:
-        """Greet peers periodically until a configuration is known. Called on each full tick."""
-        if self._configurations or self.now() < self._next_greeting_at:
+        """Greet peers periodically until a configuration is known."""
+        if self._is_done or self._raft.now() < self._next_greeting_at:
             return
-        self._next_greeting_at = self.now() + GREETING_HEARTBEATS * self.conf.appendEntriesPeriod
+        self._next_greeting_at = (
+            self._raft.now() + GREETING_HEARTBEATS * self._raft.heartbeat_seconds
+        )
         self._advance_bootstrap()
-        for node in self._sorted_peers():
-            self._SyncObj__transport.send(node, self._build_greeting(wants_reply=True))
+        for node in self._configurations.peers.values():
+            self._transport.send(node, self._build_greeting(wants_reply=True))
         self._warn_if_bootstrap_stalled()
 
-    def _build_greeting(self, *, wants_reply: bool) -> dict[str, Any]:
-        log = self._SyncObj__raftLog
+    def _build_greeting(self, *, wants_reply: bool) -> Message:
+        log = self._journal
         # Keep announcing the initial configuration after compaction if it is unchanged. A replica
         # that has been down since its promise needs it in order to vote.
         is_as_promised = log.first_index == 1 or log.base_members == log.promise
         adopted = log.base_members if is_as_promised else b""
         return {
             "type": GREETING,
-            "inc": self.incarnation,
+            "inc": self._journal.incarnation,
             "new": self._is_new(),
             "promise": log.promise,
             "founded": adopted,
@@ -92,18 +108,15 @@ class BootstrapMixin(ConfChangeMixin):
 
     def _is_new(self) -> bool:
         """Return whether this replica has never seen a term or accepted an entry."""
-        return (
-            not self._configurations
-            and self._SyncObj__raftCurrentTerm == 0
-            and self._last_index_and_term()[0] <= 1
-        )
+        return not self._is_done and self._raft.term == 0 and self._journal.last_index <= 1
 
-    def _on_greeting(self, node: Any, message: dict[str, Any]) -> None:
+    def on_greeting(self, node: Peer, message: Message) -> None:
+        """Reply if asked, and advance the bootstrap."""
         if message["asks"]:
-            self._SyncObj__transport.send(node, self._build_greeting(wants_reply=False))
-        if self._configurations:
+            self._transport.send(node, self._build_greeting(wants_reply=False))
+        if self._is_done:
             return
-        promise = self._SyncObj__raftLog.promise
+        promise = self._journal.promise
         if promise and message["founded"] == promise:
             self._finish_bootstrap(promise)  # the peer has collected every promise
             return
@@ -112,15 +125,15 @@ class BootstrapMixin(ConfChangeMixin):
 
     def _advance_bootstrap(self) -> None:
         """Promise, then adopt, the configuration as far as the peers' greetings allow."""
-        if self._configurations:
+        if self._is_done:
             return
         others = [
             member.replica_id
             for member in self._initial_members
-            if member.replica_id != self.replica_id
+            if member.replica_id != self._replica_id
         ]
         greetings = [self._greetings.get(name) for name in others]
-        log = self._SyncObj__raftLog
+        log = self._journal
         if not log.promise:
             if not self._is_new() or not all(
                 greeting is not None and greeting.is_new for greeting in greetings
@@ -133,7 +146,7 @@ class BootstrapMixin(ConfChangeMixin):
 
     def _members_from_greetings(self) -> Configuration:
         incarnations = {name: greeting.incarnation for name, greeting in self._greetings.items()}
-        incarnations[self.replica_id] = self.incarnation
+        incarnations[self._replica_id] = self._journal.incarnation
         return tuple(
             replace(member, incarnation=incarnations[member.replica_id])
             for member in self._initial_members
@@ -141,28 +154,28 @@ class BootstrapMixin(ConfChangeMixin):
 
     def _finish_bootstrap(self, members: bytes) -> None:
         """Install the initial configuration at index 0."""
-        log = self._SyncObj__raftLog
+        log = self._journal
         if log.first_index > 1:
             return  # the snapshot being installed carries a configuration
         log.rebase(1, 0, members)
-        self._configurations = [(0, membership.decode(members))]
         self._greetings.clear()
-        self.apply_configuration()
+        self._configurations.restore(0, members)
 
     def _warn_if_bootstrap_stalled(self) -> None:
         if self._bootstrap_warning_at is None:
-            self._bootstrap_warning_at = self.now() + WARN_AFTER_SECONDS
-        elif self.now() > self._bootstrap_warning_at:
+            self._bootstrap_warning_at = self._raft.now() + WARN_AFTER_SECONDS
+        elif self._raft.now() > self._bootstrap_warning_at:
             self._bootstrap_warning_at = float("inf")
             missing = [
                 member.replica_id
                 for member in self._initial_members
-                if member.replica_id != self.replica_id and member.replica_id not in self._greetings
+                if member.replica_id != self._replica_id
+                and member.replica_id not in self._greetings
             ]
             logger.warning(
                 "replica %s is not a cluster member yet: bootstrap needs all initial replicas "
                 "running and empty (no response from: %s); if this replica lost its disk, "
                 "run `raftalloc replica replace`",
-                self.replica_id,
+                self._replica_id,
                 ", ".join(missing) or "none",
             )

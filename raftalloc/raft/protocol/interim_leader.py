@@ -10,48 +10,43 @@ The election follows the normal rules (Raft paper, 5.4.1).
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
-from raftalloc.raft.protocol.handlers import Message
-from raftalloc.raft.protocol.quorum import FOLLOWER, LEADER
-from raftalloc.raft.protocol.snapshot_install import SnapshotInstallMixin
+if TYPE_CHECKING:
+    from raftalloc.raft.protocol.adapter import Adapter
+    from raftalloc.raft.protocol.applier import Applier
+    from raftalloc.raft.transport.base import Message
+    from raftalloc.raft.wal.journal import Journal
 
 INTERIM_ELECTION_TIMEOUTS: Final = 4
 """Time allowed for campaigning and leading after a denial, in maximum election timeouts."""
 
 
-class InterimLeaderMixin(SnapshotInstallMixin):
+class InterimLeader:
     """Leads without a state until another voter has the whole log."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._interim_until = float("-inf")
-        super().__init__(*arguments, **options)
+    def __init__(self, raft: Adapter, journal: Journal, applier: Applier) -> None:
+        self._raft = raft
+        self._journal = journal
+        self._applier = applier
+        self._until = float("-inf")
 
-    def _on_pre_vote_request(self, node: Any, message: Message) -> None:
+    def may_lead(self) -> bool:
+        """Return whether this replica has a state to serve from (S8), or is needed without one."""
+        applier = self._applier
+        return not applier.is_paused or (applier.is_stateless and self._raft.now() < self._until)
+
+    def on_outdated_candidate(self, request: Message) -> None:
         """Allow campaigning if the denied candidate could catch up from our log."""
-        super()._on_pre_vote_request(node, message)
+        raft = self._raft
         if (
-            self._is_stateless
-            and message["term"] > self._SyncObj__raftCurrentTerm
-            and message["last_log_index"] >= self._SyncObj__raftLog.first_index - 1
-            and not self._is_candidate_up_to_date(message)
-            and not self._has_active_leader()
+            self._applier.is_stateless
+            and request["term"] > raft.term
+            and request["last_log_index"] >= self._journal.first_index - 1
         ):
-            self._interim_until = self.now() + INTERIM_ELECTION_TIMEOUTS * self.conf.raftMaxTimeout
+            self._until = raft.now() + INTERIM_ELECTION_TIMEOUTS * raft.election_max_seconds
 
-    def _can_campaign_while_paused(self) -> bool:
-        return self._is_stateless and self.now() < self._interim_until
-
-    @property
-    def _is_stateless(self) -> bool:
-        """Whether the state is lost and no snapshot is being installed."""
-        return bool(self._needed_snapshot_index and not self._installing_index)
-
-    def reconcile_membership(self) -> None:
-        """Step down as soon as possible if interim leader, making no membership changes."""
-        if self._SyncObj__raftState != LEADER or not self._needed_snapshot_index:
-            super().reconcile_membership()
-        elif self.send_timeout_now() or self.now() >= self._interim_until:
-            self._SyncObj__setState(FOLLOWER)
-            self._SyncObj__raftLeader = None
-            self._reset_election_timeout()
+    def hand_over(self) -> None:
+        """Step down once a voter can take over, or the time is up."""
+        if self._raft.transfer_leadership() or self._raft.now() >= self._until:
+            self._raft.step_down()

@@ -11,12 +11,14 @@ a round share the next one, which starts as soon as the current one is confirmed
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
-
-from raftalloc.raft.protocol.quorum import LEADER, QuorumMixin
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from raftalloc.raft.membership import Peer
+    from raftalloc.raft.protocol.adapter import Adapter
+    from raftalloc.raft.protocol.configurations import Configurations
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,16 +31,27 @@ class _PendingRead:
     callback: Callable[[int, Exception | None], None]
 
 
-class ReadIndexMixin(QuorumMixin):
-    """Confirms leadership before serving reads."""
+class ReadIndex:
+    """Confirms leadership before serving reads.
 
-    _SyncObj__raftLastApplied: int
+    Attributes:
+        round: The number of the latest broadcast.
+        pending: The waiting reads, oldest first.
+    """
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._round = 0
-        self._acked_rounds: dict[Any, int] = {}
-        self._pending_reads: list[_PendingRead] = []
-        super().__init__(*arguments, **options)
+    def __init__(
+        self,
+        raft: Adapter,
+        configurations: Configurations,
+        not_leader_error: Callable[[], Exception],
+    ) -> None:
+        self._raft = raft
+        self._configurations = configurations
+        self._not_leader_error = not_leader_error
+        self._acked_rounds: dict[str, int] = {}
+        self.round = 0
+        self.pending: list[_PendingRead] = []
+        configurations.on_peer_reset.append(self._forget)
 
     def read(self, callback: Callable[[int, Exception | None], None]) -> None:
         """Call back with an applied index that covers all previously acknowledged writes.
@@ -46,60 +59,52 @@ class ReadIndexMixin(QuorumMixin):
         Requires a leader that has committed an entry of its own term. The callback receives an
         error if leadership is lost first.
         """
-        term, index = self._SyncObj__raftCurrentTerm, self._SyncObj__raftCommitIndex
-        self._pending_reads.append(_PendingRead(self._round + 1, term, index, callback))
-        if self._is_majority(self._count_voters_with_self(())):
-            self._round += 1  # the sole voter confirms its own round
-            self.complete_reads()
+        raft = self._raft
+        self.pending.append(_PendingRead(self.round + 1, raft.term, raft.commit_index, callback))
+        if self._configurations.is_quorum():
+            self.begin_round()  # the sole voter confirms its own round
+            self.complete()
 
-    def leadership_lost_error(self) -> Exception:
-        """Build the error for a read interrupted by loss of leadership."""
-        raise NotImplementedError
-
-    def maybe_send_read_round(self) -> None:
-        """Start a round if a read needs one and none is in flight."""
-        if (
-            self._pending_reads
-            and self._SyncObj__raftState == LEADER
-            and self._pending_reads[-1].round > self._round
-            and self._confirmed_round() >= self._round
-        ):
-            self._SyncObj__sendAppendEntries()
+    def needs_round(self) -> bool:
+        """Return whether a read waits for a new round and none is in flight."""
+        return (
+            bool(self.pending)
+            and self._raft.is_leader
+            and self.pending[-1].round > self.round
+            and self._confirmed_round() >= self.round
+        )
 
     def begin_round(self) -> None:
         """Start a new round, which can confirm all reads registered so far."""
-        self._round += 1
+        self.round += 1
+        self._acked_rounds[self._raft.self_node] = self.round
 
-    def _on_round_ack(self, node: Any, number: int) -> None:
+    def on_ack(self, node: Peer, number: int) -> None:
         """Record that `node` accepted our leadership in this round."""
-        if self._acked_rounds.get(node, 0) < number <= self._round:
+        if self._acked_rounds.get(node, 0) < number <= self.round:
             self._acked_rounds[node] = number
-            if self._pending_reads:
-                self.complete_reads()
+            self.complete()
 
     def _confirmed_round(self) -> int:
-        """Return the latest round that a majority has acknowledged."""
-        rounds = sorted(
-            self._acked_rounds.get(node, 0)
-            for node in self._SyncObj__otherNodes
-            if self._is_voter(node)
-        )
-        if self._is_self_voter():
-            rounds.append(self._round)
-        return rounds[(len(rounds) - 1) // 2] if rounds else 0
+        """Return the latest round that a majority has acknowledged: the lower median."""
+        acked = self._acked_rounds
+        rounds = sorted([acked.get(name, 0) for name in self._configurations.voter_ids])
+        return rounds[(len(rounds) - 1) // 2]
 
-    def complete_reads(self) -> None:
+    def complete(self) -> None:
         """Complete reads that are confirmed and applied, or fail them if leadership was lost."""
-        if not self._pending_reads:
+        if not self.pending:
             return
-        reads, self._pending_reads = self._pending_reads, []
-        is_leader = self._SyncObj__raftState == LEADER
-        term, applied = self._SyncObj__raftCurrentTerm, self._SyncObj__raftLastApplied
+        reads, self.pending = self.pending, []
+        is_leader, term, applied = self._raft.is_leader, self._raft.term, self._raft.applied_index
         confirmed = self._confirmed_round() if is_leader else 0
         for read in reads:
             if not is_leader or read.term != term:
-                read.callback(0, self.leadership_lost_error())
+                read.callback(0, self._not_leader_error())
             elif read.round <= confirmed and read.index <= applied:
                 read.callback(read.index, None)
             else:
-                self._pending_reads.append(read)
+                self.pending.append(read)
+
+    def _forget(self, node: Peer) -> None:
+        self._acked_rounds.pop(node, None)

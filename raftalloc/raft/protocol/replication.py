@@ -1,29 +1,40 @@
-"""Log replication with per-follower flow control.
+"""Flow control around pysyncobj's replication.
 
-The leader probes a follower one message at a time until their logs match, then pipelines up to
+The library builds the AppendEntries messages and records each follower's progress, but would send
+its whole backlog at once (A8 in docs/internals/consensus.md). `Replicator` chooses the recipients.
+It probes a follower one message at a time until their logs match, then pipelines up to
 `WINDOW_BYTES`. A lost message makes the next heartbeat fail its consistency check, which restarts
 probing. A follower that needs compacted entries gets a snapshot (`snapshot_send`). Heartbeats are
 never held back.
 
-This replaces pysyncobj's replication, which has no window and pickles oversized entries.
+Responses from other terms do not reach the library, and a late one undoes no progress (S3).
 """
 
 from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from raftalloc.raft.protocol.handlers import HandlersMixin, Message
-from raftalloc.raft.protocol.quorum import LEADER
+from raftalloc.raft.protocol.election import BUSY_ELECTION_TIMEOUTS
 
 if TYPE_CHECKING:
+    from raftalloc.raft.membership import Peer
+    from raftalloc.raft.protocol.adapter import Adapter
+    from raftalloc.raft.protocol.configurations import Configurations
+    from raftalloc.raft.protocol.durability_gate import DurabilityGate
+    from raftalloc.raft.protocol.read_index import ReadIndex
+    from raftalloc.raft.protocol.snapshot_send import SnapshotSender
+    from raftalloc.raft.transport.base import Message
+    from raftalloc.raft.wal.journal import Journal
     from raftalloc.raft.wal.log_state import Entry
 
 WINDOW_BYTES: Final = 8 << 20
 """Limit on unacknowledged entry bytes per follower. The last message may exceed it."""
 BATCH_BYTES: Final = 1 << 20
 """Entries are added to a message until it reaches this size."""
+INITIAL_INDEX: Final = 1
+"""All logs have the same entry at this index, so log repair stops here."""
 
 
 @dataclass(slots=True)
@@ -44,6 +55,13 @@ class Inflights:
     size: int = 0
     sent: deque[tuple[int, int]] = field(default_factory=deque)
 
+    @property
+    def is_open(self) -> bool:
+        """Whether another message with entries may be sent."""
+        if self.is_full:
+            return False
+        return not self.probe_sent if self.probing else self.size < WINDOW_BYTES
+
     def add(self, last_index: int, size: int) -> None:
         """Record a sent message."""
         self.sent.append((last_index, size))
@@ -63,133 +81,180 @@ class Inflights:
         self.size = 0
 
 
-class ReplicationMixin(HandlersMixin):
-    """Sends entries and heartbeats to followers."""
+class Replicator:
+    """Decides which followers the library sends to, and checks their responses."""
 
-    _SyncObj__connectedNodes: set[Any]
-    _SyncObj__newAppendEntriesTime: float
-
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._inflights: dict[Any, Inflights] = {}
-        super().__init__(*arguments, **options)
-
-    def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        """Start a read round and send each follower entries, or a heartbeat if one is due."""
-        self.begin_round()
-        now = self.now()
-        self._SyncObj__newAppendEntriesTime = now + self.conf.appendEntriesPeriod
-        batches: dict[int, tuple[list[Entry], int]] = {}
-        for node in tuple(self._SyncObj__otherNodes):
-            if node in self._SyncObj__connectedNodes:
-                self._replicate_to(node, self._get_inflights(node), now, batches)
-            else:
-                self._inflights.pop(node, None)
-
-    def _get_inflights(self, node: Any) -> Inflights:
-        inflights = self._inflights.get(node)
-        term = self._SyncObj__raftCurrentTerm
-        if inflights is None or inflights.term != term:
-            inflights = self._inflights[node] = Inflights(term)
-        return inflights
-
-    def _replicate_to(
+    def __init__(
         self,
-        node: Any,
-        inflights: Inflights,
-        now: float,
-        batches: dict[int, tuple[list[Entry], int]],
+        raft: Adapter,
+        journal: Journal,
+        transport: DurabilityGate,
+        *,
+        configurations: Configurations,
+        reads: ReadIndex,
+        snapshots: SnapshotSender,
     ) -> None:
-        """Replicate to one follower. `batches` caches this broadcast's batches by first index."""
-        log, next_indexes = self._SyncObj__raftLog, self._SyncObj__raftNextIndex
-        has_sent = False
-        if next_indexes[node] < log.first_index:
-            self._send_snapshot(node)
-        else:
-            while next_indexes[node] <= log.last_index and self._may_send(inflights):
-                first = next_indexes[node]
-                if first not in batches:
-                    batches[first] = log.batch_from(first, BATCH_BYTES)
-                entries, size = batches[first]
-                has_sent = True
-                if inflights.probing:
-                    inflights.probe_sent = True
-                else:
-                    next_indexes[node] = entries[-1][1] + 1
-                    inflights.add(entries[-1][1], size)
-                self._send_append(node, first, entries)
-                if node not in self._SyncObj__connectedNodes:
-                    return
-        if has_sent:
-            inflights.heartbeat_at = now + self.conf.appendEntriesPeriod
-        elif now >= inflights.heartbeat_at or self._pending_reads:
-            # Pending reads need an acknowledgement even if no heartbeat is due.
-            inflights.heartbeat_at = now + self.conf.appendEntriesPeriod
-            self._send_append(node, max(next_indexes[node], log.first_index), [])
+        self._raft = raft
+        self._journal = journal
+        self._transport = transport
+        self._configurations = configurations
+        self._reads = reads
+        self._snapshots = snapshots
+        self._inflights: dict[Peer, Inflights] = {}
+        self._recipients: set[Peer] = set()
+        self._batches: dict[int, tuple[list[Entry], int]] = {}
+        configurations.on_peer_reset.append(self._forget)
 
-    def broadcast_commit(self) -> None:
+    # Sending
+
+    def broadcast(self) -> None:
+        """Start a read round and send each follower entries, or a heartbeat if one is due."""
+        self._reads.begin_round()
+        now, connected = self._raft.now(), self._raft.connected
+        for node in self._configurations.peers.values():
+            if node in connected:
+                self._select(node, now)
+            else:
+                self._forget(node)
+        self._send(is_broadcast=True)
+
+    def _select(self, node: Peer, now: float) -> None:
+        """Make a follower a recipient if the library has something that it may be sent."""
+        journal, inflights = self._journal, self._get_inflights(node)
+        next_index = self._raft.next_index[node]
+        is_behind = next_index <= journal.last_index
+        is_compacted = next_index < journal.first_index
+        if is_compacted:
+            self._snapshots.send(node)
+        takes_entries = is_behind and not is_compacted and inflights.is_open
+        # Pending reads need an acknowledgement even if no heartbeat is due.
+        if not (takes_entries or now >= inflights.heartbeat_at or self._reads.pending):
+            return
+        inflights.heartbeat_at = now + self._raft.heartbeat_seconds
+        if is_behind and not takes_entries:
+            self._transport.send(node, self._build_heartbeat(node))
+        else:
+            self._recipients.add(node)
+
+    def _send(self, *, is_broadcast: bool) -> None:
+        self._raft.send_entries(self._recipients, is_broadcast=is_broadcast)
+        self._recipients.clear()
+        self._batches.clear()
+
+    def read_batch(self, first: int) -> list[Entry]:
+        """Return the entries for one message. Followers share the list, and so its encoding."""
+        if first not in self._batches:
+            self._batches[first] = self._journal.batch_from(first, BATCH_BYTES)
+        return self._batches[first][0]
+
+    def send_append(self, node: Peer, message: Message) -> None:
+        """Send the library's message, and stop it from sending more once the window is full."""
+        if entries := message["entries"]:
+            first, inflights = entries[0][1], self._get_inflights(node)
+            if inflights.probing:
+                inflights.probe_sent = True
+                self._raft.next_index[node] = first
+            else:
+                inflights.add(entries[-1][1], self._batches[first][1])
+            if not inflights.is_open:
+                self._recipients.discard(node)
+        self._transport.send(node, message)
+
+    def announce_busy(self) -> None:
         """Send the commit index before applying a large entry, so followers apply in parallel.
 
         They would otherwise miss heartbeats and start an election. With few cores, replicas finish
         at very different times, so both sides suspend timeouts for `BUSY_ELECTION_TIMEOUTS`.
         """
-        now, responded_at = self.now(), self._SyncObj__lastResponseTime
-        assumed_response_at = self._busy_until() - self.conf.raftMaxTimeout
-        for node in tuple(self._SyncObj__otherNodes):
-            if node in self._SyncObj__connectedNodes:
-                self._get_inflights(node).heartbeat_at = now + self.conf.appendEntriesPeriod
-                next_index = self._SyncObj__raftNextIndex[node]
-                first = max(next_index, self._SyncObj__raftLog.first_index)
-                self._send_append(node, first, [], busy=True)
-                if node in responded_at:
-                    responded_at[node] = max(responded_at[node], assumed_response_at)
+        raft, now = self._raft, self._raft.now()
+        assumed_response_at = now + (BUSY_ELECTION_TIMEOUTS - 1) * raft.election_max_seconds
+        for node in self._configurations.peers.values():
+            if node in raft.connected:
+                self._get_inflights(node).heartbeat_at = now + raft.heartbeat_seconds
+                self._transport.send(node, self._build_heartbeat(node) | {"busy": True})
+                raft.responded_at[node] = max(raft.responded_at[node], assumed_response_at)
 
-    def _on_append_response(self, node: Any, message: Message) -> None:
-        """Track backpressure: a full follower gets only heartbeats until it clears the flag."""
-        if self._SyncObj__raftState == LEADER:
-            self._get_inflights(node).is_full = message.get("full", False)
-        super()._on_append_response(node, message)
-
-    def _may_send(self, inflights: Inflights) -> bool:
-        if inflights.is_full:
-            return False
-        return not inflights.probe_sent if inflights.probing else inflights.size < WINDOW_BYTES
-
-    def _send_append(
-        self, node: Any, first: int, entries: list[Entry], *, busy: bool = False
-    ) -> None:
-        message = {
+    def _build_heartbeat(self, node: Peer) -> Message:
+        """Build a message without entries, which the library cannot do for a lagging follower."""
+        previous = max(self._raft.next_index[node], self._journal.first_index) - 1
+        return {
             "type": "append_entries",
-            "term": self._SyncObj__raftCurrentTerm,
-            "commit_index": self._SyncObj__raftCommitIndex,
-            "entries": entries,
-            "prevLogIdx": first - 1,
-            "prevLogTerm": self._term_at(first - 1),
+            "term": self._raft.term,
+            "commit_index": self._raft.commit_index,
+            "entries": [],
+            "prevLogIdx": previous,
+            "prevLogTerm": self._journal.term_at(previous),
         }
-        if busy:
-            message["busy"] = True
-        self._SyncObj__transport.send(node, message)
 
-    def _reset_peer(self, node: Any) -> None:
-        super()._reset_peer(node)
-        self._inflights.pop(node, None)
+    # Responses
 
-    def _send_snapshot(self, node: Any) -> None:
-        """Send a snapshot to a follower whose next entry has been compacted."""
-        raise NotImplementedError
-
-    def _update_progress(self, node: Any, next_index: int, *, success: bool) -> None:
-        """Update the window, then send more entries or the next probe."""
-        old_next = self._SyncObj__raftNextIndex[node]
-        super()._update_progress(node, next_index, success=success)
-        if self._SyncObj__raftState != LEADER or node not in self._SyncObj__connectedNodes:
+    def on_append_response(self, node: Peer, message: Message) -> None:
+        """Record a follower's progress, backpressure, read round and request for a snapshot."""
+        if not self._is_current(message):
             return
-        inflights = self._get_inflights(node)
-        new_next = self._SyncObj__raftNextIndex[node]
+        self._get_inflights(node).is_full = message.get("full", False)
+        self._update_progress(node, message["next_node_idx"], success=message["success"])
+        self._reads.on_ack(node, message.get("round", 0))
+        if needed_index := message.get("wants", 0):
+            self._snapshots.on_request(node, needed_index)
+
+    def on_snapshot_response(self, node: Peer, message: Message) -> None:
+        """Continue a snapshot transfer, or resume replication after it."""
+        if not self._is_current(message):
+            return
+        self._raft.responded_at[node] = self._raft.now()
+        self._snapshots.on_response(node, message)
+        if message["taken"]:
+            self._update_progress(node, message["next_node_idx"], success=True)
+
+    def _is_current(self, response: Message) -> bool:
+        """A response from an earlier term may describe entries that have since been truncated."""
+        return self._raft.observe_term(response["term"]) and self._raft.is_leader
+
+    def _update_progress(self, node: Peer, next_index: int, *, success: bool) -> None:
+        """Update the progress and the window, then send more entries or the next probe."""
+        raft, last_index = self._raft, self._journal.last_index
+        old_next = raft.next_index[node]
+        self._record_progress(node, min(next_index, last_index + 1), success=success)
+        self._snapshots.on_progress(node)
+        if node not in raft.connected:
+            return
+        inflights, new_next = self._get_inflights(node), raft.next_index[node]
         if success:
-            inflights.acknowledge(self._SyncObj__raftMatchIndex[node])
+            inflights.acknowledge(raft.match_index[node])
         elif inflights.probing and new_next == old_next:
             return  # duplicate rejection
         else:
             inflights.become_probe()
-        if new_next <= self._SyncObj__raftLog.last_index:
-            self._replicate_to(node, inflights, self.now(), {})
+        if new_next <= last_index:
+            self._select(node, raft.now())
+            self._send(is_broadcast=False)
+
+    def _record_progress(self, node: Peer, next_index: int, *, success: bool) -> None:
+        """Pass a response to the library, then bound the next index that it has taken from it."""
+        raft = self._raft
+        old_next = raft.next_index[node]
+        raft.receive(
+            node,
+            {
+                "type": "next_node_idx",
+                "next_node_idx": next_index,
+                "reset": not success,
+                "success": success,
+            },
+        )
+        if success:
+            # The library would send the entries in flight again.
+            raft.next_index[node] = max(old_next, next_index)
+        else:
+            lowest = max(raft.match_index[node], INITIAL_INDEX) + 1
+            raft.next_index[node] = max(lowest, min(old_next, next_index))
+
+    def _get_inflights(self, node: Peer) -> Inflights:
+        inflights, term = self._inflights.get(node), self._raft.term
+        if inflights is None or inflights.term != term:
+            inflights = self._inflights[node] = Inflights(term)
+        return inflights
+
+    def _forget(self, node: Peer) -> None:
+        self._inflights.pop(node, None)

@@ -16,15 +16,18 @@ import hashlib
 import logging
 import struct
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.ports import RaftSnapshot
-from raftalloc.raft.protocol.handlers import Message
-from raftalloc.raft.protocol.quorum import LEADER
-from raftalloc.raft.protocol.replication import ReplicationMixin
 
 if TYPE_CHECKING:
-    from raftalloc.raft.node.member import RaftNode
+    from raftalloc.raft.membership import Peer
+    from raftalloc.raft.node.interfaces import Host
+    from raftalloc.raft.protocol.adapter import Adapter
+    from raftalloc.raft.protocol.configurations import Configurations
+    from raftalloc.raft.protocol.durability_gate import DurabilityGate
+    from raftalloc.raft.transport.base import Message
+    from raftalloc.raft.wal.journal import Journal
 
 logger = logging.getLogger(__name__)
 
@@ -105,85 +108,89 @@ class SnapshotTransfer:
     rewound_at: float = float("-inf")
 
 
-class SnapshotSendMixin(ReplicationMixin):
+class SnapshotSender:
     """Compacts the log and sends snapshots to lagging followers."""
 
-    _SyncObj__raftLastApplied: int
-    _owner: RaftNode
-
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._snapshot_transfers: dict[Any, SnapshotTransfer] = {}
-        super().__init__(*arguments, **options)
+    def __init__(
+        self,
+        raft: Adapter,
+        journal: Journal,
+        transport: DurabilityGate,
+        host: Host,
+        configurations: Configurations,
+    ) -> None:
+        self._raft = raft
+        self._journal = journal
+        self._transport = transport
+        self._host = host
+        self._configurations = configurations
+        self.transfers: dict[Peer, SnapshotTransfer] = {}
+        configurations.on_peer_reset.append(self._forget)
 
     # Compaction
 
     def compact(self, index: int) -> None:
         """Discard entries up to a durable snapshot's index, keeping a tail for slow followers."""
-        journal, timing = self._SyncObj__raftLog, self._owner.timing
-        pinned = [
-            transfer.index for transfer in self._snapshot_transfers.values() if transfer.index
-        ]
-        last = min(index, self._SyncObj__raftLastApplied, journal.durable_index, *pinned)
+        journal, timing = self._journal, self._host.timing
+        pinned = [transfer.index for transfer in self.transfers.values() if transfer.index]
+        last = min(index, self._raft.applied_index, journal.durable_index, *pinned)
         first = journal.find_tail_start(last, timing.tail_entries, timing.tail_bytes)
         if first > journal.first_index:
-            journal.rebase(first, journal.term_at(first - 1), self.members_at(first - 1))
-            self._owner.driver.schedule_tick()
+            journal.rebase(
+                first, journal.term_at(first - 1), self._configurations.encode_as_of(first - 1)
+            )
+            self._host.driver.schedule_tick()
 
     # Snapshot transfer
 
-    def _send_snapshot(self, node: Any) -> None:
-        transfer = self._snapshot_transfers.get(node)
-        if (
-            transfer is None
-            or transfer.term != self._SyncObj__raftCurrentTerm
-            or transfer.catch_up_index
-        ):
-            self._start_snapshot_transfer(node, 0)
+    def send(self, node: Peer) -> None:
+        """Start or continue a transfer to a follower whose next entry has been compacted."""
+        transfer = self.transfers.get(node)
+        if transfer is None or transfer.term != self._raft.term or transfer.catch_up_index:
+            self._start_transfer(node, 0)
         elif transfer.encoded is not None:
             self._fill_chunk_window(node, transfer, transfer.encoded)
 
-    def _start_snapshot_transfer(self, node: Any, min_index: int) -> None:
+    def _start_transfer(self, node: Peer, min_index: int) -> None:
         """Start sending a snapshot that covers both `min_index` and the compacted log."""
-        min_index = max(min_index, self._SyncObj__raftLog.first_index - 1)
-        transfer = SnapshotTransfer(self._SyncObj__raftCurrentTerm, min_index, self.now())
-        self._snapshot_transfers[node] = transfer
+        min_index = max(min_index, self._journal.first_index - 1)
+        transfer = SnapshotTransfer(self._raft.term, min_index, self._raft.now())
+        self.transfers[node] = transfer
         shared = self._find_loaded_snapshot(min_index)
         if shared is not None:
             self._start_sending_chunks(node, transfer, shared)
         else:
-            self._owner.spawn(self._load_snapshot(node, transfer))
+            self._host.spawn(self._load_snapshot(node, transfer))
 
     def _find_loaded_snapshot(self, min_index: int) -> EncodedSnapshot | None:
         """Find a recent enough snapshot that another transfer has already loaded."""
         loaded = (
-            transfer.encoded
-            for transfer in self._snapshot_transfers.values()
-            if transfer.encoded is not None
+            transfer.encoded for transfer in self.transfers.values() if transfer.encoded is not None
         )
         return next((encoded for encoded in loaded if encoded.index >= min_index), None)
 
-    async def _load_snapshot(self, node: Any, transfer: SnapshotTransfer) -> None:
-        snapshot = await self._owner.machine.latest_snapshot(transfer.min_index)
-        if self._snapshot_transfers.get(node) is not transfer:
+    async def _load_snapshot(self, node: Peer, transfer: SnapshotTransfer) -> None:
+        snapshot = await self._host.machine.latest_snapshot(transfer.min_index)
+        if self.transfers.get(node) is not transfer:
             return
         encoded = self._find_loaded_snapshot(transfer.min_index) or self._encode_snapshot(snapshot)
-        if encoded is None or self._SyncObj__raftState != LEADER:
+        if encoded is None or not self._raft.is_leader:
             # No suitable snapshot yet. The next heartbeat retries.
-            del self._snapshot_transfers[node]
+            del self.transfers[node]
             return
         self._start_sending_chunks(node, transfer, encoded)
 
     def _encode_snapshot(self, snapshot: RaftSnapshot | None) -> EncodedSnapshot | None:
-        term = -1 if snapshot is None else self._term_at(snapshot.index)
+        term = -1 if snapshot is None else self._journal.term_at(snapshot.index)
         if snapshot is None or term < 0:
             return None
-        members = self.members_at(snapshot.index)
+        members = self._configurations.encode_as_of(snapshot.index)
         return EncodedSnapshot.encode(
             RaftSnapshot(snapshot.index, term, members, snapshot.manifest, snapshot.state)
         )
 
     def _start_sending_chunks(
-        self, node: Any, transfer: SnapshotTransfer, encoded: EncodedSnapshot
+        self, node: Peer, transfer: SnapshotTransfer, encoded: EncodedSnapshot
     ) -> None:
         logger.info(
             "sending %s the snapshot at index %d (%d bytes)",
@@ -195,13 +202,13 @@ class SnapshotSendMixin(ReplicationMixin):
         self._fill_chunk_window(node, transfer, encoded)
 
     def _fill_chunk_window(
-        self, node: Any, transfer: SnapshotTransfer, encoded: EncodedSnapshot
+        self, node: Peer, transfer: SnapshotTransfer, encoded: EncodedSnapshot
     ) -> None:
         """Fill the send window, retransmitting after a timeout."""
-        now, size = self.now(), len(encoded.content)
+        now, size = self._raft.now(), len(encoded.content)
         if not transfer.is_verified:
             transfer.responded_at = now
-            transfer.is_verified = self._owner.machine.can_send_snapshot(encoded.index)
+            transfer.is_verified = self._host.machine.can_send_snapshot(encoded.index)
             if not transfer.is_verified:
                 return
         if now >= transfer.resend_at and transfer.resend_at:
@@ -211,50 +218,39 @@ class SnapshotSendMixin(ReplicationMixin):
                 # All bytes are acknowledged. Poll for the installation with an empty chunk.
                 self._send_chunk(node, encoded, size)
                 transfer.resend_at = now + transfer.resend_seconds
-        chunk = self._owner.timing.chunk_bytes
+        chunk = self._host.timing.chunk_bytes
         while transfer.sent < min(size, transfer.confirmed + WINDOW_CHUNKS * chunk):
             self._send_chunk(node, encoded, transfer.sent)
             transfer.sent = min(size, transfer.sent + chunk)
             transfer.resend_at = now + transfer.resend_seconds
 
-    def _send_chunk(self, node: Any, encoded: EncodedSnapshot, offset: int) -> None:
-        self._SyncObj__transport.send(
+    def _send_chunk(self, node: Peer, encoded: EncodedSnapshot, offset: int) -> None:
+        self._transport.send(
             node,
             {
                 "type": "snapshot_chunk",
-                "term": self._SyncObj__raftCurrentTerm,
-                "commit_index": self._SyncObj__raftCommitIndex,
+                "term": self._raft.term,
+                "commit_index": self._raft.commit_index,
                 "index": encoded.index,
                 "index_term": encoded.term,
                 "size": len(encoded.content),
                 "digest": encoded.digest,
                 "offset": offset,
-                "data": encoded.content[offset : offset + self._owner.timing.chunk_bytes],
+                "data": encoded.content[offset : offset + self._host.timing.chunk_bytes],
             },
         )
 
-    def handle_other(self, node: Any, message: Message) -> None:
-        """Handle snapshot responses."""
-        if message["type"] == "snapshot_answer":
-            self._on_snapshot_response(node, message)
-        else:
-            super().handle_other(node, message)
-
-    def _on_snapshot_response(self, node: Any, message: Message) -> None:
-        if not self._check_response_term(message) or self._SyncObj__raftState != LEADER:
-            return
-        now = self.now()
-        self._SyncObj__lastResponseTime[node] = now
-        transfer = self._snapshot_transfers.get(node)
+    def on_response(self, node: Peer, message: Message) -> None:
+        """Handle a follower's acknowledgement of chunks or of the installation."""
+        now = self._raft.now()
+        transfer = self.transfers.get(node)
         encoded = None if transfer is None else transfer.encoded
-        is_current = encoded is not None and message["digest"] == encoded.digest
-        if transfer is not None and is_current:
-            transfer.responded_at = now
+        if transfer is None or encoded is None or message["digest"] != encoded.digest:
+            return
+        transfer.responded_at = now
         if message["taken"]:
-            if transfer is not None and is_current:
-                transfer.catch_up_index, transfer.encoded = self._last_index_and_term()[0], None
-            self._update_progress(node, message["next_node_idx"], success=True)
-        elif transfer is not None and encoded is not None and is_current:
+            transfer.catch_up_index, transfer.encoded = self._journal.last_index, None
+        else:
             self._record_chunk_ack(transfer, message["offset"], now)
             self._fill_chunk_window(node, transfer, encoded)
 
@@ -271,38 +267,29 @@ class SnapshotSendMixin(ReplicationMixin):
             transfer.sent, transfer.rewound_at = offset, now
         transfer.confirmed = offset
 
-    def _on_append_response(self, node: Any, message: Message) -> None:
-        """Serve a snapshot request from a follower that lost its state."""
-        super()._on_append_response(node, message)
-        needed_index = message.get("wants", 0)
-        if not needed_index or self._SyncObj__raftState != LEADER:
-            return
-        transfer = self._snapshot_transfers.get(node)
+    def on_request(self, node: Peer, needed_index: int) -> None:
+        """Serve a follower that lost its state."""
+        transfer = self.transfers.get(node)
         if transfer is None or transfer.catch_up_index or 0 < transfer.index < needed_index:
-            self._start_snapshot_transfer(node, needed_index)
+            self._start_transfer(node, needed_index)
         elif transfer.encoded is not None:
             self._fill_chunk_window(node, transfer, transfer.encoded)
 
-    def _update_progress(self, node: Any, next_index: int, *, success: bool) -> None:
+    def on_progress(self, node: Peer) -> None:
         """End the transfer once the follower has caught up."""
-        super()._update_progress(node, next_index, success=success)
-        transfer = self._snapshot_transfers.get(node)
-        if (
-            transfer is not None
-            and 0 < transfer.catch_up_index <= self._SyncObj__raftMatchIndex[node]
-        ):
-            del self._snapshot_transfers[node]
+        transfer = self.transfers.get(node)
+        if transfer is not None and 0 < transfer.catch_up_index <= self._raft.match_index[node]:
+            del self.transfers[node]
 
-    def _reset_peer(self, node: Any) -> None:
-        super()._reset_peer(node)
-        self._snapshot_transfers.pop(node, None)
+    def _forget(self, node: Peer) -> None:
+        self.transfers.pop(node, None)
 
-    def expire_snapshot_transfers(self) -> None:
+    def expire_transfers(self) -> None:
         """Abandon transfers from earlier terms and to unresponsive followers."""
-        if not self._snapshot_transfers:
+        if not self.transfers:
             return
-        term = self._SyncObj__raftCurrentTerm if self._SyncObj__raftState == LEADER else -1
-        since = self.now() - IDLE_TIMEOUT_SECONDS
-        for node, transfer in list(self._snapshot_transfers.items()):
+        term = self._raft.term if self._raft.is_leader else -1
+        since = self._raft.now() - IDLE_TIMEOUT_SECONDS
+        for node, transfer in list(self.transfers.items()):
             if transfer.term != term or transfer.responded_at < since:
-                del self._snapshot_transfers[node]
+                del self.transfers[node]

@@ -24,7 +24,7 @@ from raftalloc.raft.wal.writer import SegmentWriter
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping
 
     from raftalloc.ports import LogDisk
     from raftalloc.raft.wal.log_state import Entry
@@ -339,28 +339,6 @@ class Journal:
         self._pending.append((ENTRY, idx, term, command))
         self._change_sequence += 1
 
-    def extend(self, commands: Sequence[bytes], term: int) -> int:
-        """Append one or more commands in one term and return the first new index."""
-        first = self._state.next_index
-        self._state.append(commands[0], first, term)
-        self._state.entries += [
-            (command, index, term) for index, command in enumerate(commands[1:], first + 1)
-        ]
-        self._pending += [
-            (ENTRY, index, term, command) for index, command in enumerate(commands, first)
-        ]
-        self._change_sequence += len(commands)
-        return first
-
-    def append_entries(self, entries: Sequence[Entry]) -> None:
-        """Append one or more consecutive entries received from the leader."""
-        state, first = self._state, entries[0][1]
-        if not state.entries and first != state.next_index:
-            self._add_record((BASE, first, 0, b""))
-        state.extend(entries)
-        self._pending += [(ENTRY, index, term, command) for command, index, term in entries]
-        self._change_sequence += len(entries)
-
     def clear(self) -> None:
         """Discard all entries."""
         if self._state.entries:
@@ -406,11 +384,6 @@ class Journal:
             return entries[item]
         # pysyncobj assumes a non-empty log, so present the snapshot's last entry as a no-op.
         return (_NO_OP, self._state.base - 1, self._state.base_term)
-
-    def entries_after(self, index: int, last: int, limit: int = BATCH_ENTRIES_MAX) -> list[Entry]:
-        """Return at most `limit` entries in the range (index, last]."""
-        start = self._state.start
-        return self._state.entries[index + 1 - start : min(last, index + limit) + 1 - start]
 
     def __len__(self) -> int:
         """Count entries for pysyncobj. A fully compacted log has one placeholder."""

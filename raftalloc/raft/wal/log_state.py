@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from raftalloc.raft.wal.records import (
     BASE,
@@ -16,9 +15,6 @@ from raftalloc.raft.wal.records import (
     VOTE,
     Record,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 Entry = tuple[bytes, int, int]
 """(command, index, term), as in pysyncobj."""
@@ -74,17 +70,6 @@ class LogState:
                 f"entry {index} of term {term} follows {self.next_index - 1} of term {prev_term}"
             )
         entries.append((command, index, term))
-
-    def extend(self, entries: Sequence[Entry]) -> None:
-        """Append all entries, or none and raise `Impossible` if one is out of sequence."""
-        expected, prev_term = self.next_index, self.last_term
-        for _, index, term in entries:
-            if index != expected or term < prev_term:
-                raise Impossible(
-                    f"entry {index} of term {term} follows {expected - 1} of term {prev_term}"
-                )
-            expected, prev_term = index + 1, term
-        self.entries += entries
 
     def apply_records(self, records: list[Record]) -> None:
         """Apply records in order. Raises `Impossible` on an inconsistent record."""

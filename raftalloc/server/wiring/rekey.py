@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.raft.protocol.snapshot_install import SPOOL_FILE
+from raftalloc.raft.protocol.snapshot_spool import SPOOL_FILE
 from raftalloc.raft.wal.journal import LOCK
 from raftalloc.raft.wal.recovery import read_log
 from raftalloc.raft.wal.rewrite import write_log

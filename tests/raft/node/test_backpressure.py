@@ -42,7 +42,7 @@ def test_who_may_not_apply_takes_no_more_than_it_may_owe_and_goes_on_when_it_may
         await write(leader, 300)
         await group.agree([leader.replica_id, fast])
         assert follower.commit_index <= before + 15
-        assert follower._core._journal.last_index <= before + 20
+        assert follower._core.journal.last_index <= before + 20
         await CLOCK.sleep(1.0)
         assert leader.is_leader
         assert follower.leader_id == leader.replica_id, "it hears and is heard all the while"
@@ -63,7 +63,9 @@ def test_a_leader_sends_nothing_but_heartbeats_to_who_has_no_room(tmp_path: Path
         slow = next(name for name in group.ids if name != leader.replica_id)
         stick(group.replicas[slow])
         await write(leader, 50)
-        await until(lambda: any(flight.is_full for flight in leader._core._inflights.values()))
+        await until(
+            lambda: any(flight.is_full for flight in leader._core.replicator._inflights.values())
+        )
         sent: list[int] = []
         network: Any = group.network
         send = network.send

@@ -17,7 +17,7 @@ from raftalloc.errors import (
 )
 from raftalloc.ports import RaftMember
 from raftalloc.raft import membership
-from raftalloc.raft.protocol.conf_change import ConfChangeMixin
+from raftalloc.raft.protocol.conf_change import ConfChanger
 from tests.raft.support.replicas import CLOCK, Group
 from tests.waiting import until
 
@@ -201,7 +201,7 @@ def test_who_is_removed_hears_of_it_also_where_it_was_away_or_only_learned(
         await until(lambda: away in voters(leader))
         assert group.replicas[away].is_member
         assert not group.replicas[away].is_removed
-        monkeypatch.setattr(ConfChangeMixin, "_has_caught_up", lambda _log, _node: False)
+        monkeypatch.setattr(ConfChanger, "_has_caught_up", lambda _log, _node: False)
         learner = group.replicas[there]
         await patiently(lambda: leader.add_member(newcomer(there)))
         await until(lambda: learner.is_member and there not in voters(learner))

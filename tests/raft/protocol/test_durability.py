@@ -63,7 +63,7 @@ class Frail(Group):
 
 def journal_of(replica: Replica) -> Journal:
     log: Any = replica._core
-    journal: Journal = log._SyncObj__raftLog
+    journal: Journal = log.journal
     return journal
 
 

@@ -8,17 +8,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.raft.config import Timing
-from raftalloc.raft.protocol.fast_election import TIMEOUT_FRACTION
+from raftalloc.raft.protocol.election import FAST_TIMEOUT_FRACTION
 from tests.raft.support.replicas import CLOCK, Group
-from tests.simulation.bench import B, Bench, C
+from tests.simulation.bench import ELECTION_SECONDS, B, Bench, C, wait
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from tests.conftest import Run
-
-TIMEOUT = 0.5
-"""What the bench draws, always."""
 
 
 def followed() -> Bench:
@@ -28,58 +25,55 @@ def followed() -> Bench:
     return follower
 
 
-def deadline_in(follower: Bench) -> float:
-    return float(follower._SyncObj__raftElectionDeadline - follower.time)
-
-
-def test_a_lost_leader_brings_the_election_forward():
+def test_a_lost_leader_brings_the_election_forward(bench_clock: None):
     follower = followed()
-    assert deadline_in(follower) == pytest.approx(TIMEOUT)
-    follower.on_connection_lost(B)
-    assert deadline_in(follower) == pytest.approx(TIMEOUT_FRACTION * TIMEOUT)
-    follower.time += TIMEOUT_FRACTION * TIMEOUT * 1.01
-    follower.maybe_start_pre_vote()
+    assert follower.seconds_to_election == pytest.approx(ELECTION_SECONDS)
+    follower.transport.notify_disconnected(B)
+    assert follower.seconds_to_election == pytest.approx(FAST_TIMEOUT_FRACTION * ELECTION_SECONDS)
+    wait(FAST_TIMEOUT_FRACTION * ELECTION_SECONDS * 1.01)
+    follower.tick()
     assert [message["type"] for _, message in follower.sent] == ["pre_vote"] * 2
 
 
-def test_another_link_changes_nothing():
+def test_another_link_changes_nothing(bench_clock: None):
     follower = followed()
-    follower.on_connection_lost(C)
-    assert deadline_in(follower) == pytest.approx(TIMEOUT)
-    leader = Bench([0, 1])
-    leader.lead()
-    leader.on_connection_lost(B)
-    assert deadline_in(leader) == pytest.approx(1.0)
+    follower.transport.notify_disconnected(C)
+    assert follower.seconds_to_election == pytest.approx(ELECTION_SECONDS)
+    leader = Bench.leader([0, 1])
+    leader.transport.notify_disconnected(B)
+    assert leader.seconds_to_election == pytest.approx(ELECTION_SECONDS)
 
 
-def test_a_leader_that_is_heard_again_stays():
+def test_a_leader_that_is_heard_again_stays(bench_clock: None):
     follower = followed()
-    follower.on_connection_lost(B)
+    follower.transport.notify_disconnected(B)
     follower.append(B, 1, 2, [], commit=2)
-    assert deadline_in(follower) == pytest.approx(TIMEOUT)
+    assert follower.seconds_to_election == pytest.approx(ELECTION_SECONDS)
 
 
-def test_whoever_lost_the_leader_supports_another_and_lets_it_go_first():
+def test_whoever_lost_the_leader_supports_another_and_lets_it_go_first(bench_clock: None):
     follower = followed()
     asked = {"type": "pre_vote", "term": 2, "last_log_index": 2, "last_log_term": 1}
     follower.handle(C, asked)
     assert follower.sent.pop()[1]["granted"] is False, "it hears the leader"
-    follower.on_connection_lost(B)
-    follower.time += TIMEOUT_FRACTION * TIMEOUT * 0.9
+    follower.transport.notify_disconnected(B)
+    wait(FAST_TIMEOUT_FRACTION * ELECTION_SECONDS * 0.9)
     follower.handle(C, asked)
     assert follower.sent.pop()[1]["granted"] is True
-    assert deadline_in(follower) == pytest.approx(TIMEOUT_FRACTION * TIMEOUT), (
-        "put off, not given up"
-    )
+    assert follower.seconds_to_election == pytest.approx(
+        FAST_TIMEOUT_FRACTION * ELECTION_SECONDS
+    ), "put off, not given up"
 
 
-def test_who_asks_with_a_shorter_log_is_not_let_past():
+def test_who_asks_with_a_shorter_log_is_not_let_past(bench_clock: None):
     follower = followed()
-    follower.on_connection_lost(B)
-    follower.time += TIMEOUT_FRACTION * TIMEOUT * 0.9
+    follower.transport.notify_disconnected(B)
+    wait(FAST_TIMEOUT_FRACTION * ELECTION_SECONDS * 0.9)
     follower.handle(C, {"type": "pre_vote", "term": 2, "last_log_index": 1, "last_log_term": 0})
     assert follower.sent.pop()[1]["granted"] is False
-    assert deadline_in(follower) == pytest.approx(TIMEOUT_FRACTION * TIMEOUT * 0.1)
+    assert follower.seconds_to_election == pytest.approx(
+        FAST_TIMEOUT_FRACTION * ELECTION_SECONDS * 0.1
+    )
 
 
 def test_a_cut_link_between_two_of_three_deposes_nobody(tmp_path: Path, run: Run):

@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftalloc.errors import NotLeader, Overloaded
-from raftalloc.raft.protocol import proposals
+from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, Overloaded
+from raftalloc.raft.protocol import adapter
 from tests.raft.support.replicas import Group
-from tests.simulation.bench import Bench as Handled
-from tests.simulation.bench import MemoryLog
+from tests.simulation.bench import B, Bench
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -19,54 +18,49 @@ if TYPE_CHECKING:
     from tests.conftest import Run
 
 
-class Log(MemoryLog):
-    def extend(self, commands: Any, term: int) -> int:  # type: ignore[override]
-        first = len(self) + 1
-        self += [(command, index, term) for index, command in enumerate(commands, first)]
-        return first
+def test_all_that_came_since_the_last_tick_goes_in_one_sending(bench_clock: None):
+    leader = Bench.leader([0, 1])
+    leader.connect()
+    leader.answer(B, 1, 3, success=True)
+    outcomes: list[Any] = []
+    for entry in (b"x", b"y", b"z"):
+        leader.core.applier.propose(entry, lambda *outcome: outcomes.append(outcome))
+    leader.tick()
+    leader.tick()
+    assert [message["entries"] for to, message in leader.sent if to == B] == [
+        [(b"\0x", 3, 1), (b"\0y", 4, 1), (b"\0z", 5, 1)]
+    ]
+    leader.answer(B, 1, 6, success=True)
+    leader.tick()
+    assert outcomes == [(3, None), (4, None), (5, None)]
 
 
-class Bench(proposals.ProposalsMixin, Handled):
-    def __init__(self) -> None:
-        super().__init__([0, 1])
-        self._SyncObj__raftLog: Any = Log(self._SyncObj__raftLog)
-        self._SyncObj__commandsWaitingCommit = {}
-        self.refused: list[Any] = []
-
-    def reject_proposals(self, callbacks: Any) -> None:
-        self.refused += callbacks
-
-
-def nobody(result: object, error: Exception | None) -> None:
-    """Is answered."""
+def test_a_follower_refuses_proposals_instead_of_forwarding_them(bench_clock: None):
+    follower = Bench([0, 1])
+    follower.append(B, 1, 2, [], commit=2)
+    follower.sent.clear()
+    errors: list[Any] = []
+    follower.core.applier.propose(b"x", lambda _result, error: errors.append(type(error)))
+    follower.tick()
+    assert errors == [NoLeader]
+    assert (follower.journal.last_index, list(follower.sent)) == (2, [])
+    assert not follower.core.has_pending_work
 
 
-def test_all_that_came_since_the_last_tick_goes_in_one_sending():
-    leader = Bench()
-    leader.lead()
-    rounds = leader._round
-    for command in (b"x", b"y", b"z"):
-        assert leader.enqueue_proposal(command, nobody)
-    leader.flush_proposals()
-    assert leader._SyncObj__raftLog[2:] == [(b"x", 3, 1), (b"y", 4, 1), (b"z", 5, 1)]
-    assert leader._SyncObj__commandsWaitingCommit == {index: [(1, nobody)] for index in (3, 4, 5)}
-    assert leader._round == rounds + 1
-    leader.flush_proposals()
-    assert leader._round == rounds + 1, "nothing came, nothing is sent"
-
-
-def test_whoever_does_not_lead_refuses_all_of_it():
-    follower = Bench()
-    follower.enqueue_proposal(b"x", nobody)
-    follower.flush_proposals()
-    assert follower.refused == [nobody]
-    assert len(follower._SyncObj__raftLog) == 2
+def test_a_proposal_that_another_leader_overwrote_has_an_unknown_outcome(bench_clock: None):
+    leader = Bench.leader([0, 1])
+    errors: list[Any] = []
+    leader.core.applier.propose(b"x", lambda _result, error: errors.append(type(error)))
+    leader.tick()
+    leader.append(B, 2, 2, [2], commit=3)
+    leader.tick()
+    assert errors == [OutcomeUnknown]
 
 
 def test_too_many_are_refused_at_once(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(proposals, "PROPOSALS_MAX", 2)
+    monkeypatch.setattr(adapter, "PROPOSALS_MAX", 2)
 
     async def story() -> list[Any]:
         group = Group(tmp_path, 3)

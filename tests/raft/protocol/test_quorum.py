@@ -6,6 +6,8 @@ import pytest
 
 from tests.simulation.bench import B, Bench, C, D, E
 
+pytestmark = pytest.mark.usefixtures("bench_clock")
+
 
 @pytest.mark.parametrize(
     ("matches", "commit"),
@@ -19,9 +21,8 @@ from tests.simulation.bench import B, Bench, C, D, E
 def test_a_leader_commits_what_a_majority_has_up_to_an_entry_of_its_own_term(
     matches: tuple[int, ...], commit: int
 ):
-    leader = Bench([0, 1, 2, 2, 3, 3], others=(B, C, D, E), term=3)
-    leader.lead()
+    leader = Bench.leader([0, 1, 2, 2, 3, 3], others=(B, C, D, E))
     for follower, match in zip((B, C, D, E), matches, strict=True):
         leader.answer(follower, 3, match + 1, success=True)
-    leader._advance_commit()
-    assert leader._SyncObj__raftCommitIndex == commit
+    leader.tick()
+    assert leader.raft.commit_index == commit

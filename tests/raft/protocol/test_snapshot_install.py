@@ -7,7 +7,8 @@ import errno
 import hashlib
 from typing import TYPE_CHECKING
 
-from raftalloc.raft.protocol.snapshot_install import (
+from raftalloc.raft.membership import Peer
+from raftalloc.raft.protocol.snapshot_spool import (
     OUT_OF_ORDER_CHUNKS_MAX,
     SPOOL_FILE,
     SnapshotSpool,
@@ -42,7 +43,12 @@ def arriving(
         "digest": hashlib.blake2b(content, digest_size=32).digest(),
     }
     incoming = SnapshotSpool(
-        disk, "raft", first, on_written=lambda _incoming, error: told.append(error), keyring=keyring
+        disk,
+        "raft",
+        first,
+        sender=Peer("a"),
+        on_written=lambda _incoming, error: told.append(error),
+        keyring=keyring,
     )
     return incoming, told
 

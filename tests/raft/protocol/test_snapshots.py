@@ -28,7 +28,7 @@ async def write(leader: Replica, count: int, size: int = 3) -> None:
 
 
 def journal_of(replica: Replica) -> Any:
-    return replica._core._journal  # type: ignore[union-attr]
+    return replica._core.journal  # type: ignore[union-attr]
 
 
 def three(tmp_path: Path) -> Group:

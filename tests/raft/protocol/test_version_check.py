@@ -12,7 +12,13 @@ from raftalloc.raft.protocol import version_check
 RELIED_ON = (
     SyncObj.__init__,
     SyncObj._SyncObj__applyLogEntries,
+    SyncObj._SyncObj__connectedToAnyone,
     SyncObj._SyncObj__deleteEntriesFrom,
+    SyncObj._SyncObj__doApplyCommand,
+    SyncObj._SyncObj__getCurrentLogIndex,
+    SyncObj._SyncObj__getCurrentLogTerm,
+    SyncObj._SyncObj__getPrevLogIndexTerm,
+    SyncObj._SyncObj__onNodeDisconnected,
     SyncObj._SyncObj__generateRaftTimeout,
     SyncObj._SyncObj__getEntries,
     SyncObj._SyncObj__onBecomeLeader,
@@ -26,6 +32,7 @@ RELIED_ON = (
     SyncObj._checkCommandsToApply,
     SyncObj._doDestroy,
     SyncObj._onTick,
+    SyncObj.doTick,
     SyncObj.transferLeadership,
 )
 

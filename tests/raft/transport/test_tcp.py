@@ -33,7 +33,7 @@ async def posing_as_c(group: Group) -> Stranger:
 
 
 def wire_of(replica: Replica) -> TcpTransport:
-    wire: TcpTransport = replica._core._gate._transport  # type: ignore[union-attr]  # the replica is running
+    wire: TcpTransport = replica._core.gate._transport  # type: ignore[union-attr]  # the replica is running
     return wire
 
 

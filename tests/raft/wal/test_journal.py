@@ -287,33 +287,8 @@ def test_entries_that_do_not_follow_are_a_bug_and_are_not_written():
         journal.add(b"b", 3, 1)
     with pytest.raises(Impossible, match="of term 0 follows"):
         journal.add(b"b", 2, 0)
-    with pytest.raises(Impossible, match="of term 0 follows"):
-        journal.extend([b"b", b"c"], 0)
-    with pytest.raises(Impossible, match="entry 4 of term 1 follows 2 of term 1"):
-        journal.append_entries([(b"b", 2, 1), (b"c", 4, 1)])
-    with pytest.raises(Impossible, match="entry 3 of term 1 follows 2 of term 2"):
-        journal.append_entries([(b"b", 2, 2), (b"c", 3, 1)])
     assert journal.last_index == 1
     assert again(journal, disk).last_index == 1
-
-
-def test_what_is_appended_at_once_is_what_is_appended_one_by_one():
-    disks = [disk_of(), disk_of(), disk_of()]
-    journals = first, second, third = [open_journal(disk) for disk in disks]
-    for journal in journals:
-        append(journal, b"a")
-    assert first.extend([b"b", b"c", b"d"], 4) == 2
-    for index, command in enumerate((b"b", b"c", b"d"), 2):
-        second.add(command, index, 4)
-    third.append_entries([(b"b", 2, 4), (b"c", 3, 4), (b"d", 4, 4)])
-    assert first[:] == second[:] == third[:]
-    assert first.change_sequence == second.change_sequence == third.change_sequence
-    for journal in journals:
-        journal.close()
-    assert all(open_journal(disk)[:] == second[:] for disk in disks)
-    assert first.entries_after(1, 3) == [(b"b", 2, 4), (b"c", 3, 4)]
-    assert first.entries_after(2, 4, limit=1) == [(b"c", 3, 4)]
-    assert first.entries_after(4, 4) == []
 
 
 @pytest.mark.parametrize("identity", [Identity("group", "b"), Identity("other", "a")])
