@@ -20,6 +20,7 @@ from raftalloc.api.v1 import (
     allocator_pb2,
     analytics_pb2,
     audit_pb2,
+    calls_pb2,
     events_pb2,
     fleet_pb2,
     options_pb2,
@@ -81,6 +82,7 @@ _FILES: Final = (
     pools_pb2,
     access_pb2,
     audit_pb2,
+    calls_pb2,
 )
 SERVICES: Final[Mapping[str, ServiceDescriptor]] = {
     service.full_name: service

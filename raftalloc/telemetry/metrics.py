@@ -357,6 +357,8 @@ class Metrics:
         escalate: Callable[[Exception], None] = reraise,
     ) -> None:
         """Register all metrics except the sampled gauges. See `ObserverGuard` for `escalate`."""
+        self.before_render: Callable[[], None] = lambda: None
+        """Records the observations that were deferred."""
         self._registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._registry)
         info = self._gauge(
@@ -523,6 +525,7 @@ class Metrics:
 
     def render(self) -> bytes:
         """Return all metrics in the Prometheus text format (`CONTENT_TYPE`)."""
+        self.before_render()
         return generate_latest(_WithoutCreated(self._registry))
 
     @_guarded

@@ -87,6 +87,8 @@ class _Handlers(grpc.GenericRpcHandler):
         self.types = _types()
 
     def service(self, details: Any) -> Any:
+        if details.method not in self.types:
+            return None
         request_type, response_type, streams_in, streams_out = self.types[details.method]
         name = details.method.removeprefix(PREFIX)
         answer = self.replica.answers.get(name)

@@ -71,8 +71,9 @@ def test_read_routes_and_historical_reads_are_audited_as_reads():
     assert {rpc.audit for rpc in reads} == {"read", "disclosure"}
 
 
-def test_only_status_is_always_available():
-    assert [rpc.name for rpc in build_rpcs().values() if rpc.always_available] == ["Admin/Status"]
+def test_only_status_and_opening_a_call_stream_are_always_available():
+    names = [rpc.name for rpc in build_rpcs().values() if rpc.always_available]
+    assert names == ["Admin/Status", "Calls/Multiplex"]
 
 
 def test_high_concurrency_is_declared_only_where_it_is_supported():

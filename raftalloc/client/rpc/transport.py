@@ -14,18 +14,20 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from urllib.parse import unquote
 
 import grpc
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 
 from raftalloc.client.rpc.fork import FORK_GUARD
+from raftalloc.client.rpc.multiplex import CallStream, is_multiplexed
 from raftalloc.client.rpc.status import DNS_FAILURES, from_rpc_error, parse_trailers
 from raftalloc.client.rpc.tokens import check_plaintext_allowed, resolve_token
-from raftalloc.errors import ConfigError, Unavailable
+from raftalloc.errors import ConfigError, OutcomeUnknown, Unavailable
 from raftalloc.security.contexts import PemReloader
 from raftalloc.security.expiry import system_time_s
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 
+    from raftalloc.client.rpc.multiplex import Result
     from raftalloc.errors import RaftallocError
     from raftalloc.security.files import Pem, TlsFiles
 
@@ -165,6 +167,8 @@ class GrpcTransport:
         self.address = address
         self._channels = SecureChannels(address, tls, _OPTIONS)
         self._unary: dict[str, Callable[..., grpc.aio.UnaryUnaryCall[Any, Any]]] = {}
+        self._streams: list[CallStream] = []
+        """The current stream comes last. The others are finishing their calls."""
         self._closed = False
 
     async def unary(
@@ -178,21 +182,35 @@ class GrpcTransport:
     ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Return the response and trailing metadata of a unary call."""
         FORK_GUARD.check()
-        if method not in self._unary:
-            self._unary[method] = self._get_channel().unary_unary(
-                method,
-                request_serializer=type(request).SerializeToString,
-                response_deserializer=response_type.FromString,
-            )
+        data, result = request.SerializeToString(), None
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout
         try:
-            call = self._unary[method](
-                request, timeout=timeout, metadata=(*self._credentials, *metadata)
-            )
-            response: Response = await call
-            trailing = parse_trailers(await call.trailing_metadata())
+            if self._streams and is_multiplexed(method):
+                result = await self._streams[-1].call(method, data, timeout, metadata)
+            if result is None:
+                result = await self._call_alone(method, data, deadline - loop.time(), metadata)
         except grpc.aio.AioRpcError as error:
             raise await self._convert_error(error) from error
-        return response, trailing
+        try:
+            return response_type.FromString(result[0]), result[1]
+        except DecodeError as error:
+            raise OutcomeUnknown(f"{self.address}: the response is malformed") from error
+
+    async def _call_alone(
+        self, method: str, data: bytes, timeout: float, metadata: Sequence[tuple[str, str]]
+    ) -> Result:
+        """Make an RPC of its own. If it succeeds, open a stream for later calls."""
+        if method not in self._unary:
+            self._unary[method] = self._get_channel().unary_unary(method)
+        call = self._unary[method](data, timeout=timeout, metadata=(*self._credentials, *metadata))
+        result = await call, parse_trailers(await call.trailing_metadata())
+        now = asyncio.get_running_loop().time()
+        is_due = not self._streams or self._streams[-1].reopen_at <= now
+        if is_due and is_multiplexed(method) and not self._closed:
+            self._streams = [stream for stream in self._streams if not stream.task.done()]
+            self._streams.append(CallStream(self._get_channel(), self._credentials))
+        return result
 
     async def stream(
         self,
@@ -246,6 +264,10 @@ class GrpcTransport:
         """Close the channels and abort calls in flight."""
         self._closed = True
         self._unary.clear()
+        tasks, self._streams = [stream.task for stream in self._streams], []
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
         await self._channels.close()
 
     def is_connected(self) -> bool:
@@ -264,6 +286,8 @@ class GrpcTransport:
         if error.code() is grpc.StatusCode.UNAVAILABLE:
             if await self._channels.reopen_if_needed(error):
                 self._unary.clear()
+                for stream in self._streams:
+                    stream.retire()
             elif mismatch := self._channels.diagnose_hostname(error.details() or ""):
                 return mismatch
             elif reason := self._channels.diagnose_tls(error.details() or ""):

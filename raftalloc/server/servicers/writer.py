@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message_factory import GetMessageClass
 
@@ -23,6 +23,7 @@ from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
 from raftalloc.server.rpc import SERVICES, STREAM
 from raftalloc.server.status import INDEX, rejection_to_error
+from raftalloc.service.leader.backlog import URGENT_COMMANDS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.proposer import ProposalResult, Proposer
+
+BULK_BYTES_MIN: Final = 8 << 10
+"""The size of a batch of a few hundred rows."""
 
 
 class Writer:
@@ -71,9 +75,14 @@ class Writer:
         """Attach the caller's principal and idempotency fields to a command."""
         return CommandEnvelope(command, requests.parse_origin(call.principal, idempotency))
 
-    def shed_early(self, batch: Message) -> None:
-        """Raise Overloaded before a batch is parsed. See `Proposer.shed_early`."""
-        self._proposer.shed_early(lambda: rank_unparsed(batch))
+    async def admit_batch(self, batch: Message, call: Call) -> None:
+        """Wait for a batch's turn to be parsed, or raise Overloaded. See `Proposer.shed_early`."""
+        get_rank = cache(partial(rank_unparsed, batch))
+        self._proposer.shed_early(get_rank)
+        # The later messages of a stream must not overtake this one.
+        if batch.ByteSize() > BULK_BYTES_MIN and STREAM not in call.metadata:
+            await self._engine.gate.wait_for_bulk_turn()
+            self._proposer.shed_early(get_rank)
 
     async def submit(self, envelopes: Sequence[CommandEnvelope], call: Call) -> ProposalResult:
         """Submit commands and return their outcomes, including rejections. Raises Forbidden."""
@@ -89,6 +98,8 @@ class Writer:
                 )
         result = await self._proposer.submit(envelopes, stream=str(call.metadata.get(STREAM, "")))
         call.trailing[INDEX] = str(result.index)
+        if len(envelopes) > URGENT_COMMANDS_MAX:
+            await self._engine.gate.wait_for_bulk_turn()
         return result
 
     async def require_rules(self, version: int) -> None:

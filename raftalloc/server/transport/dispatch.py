@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import Message
 
-from raftalloc.api import unparsed
+from raftalloc.api import multiplex, unparsed
 from raftalloc.api.ranks import ESSENTIAL, MEDIUM
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import (
@@ -131,6 +131,8 @@ class Dispatcher:
         self, rpc: Rpc, requests: AsyncIterator[bytes], call: Call
     ) -> AsyncGenerator[bytes, None]:
         """Handle a bidirectional streaming call."""
+        if rpc.path == multiplex.PATH:  # The gRPC server handles it by itself.
+            raise InvalidRequest("method", "needs a gRPC connection", "call each method directly")
         if rpc.route is Route.LOCAL:
             return self._serve_duplex(rpc, requests, call)
         return self._serve_allocate_stream(requests, call)

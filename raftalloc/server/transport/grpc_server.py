@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import resource
 from contextlib import aclosing
+from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -16,6 +17,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from raftalloc.api import multiplex
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import Unauthenticated
 from raftalloc.security.names import REPLICA, Identity, explain_missing_identity, parse_identity
@@ -23,6 +25,7 @@ from raftalloc.security.serials import read_serial_and_expiry
 from raftalloc.server.rpc import ANONYMOUS, CERTIFICATE_KEY, PRINCIPAL_KEY, SERVICES, Call
 from raftalloc.server.status import error_to_status
 from raftalloc.server.transport import accept_pool
+from raftalloc.server.transport.multiplex import METADATA_BYTES_MAX, RESPONSE_BYTES_MAX, CallStream
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -37,10 +40,8 @@ RESERVED_DESCRIPTORS: Final = 512
 CONNECTIONS_MAX: Final = 16_384
 STREAMS_MAX: Final = 8_192
 """Open calls per connection. It also bounds calls that never send a request, which are not shed."""
-RESPONSE_BYTES_MAX: Final = 64 << 20
 HANDSHAKE_MS: Final = 3_000
 PING_INTERVAL_MS_MIN: Final = 5_000
-METADATA_BYTES_MAX: Final = 16 << 10
 _PEER_URI_KEY: Final = "peer_uri"
 """The auth context key for a certificate's URIs. `peer_spiffe_id` is unset if there are several."""
 _PEER_CERTIFICATE_KEY: Final = "x509_pem_cert"
@@ -90,6 +91,9 @@ class GrpcServer:
         self._tls_files = tls
         self._cluster_id = cluster_id
         self._on_handshake = on_handshake
+        self._message_bytes = message_bytes
+        self._call_streams: set[CallStream] = set()
+        self._is_stopping = False
         self._server = grpc.aio.server(
             options=(
                 # SO_REUSEPORT would let a second process bind the port and take some calls.
@@ -149,6 +153,9 @@ class GrpcServer:
     async def stop(self, grace_seconds: float) -> None:
         """Stop accepting calls and give in-flight calls `grace_seconds` to finish."""
         await self._health.enter_graceful_shutdown()
+        self._is_stopping = True
+        for stream in self._call_streams:
+            stream.close()
         await self._server.stop(grace_seconds)
         if self._accept_pool is not None:
             await self._accept_pool.wait_stopped()
@@ -184,6 +191,23 @@ class GrpcServer:
             certificates=serials,
             expires_ms=expires_ms,
         )
+
+    async def _serve_calls(self, requests: AsyncIterator[bytes], context: _Context) -> None:
+        """Serve a `Calls.Multiplex` stream."""
+        rpc = self._dispatcher.rpcs[multiplex.PATH]
+        caller = await self._authenticate(rpc, context)
+        stream = CallStream(self._dispatcher, caller, context.write)
+        self._call_streams.add(stream)
+        try:
+            if self._is_stopping:
+                stream.close()
+            # A copy, because authorization replaces the principal with that of the token.
+            await self._dispatcher.unary(rpc, b"", replace(caller))
+            await stream.serve(requests, self._message_bytes)
+        except Exception as error:  # noqa: BLE001 - the RPC boundary
+            await _abort(context, caller, error)
+        finally:
+            self._call_streams.remove(stream)
 
     def _create_accept_pool(self) -> accept_pool.AcceptPool | None:
         """Create the pool for high-concurrency methods, or None if grpcio is incompatible."""
@@ -239,6 +263,8 @@ class GrpcServer:
                 await _abort(context, call, error)
             _set_trailing(context, call)
 
+        if rpc.path == multiplex.PATH:
+            return grpc.stream_stream_rpc_method_handler(self._serve_calls)
         if rpc.client_streams:
             return grpc.stream_stream_rpc_method_handler(duplex)
         if rpc.server_streams:

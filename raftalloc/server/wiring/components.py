@@ -263,7 +263,10 @@ class ComponentBuilder:
         self.exit_stack.push_async_callback(engine.close)
         await engine.recover()
         decided = self.metrics.record_entry  # Metrics methods handle their own errors.
-        engine.subscribe(lambda entry: decided(len(entry.commands), entry.events, entry.outcomes))
+        engine.observe_later(
+            lambda entry: decided(len(entry.commands), entry.events, entry.outcomes)
+        )
+        self.metrics.before_render = engine.encode_applied
         return engine
 
     def _handle_fatal(self, directory: DataDirectory, gossip: Gossip, error: BaseException) -> None:

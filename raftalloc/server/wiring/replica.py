@@ -28,6 +28,7 @@ from raftalloc.server.servicers.admin import AdminServicer
 from raftalloc.server.servicers.allocator import AllocatorServicer
 from raftalloc.server.servicers.analytics import AnalyticsServicer
 from raftalloc.server.servicers.audit import AuditServicer
+from raftalloc.server.servicers.calls import CallsServicer
 from raftalloc.server.servicers.events import EventsServicer
 from raftalloc.server.servicers.fleet import FleetServicer
 from raftalloc.server.servicers.historical import HistoricalReads
@@ -388,4 +389,5 @@ def _build_servicers(
             rng=ports.rng,
         ),
         "Simulation": SimulationServicer(historical=historical),
+        "Calls": CallsServicer(),
     }

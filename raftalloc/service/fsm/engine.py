@@ -6,15 +6,19 @@ with the stored copies to detect a mismatched event store and journal.
 
 Entries are applied, and the state is read, through `gate`, which pauses long work for Raft.
 
-`apply` never waits for I/O. It queues event blocks and snapshots, and one task writes them in
-order. For backpressure, the proposer awaits `wait_for_capacity` and no entry is applied
-while `has_capacity` is false, so slow followers also slow the leader.
+`apply` only decides, so that callers get their replies first. Events are encoded, chained and
+indexed a little later, or as soon as a reader needs them. The Raft log has made the entry durable.
+
+`apply` never waits for I/O. Blocks and snapshots are queued, and one task writes them in order.
+For backpressure, the proposer awaits `wait_for_capacity` and no entry is applied while
+`has_capacity` is false, so slow followers also slow the leader.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
@@ -45,7 +49,7 @@ if TYPE_CHECKING:
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
     from raftalloc.core.model.records import Outcome
-    from raftalloc.ports import Clock, EventStore, RaftSnapshot
+    from raftalloc.ports import Clock, EventStore, RaftSnapshot, Timer
     from raftalloc.service.fsm.retention import Retention
     from raftalloc.service.fsm.snapshotter import SerializedState
 
@@ -53,6 +57,12 @@ logger = get_logger(__name__)
 
 BACKLOG_BLOCKS_MAX: Final = 4096
 BACKLOG_BYTES_MAX: Final = 64 << 20
+ENCODE_DELAY_SECONDS: Final = 0.025
+"""How long small entries wait to be encoded. Together they cost less, and wake the store once."""
+ENCODE_SOON_SECONDS: Final = 0.002
+ENCODE_SOON_EVENTS: Final = 1_000
+"""With this many events unencoded, only the replies go first. That keeps the step short."""
+UNENCODED_EVENTS_MAX: Final = 20_000
 NO_IDS: Final = range(0)
 _EMPTY_COLUMN: Final = np.zeros(0, np.int64)
 NO_GRANTS: Final = Grants(EMPTY_ALLOCATIONS, _EMPTY_COLUMN, _EMPTY_COLUMN)
@@ -129,8 +139,12 @@ class Engine:
         self.gate = gate or Gate(clock)
         self._state = State.genesis()
         self._index_before_entry: int | None = None
-        self.chain: bytes = entries.CHAIN_START
-        """32-byte hash chain over every entry and event up to `index`."""
+        self._clock = clock
+        self._chain = entries.CHAIN_START
+        self._unencoded: deque[tuple[AppliedEntry, bytes]] = deque()
+        self._unencoded_events = 0
+        self._encode_timer: Timer | None = None
+        self._late_observers: list[Callable[[AppliedEntry], None]] = []
         self.stored_index = 0
         """Last index appended to the event store; not necessarily synced to disk."""
         self.snapshot_index = 0
@@ -175,6 +189,12 @@ class Engine:
             )
         return self._state
 
+    @property
+    def chain(self) -> bytes:
+        """32-byte hash chain over every entry and event up to `index`. Use it under `gate`."""
+        self.encode_applied()
+        return self._chain
+
     def revoked_certificates(self) -> Container[str]:
         """Return their serial numbers. Safe outside the gate, since the table only grows."""
         return self._state.access.revoked
@@ -199,12 +219,12 @@ class Engine:
     @property
     def backlog(self) -> int:
         """Number of blocks and snapshots waiting to be written."""
-        return len(self._queue)
+        return len(self._queue) + len(self._unencoded)
 
     @property
     def has_capacity(self) -> bool:
         """Whether the write backlog is within its limits."""
-        return len(self._queue) <= self._backlog_blocks and self._queue_bytes <= BACKLOG_BYTES_MAX
+        return self.backlog <= self._backlog_blocks and self._queue_bytes <= BACKLOG_BYTES_MAX
 
     async def recover(self) -> None:
         """Load the newest valid snapshot and replay later blocks.
@@ -213,7 +233,7 @@ class Engine:
         """
         assert self._drainer is None, "recovered twice"
         recovered = await recover(self._store, self.gaps, self._cluster_id)
-        self._state, self.chain = recovered.state, recovered.chain
+        self._state, self._chain = recovered.state, recovered.chain
         self.installed_snapshot = recovered.installed_snapshot
         self.stored_index = recovered.state.index
         self.snapshot_index = recovered.snapshot_index
@@ -262,7 +282,6 @@ class Engine:
         except Exception as error:
             raise EntryFailed(index, error) from error
         self._replay_cost.add(applied)
-        self._queue_block(index, entry.at_ms, data, applied.events)
         applied_entry = AppliedEntry(
             index=index,
             at_ms=entry.at_ms,
@@ -272,21 +291,76 @@ class Engine:
             outcomes=applied.outcomes,
             granted=self._collect_grants(entry, applied.outcomes),
         )
-        for subscriber in self._subscribers:
-            subscriber(applied_entry)
-        return applied_entry
+        return self._publish(applied_entry, data)
 
     def _skip(self, index: int, data: bytes) -> AppliedEntry:
         now_ms = self.state.now_ms
         digest = blake2b(data, digest_size=16).hexdigest()
         event_records = (EventRecord(EntrySkipped(digest), machine.SETTLED),)
         machine.fold(self.state, event_records, index=index, at_ms=now_ms)
-        self._queue_block(index, now_ms, data, event_records)
         logger.warning("skipped log entry", index=index, digest=digest)
-        applied_entry = AppliedEntry(index, now_ms, "", (), event_records, (), NO_GRANTS)
+        return self._publish(
+            AppliedEntry(index, now_ms, "", (), event_records, (), NO_GRANTS), data
+        )
+
+    def _publish(self, applied: AppliedEntry, data: bytes) -> AppliedEntry:
+        """Schedule the entry's block and any snapshot that is due, and call the subscribers."""
+        self._unencoded.append((applied, data))
+        self._unencoded_events += len(applied.events)
+        if self._unencoded_events > UNENCODED_EVENTS_MAX:
+            self.encode_applied()
+        elif self._unencoded_events >= ENCODE_SOON_EVENTS or not self.has_capacity:
+            self._encode_after(ENCODE_SOON_SECONDS)
+        elif self._encode_timer is None:
+            self._encode_after(ENCODE_DELAY_SECONDS)
+        replay_too_slow = not self._pending_snapshots and self._replay_cost.needs_snapshot(
+            self.state.live_count()
+        )
+        if applied.index >= self._snapshot_due_index or replay_too_slow:
+            self._queue_snapshot()
         for subscriber in self._subscribers:
-            subscriber(applied_entry)
-        return applied_entry
+            subscriber(applied)
+        return applied
+
+    def encode_applied(self) -> None:
+        """Queue the blocks of all applied entries and call the late observers. Use under `gate`."""
+        if self.gate.is_paused:
+            return  # The paused step may be this one.
+        if self._encode_timer is not None:
+            self._encode_timer.cancel()
+            self._encode_timer = None
+        try:
+            while self._unencoded:
+                applied, data = self._unencoded[0]
+                self._queue_block(applied, data)
+                self._unencoded.popleft()
+                self._unencoded_events -= len(applied.events)
+                for observer in self._late_observers:
+                    observer(applied)
+        except Exception as error:  # noqa: BLE001 - fatal, whichever reader asked for the blocks
+            self._unencoded.clear()
+            self.fail(EntryFailed(applied.index, error))
+            self._raise_if_failed()
+
+    async def _encode_now(self) -> None:
+        self.encode_applied()
+
+    def _encode_after(self, seconds: float) -> None:
+        if self._encode_timer is not None:
+            self._encode_timer.cancel()
+        self._encode_timer = self._clock.call_later(seconds, self._encode_in_gate)
+
+    def _encode_in_gate(self) -> None:
+        def encode() -> None:
+            with suppress(ReplicaFailed):  # Already reported.
+                self.encode_applied()
+
+        if self._unencoded:
+            self.gate.call(encode)
+
+    def observe_later(self, callback: Callable[[AppliedEntry], None]) -> None:
+        """Call `callback` when each entry is encoded. The state may have advanced by then."""
+        self._late_observers.append(callback)
 
     def observe(self, name: str, callback: Callable[[AppliedEntry], None]) -> Callable[[], None]:
         """Subscribe an observer. Its errors go to `guard` under `name`, and it stays subscribed."""
@@ -316,10 +390,10 @@ class Engine:
 
         The snapshot and its history gap must already be durable, and no blocks may be queued.
         """
-        assert self._failure is not None or not any(
-            isinstance(item, _PendingBlock) for item in self._queue
+        assert self._failure is not None or not (
+            self._unencoded or any(isinstance(item, _PendingBlock) for item in self._queue)
         ), "unwritten blocks are still queued"
-        self._state, self.chain = state, chain
+        self._state, self._chain = state, chain
         self.stored_index = self.snapshot_index = state.index
         self._snapshot_due_index, self._replay_cost = (
             self._next_snapshot_index(state.index),
@@ -332,11 +406,15 @@ class Engine:
 
     async def wait_stored(self, index: int) -> None:
         """Wait until every block up to `index` is stored. Raises `ReplicaFailed`."""
+        if self.stored_index < index:
+            await self.gate.run(self._encode_now)
         while self.stored_index < index:
             await self._wait_for_progress()
 
     async def wait_for_capacity(self) -> None:
         """Wait until the write backlog is within its limits. Raises `ReplicaFailed`."""
+        if not self.has_capacity:
+            await self.gate.run(self._encode_now)
         while not self.has_capacity:
             await self._wait_for_progress()
 
@@ -365,6 +443,8 @@ class Engine:
         drainer, self._drainer = self._drainer, None
         if drainer is None:
             return
+        with suppress(ReplicaFailed):
+            self.encode_applied()
         self._snapshotter.finish()
         while self._queue and self._failure is None:
             await self._wait_for_progress()
@@ -389,21 +469,15 @@ class Engine:
                 "the journal has lost entries"
             )
 
-    def _queue_block(
-        self, index: int, at_ms: int, data: bytes, event_records: Sequence[EventRecord]
-    ) -> None:
-        """Extend the hash chain and queue the entry's block, plus a snapshot if one is due."""
-        events = entries.encode_events(event_records)
-        self.chain = entries.next_chain(self.chain, index, data, events)
-        block = entries.encode_block(entries.Block(index, at_ms, data, events, self.chain))
-        self._queue.append(_PendingBlock(index, block, build_index_keys(event_records)))
+    def _queue_block(self, applied: AppliedEntry, data: bytes) -> None:
+        """Extend the hash chain and queue the entry's block."""
+        index, events = applied.index, entries.encode_events(applied.events)
+        keys = build_index_keys(applied.events)
+        self._chain = entries.next_chain(self._chain, index, data, events)
+        block = entries.encode_block(entries.Block(index, applied.at_ms, data, events, self._chain))
+        self._queue.append(_PendingBlock(index, block, keys))
         self._queue_bytes += len(block)
         self._queued.set()
-        replay_too_slow = not self._pending_snapshots and self._replay_cost.needs_snapshot(
-            self.state.live_count()
-        )
-        if index >= self._snapshot_due_index or replay_too_slow:
-            self._queue_snapshot()
 
     def _next_snapshot_index(self, index: int) -> int:
         """Return the next snapshot index, aligned across replicas like content checkpoints."""

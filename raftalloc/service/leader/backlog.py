@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from raftalloc.core.columnar.columns import bounds
@@ -114,6 +115,15 @@ class Backlog(Generic[Result]):
 
     def __bool__(self) -> bool:
         return any(self._lanes.values())
+
+    @property
+    def has_critical(self) -> bool:
+        return bool(self._lanes[CRITICAL])
+
+    def has_commands(self, count: int) -> bool:
+        """Return whether at least `count` commands are waiting."""
+        sizes = (len(proposal.commands) for lane in self._lanes.values() for proposal in lane)
+        return any(total >= count for total in accumulate(sizes))
 
     def delay_ms(self, now_ms: int) -> int:
         """Return how long the oldest proposal has waited."""

@@ -153,7 +153,8 @@ class Proposer:
         self._wake = asyncio.Event()
         self._close_error: RaftallocError | None = None
         self._tasks: list[asyncio.Task[None]] = []
-        self._is_large_entry_in_flight = False
+        self._is_busy_with_bulk = False
+        """Whether a large entry is in flight or being gathered."""
         self._wake_express = asyncio.Event()
 
     @property
@@ -211,7 +212,7 @@ class Proposer:
         self._queue.add(proposal)
         self._pending_commands += len(commands)
         self._wake.set()
-        if lane == CRITICAL and self._is_large_entry_in_flight:
+        if lane == CRITICAL and self._is_busy_with_bulk:
             self._wake_express.set()
         try:
             return await proposal.future
@@ -289,10 +290,25 @@ class Proposer:
                 if not self.is_active_leader and not await self._propose_take_lead():
                     self._fail_queued(self._not_leader_error())
                     break
+                await self._wait_for_batches()
                 await self._engine.wait_for_capacity()
                 await self._extend_leases_after_pause()
                 if self.is_active_leader:
                     await self._propose_batch()
+
+    async def _wait_for_batches(self) -> None:
+        """Let the batches that have already arrived join an entry that is not full.
+
+        Small entries cost more per command, and a batch is shed by rank only once it is counted.
+        """
+        if self._engine.gate.has_bulk_work and not self._queue.has_commands(
+            OVERLOAD_BATCH_COMMANDS
+        ):
+            self._is_busy_with_bulk = True
+            if self._queue.has_critical:
+                self._wake_express.set()
+            await self._engine.gate.wait_for_bulk_turn()
+            self._is_busy_with_bulk = False
 
     async def _run_express(self) -> None:
         """Propose small urgent calls behind a large entry. Any that remain are left to `_run`."""
@@ -300,7 +316,7 @@ class Proposer:
             await self._wake_express.wait()
             self._wake_express.clear()
             if (
-                self._is_large_entry_in_flight
+                self._is_busy_with_bulk
                 and self.is_active_leader
                 and self._engine.has_capacity
                 # The entry's timestamp would expire the leases that are about to be extended.
@@ -369,11 +385,11 @@ class Proposer:
         if not proposals:
             return
         count = sum(len(proposal.commands) for proposal in proposals)
-        self._is_large_entry_in_flight = count > URGENT_COMMANDS_MAX
+        self._is_busy_with_bulk = count > URGENT_COMMANDS_MAX
         try:
             applied = await self._commit(proposals, data)
         finally:
-            self._is_large_entry_in_flight = False
+            self._is_busy_with_bulk = False
         if applied is not None:
             used_fast_path = (
                 isinstance(applied.outcomes, Outcomes)

@@ -38,10 +38,10 @@ def transport():
     return AsyncMock(unary=AsyncMock(side_effect=respond))
 
 
-# WatchMany has no stub: `events.watch` uses it to multiplex watches.
+# WatchMany has no stub: `events.watch` uses it to multiplex watches. The transport uses Multiplex.
 @pytest.mark.parametrize(
     "method",
-    [each for each in METHODS if each.name != "WatchMany"],
+    [each for each in METHODS if each.name not in ("WatchMany", "Multiplex")],
     ids=lambda each: each.full_name,
 )
 def test_stub_declares_the_types_of_its_rpc(method, transport):

@@ -19,7 +19,7 @@ QUOTAS = "admin quota-admin legacy"
 
 # Roles -> methods. A trailing `!` marks a method that needs a cluster-wide binding.
 ALLOWED = {
-    EVERYONE: "Admin.Status Access.WhoAmI Access.CanI",
+    EVERYONE: "Admin.Status Access.WhoAmI Access.CanI Calls.Multiplex",
     EVERYONE.removeprefix("nobody "): "Allocator.OpenSession Admin.ListReplicas",
     READERS: """
         Allocator.Get Allocator.List Allocator.Explain Events.Watch Events.WatchMany Events.Read

@@ -200,6 +200,7 @@ def test_what_changes_something_goes_to_the_leader_and_reads_may_be_asked_for_el
         "Admin/ReadState",
         "Admin/Snapshot",
         "Admin/Status",
+        "Calls/Multiplex",
         "Events/Read",
         "Events/ReadBlocks",
         "Events/Watch",

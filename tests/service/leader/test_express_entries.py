@@ -134,3 +134,22 @@ def test_closing_leaves_the_outcome_of_an_express_entry_unknown(run):
         assert [type(each) for each in results] == [OutcomeUnknown] * 2
 
     run(scenario())
+
+
+def test_batches_that_arrive_together_share_an_entry_that_a_critical_call_overtakes(run):
+    async def scenario():
+        replica = await stalled()
+        replica.consensus.proposed.clear()
+
+        async def submit(command, count):
+            if count > 1:
+                await replica.engine.gate.wait_for_bulk_turn()
+            return await replica.submitter.submit([CommandEnvelope(command)] * count)
+
+        tasks = [asyncio.create_task(submit(Tick(), LARGE)) for _ in range(4)]
+        tasks.append(asyncio.create_task(submit(URGENT, 1)))
+        await settle()
+        await finish(replica, tasks)
+        assert proposed_sizes(replica) == [1, 4 * LARGE]
+
+    run(scenario())

@@ -1,0 +1,231 @@
+"""Send unary calls over one open `Calls.Multiplex` stream, which costs far less than an RPC each.
+
+The stream opens in the background, and is used only once the replica has accepted it. Until then,
+and with a release that lacks it, calls are ordinary RPCs. Those also diagnose connection failures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from dataclasses import dataclass
+from functools import cache
+from itertools import count
+from typing import TYPE_CHECKING, Final
+
+import grpc
+from google.protobuf import descriptor_pool
+
+from raftalloc.api.multiplex import CALLS_PER_MESSAGE_MAX, PACKED_BYTES_MAX, PATH
+from raftalloc.api.v1 import options_pb2
+from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse
+from raftalloc.tracing.switch import leave_trace
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.api.v1.calls_pb2 import UnaryResult
+
+    Result = tuple[bytes, dict[str, str | bytes]]
+    _Stream = grpc.aio.StreamStreamCall[MultiplexRequest, MultiplexResponse]
+
+REQUEST_BYTES_MAX: Final = 256 << 10
+"""A larger request gets its own RPC, so that it does not delay the calls behind it."""
+REOPEN_S: Final = 1.0
+REOPEN_UNSUPPORTED_S: Final = 60.0
+_FRAMING_BYTES: Final = 256
+"""An upper bound on the size of a call, apart from its request and metadata."""
+_CANCEL_BYTES: Final = 10 * CALLS_PER_MESSAGE_MAX + 8
+_STATUS_CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
+
+
+@cache
+def is_multiplexed(path: str) -> bool:
+    """Return whether a method is called often enough to belong on the stream."""
+    try:
+        method = descriptor_pool.Default().FindMethodByName(path[1:].replace("/", "."))
+    except KeyError:
+        return False
+    policy = method.GetOptions().Extensions[options_pb2.policy]
+    return bool(
+        policy.high_concurrency or policy.audit in (policy.AUDIT_WRITE, policy.AUDIT_HEARTBEAT)
+    )
+
+
+@dataclass(slots=True)
+class _Call:
+    """A call without a result. `deadline` is in event-loop time, and `size` is an upper bound."""
+
+    method: str
+    request: bytes
+    metadata: Sequence[tuple[str, str]]
+    deadline: float
+    size: int
+    future: asyncio.Future[Result | None]
+
+
+class CallStream:
+    """The client's side of one stream. After it ends, open another."""
+
+    def __init__(self, channel: grpc.aio.Channel, credentials: Sequence[tuple[str, str]]) -> None:
+        """Start opening the stream."""
+        self._loop = asyncio.get_running_loop()
+        self.reopen_at = math.inf
+        """The event-loop time from which a new stream should replace this one."""
+        self._message_bytes_max = 0
+        """Zero while the stream takes no calls."""
+        self._ids = count(1)
+        self._unsent: dict[int, _Call] = {}
+        self._sent: dict[int, _Call] = {}
+        self._cancelled: list[int] = []
+        self._is_retired = False
+        self._wake = asyncio.Event()
+        self.task = asyncio.create_task(self._run(channel, credentials), name="multiplex")
+
+    async def call(
+        self, method: str, request: bytes, timeout: float, metadata: Sequence[tuple[str, str]]
+    ) -> Result | None:
+        """Return the response and trailers, or None if the call was not started.
+
+        Raises `AioRpcError` as the unary RPC would.
+        """
+        size = _FRAMING_BYTES + len(request) + sum(len(k) + len(v) + 16 for k, v in metadata)
+        if size > min(self._message_bytes_max, REQUEST_BYTES_MAX):
+            return None
+        call_id, future = next(self._ids), self._loop.create_future()
+        deadline = self._loop.time() + timeout
+        self._unsent[call_id] = _Call(method, request, metadata, deadline, size, future)
+        self._wake.set()
+        timer = self._loop.call_at(deadline, _expire, future)
+        try:
+            result: Result | None = await future
+            return result
+        finally:
+            timer.cancel()
+            self._unsent.pop(call_id, None)
+            if self._sent.pop(call_id, None) is not None:
+                self._cancelled.append(call_id)
+                self._wake.set()
+
+    def retire(self) -> None:
+        """Take no more calls, and end the stream once those sent have their results."""
+        self._is_retired, self._message_bytes_max = True, 0
+        self.reopen_at = min(self.reopen_at, self._loop.time() + REOPEN_S)
+        _return_unstarted(self._unsent)
+        self._wake.set()
+
+    async def _run(self, channel: grpc.aio.Channel, credentials: Sequence[tuple[str, str]]) -> None:
+        leave_trace()
+        start: grpc.aio.StreamStreamMultiCallable[MultiplexRequest, MultiplexResponse]
+        start = channel.stream_stream(
+            PATH, MultiplexRequest.SerializeToString, MultiplexResponse.FromString
+        )
+        stream = start(metadata=tuple(credentials))
+        writer = asyncio.create_task(self._write(stream), name="multiplex-writer")
+        try:
+            async for message in stream:
+                self._receive(message)
+            _return_unstarted(self._sent)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                self._is_retired = True
+                self.reopen_at = self._loop.time() + REOPEN_UNSUPPORTED_S
+                return
+            self._fail_sent(error.details() or error.code().name)
+        except asyncio.CancelledError:
+            if self.task.cancelling():  # The client is closing, which cancels unary RPCs too.
+                for call in (*self._unsent.values(), *self._sent.values()):
+                    call.future.cancel()
+                raise
+        finally:
+            self._fail_sent("the stream was cancelled")
+            if not self._is_retired:
+                self.retire()
+            stream.cancel()
+            writer.cancel()
+            await asyncio.wait([writer])
+
+    def _receive(self, message: MultiplexResponse) -> None:
+        if message.message_bytes_max and not self._is_retired:
+            usable = min(message.message_bytes_max, PACKED_BYTES_MAX) - _CANCEL_BYTES
+            self._message_bytes_max = max(usable, 0)
+        for result in message.results:
+            call = self._sent.pop(result.id, None)
+            if call is not None and not call.future.done():
+                _resolve(call.future, result)
+        if message.closing:
+            self.retire()
+
+    def _fail_sent(self, reason: str) -> None:
+        """Fail the calls with a code that means an unknown outcome, whatever ended the stream."""
+        while self._sent:
+            _, call = self._sent.popitem()
+            if not call.future.done():
+                call.future.set_exception(_rpc_error(grpc.StatusCode.CANCELLED, reason))
+
+    async def _write(self, stream: _Stream) -> None:
+        """Write from one task, because cancelling a write would cancel the whole stream."""
+        # The reader reports why the stream ended.
+        with contextlib.suppress(
+            grpc.aio.AioRpcError, grpc.aio.BaseError, asyncio.InvalidStateError
+        ):
+            while not self._is_retired:
+                if self._unsent or self._cancelled:
+                    await stream.write(self._take_message())
+                else:
+                    self._wake.clear()
+                    await self._wake.wait()
+            await stream.done_writing()
+
+    def _take_message(self) -> MultiplexRequest:
+        message = MultiplexRequest(cancel=self._cancelled[:CALLS_PER_MESSAGE_MAX])
+        del self._cancelled[:CALLS_PER_MESSAGE_MAX]
+        room, now = self._message_bytes_max, self._loop.time()
+        while self._unsent and len(message.calls) < CALLS_PER_MESSAGE_MAX:
+            call_id, call = next(iter(self._unsent.items()))
+            room -= call.size
+            if room < 0:
+                break
+            del self._unsent[call_id]
+            if call.future.done():
+                continue
+            self._sent[call_id] = call
+            timeout_ms = max(math.ceil((call.deadline - now) * 1000), 1)
+            sent = message.calls.add(
+                id=call_id, method=call.method, request=call.request, timeout_ms=timeout_ms
+            )
+            if call.metadata:
+                sent.metadata.update(call.metadata)
+        return message
+
+
+def _return_unstarted(calls: dict[int, _Call]) -> None:
+    for call in calls.values():
+        if not call.future.done():
+            call.future.set_result(None)
+    calls.clear()
+
+
+def _resolve(future: asyncio.Future[Result | None], result: UnaryResult) -> None:
+    encoded = result.trailers
+    trailers: dict[str, str | bytes] = {
+        key: encoded[key] if key.endswith("-bin") else encoded[key].decode(errors="replace")
+        for key in encoded
+    }
+    if result.code:
+        code = _STATUS_CODES.get(result.code, grpc.StatusCode.UNKNOWN)
+        future.set_exception(_rpc_error(code, result.message, tuple(trailers.items())))
+    else:
+        future.set_result((result.response, trailers))
+
+
+def _expire(future: asyncio.Future[Result | None]) -> None:
+    if not future.done():
+        future.set_exception(_rpc_error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"))
+
+
+def _rpc_error(
+    code: grpc.StatusCode, details: str, trailers: Sequence[tuple[str, str | bytes]] = ()
+) -> grpc.aio.AioRpcError:
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailers), details)

@@ -1,0 +1,190 @@
+"""Serve `Calls.Multiplex`: unary calls that share one stream.
+
+Each call goes through the dispatcher like a unary RPC, so routing, access control, deadlines,
+shedding, metrics and tracing need no second implementation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from grpc import StatusCode
+
+from raftalloc.api.multiplex import CALLS_PER_MESSAGE_MAX, PACKED_BYTES_MAX
+from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse, UnaryResult
+from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
+from raftalloc.server import validation
+from raftalloc.server.rpc import READ, REQUEST_ID, TARGET, Call, parse_message
+from raftalloc.server.status import PassedOn, Status, error_to_status
+from raftalloc.tracing.switch import CONTEXT_KEYS
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from raftalloc.api.v1.calls_pb2 import UnaryCall
+    from raftalloc.server.transport.dispatch import Dispatcher
+
+OPEN_CALLS_MAX: Final = 8_192
+UNSENT_BYTES_MAX: Final = 4 << 20
+RESPONSE_BYTES_MAX: Final = 64 << 20
+METADATA_BYTES_MAX: Final = 16 << 10
+_RESULT_OVERHEAD_BYTES: Final = 256
+_CALL_KEYS: Final = (READ, REQUEST_ID, TARGET, *CONTEXT_KEYS)
+"""The metadata that one call may set. Credentials come only from the stream."""
+
+
+class CallStream:
+    """The server's side of one stream."""
+
+    def __init__(
+        self, dispatcher: Dispatcher, caller: Call, write: Callable[[bytes], Awaitable[None]]
+    ) -> None:
+        """Serve calls with the credentials of `caller`. Only one `write` runs at a time."""
+        self._dispatcher = dispatcher
+        self._caller = caller
+        self._write = write
+        self._open: dict[int, asyncio.Task[None]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        """Unlike `_open`, includes calls that are sending their result or being cancelled."""
+        self._unsent: deque[bytes] = deque()
+        self._unsent_bytes = 0
+        self._is_writing = False
+        self._is_closing = False
+        self._has_room = asyncio.Event()
+        self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def serve(self, messages: AsyncIterator[bytes], message_bytes_max: int) -> None:
+        """Serve until the input ends or `close` is called, and then finish the open calls."""
+        await self._send(MultiplexResponse(message_bytes_max=message_bytes_max))
+        reader = asyncio.create_task(self._read(messages), name="multiplex")
+        try:
+            await self._ended
+            if self._is_closing:
+                await self._send(MultiplexResponse(closing=True))
+            while self._tasks:
+                await asyncio.wait(self._tasks)
+        finally:
+            tasks = [reader, *self._tasks]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def close(self) -> None:
+        """Refuse new calls, and end the stream after the open ones."""
+        self._is_closing = True
+        self._end()
+
+    def _end(self, error: Exception | None = None) -> None:
+        if self._ended.done():
+            return
+        if error is None:
+            self._ended.set_result(None)
+        else:
+            self._ended.set_exception(error)
+
+    async def _read(self, messages: AsyncIterator[bytes]) -> None:
+        try:
+            async for data in messages:
+                self._receive(parse_message(MultiplexRequest, data))
+                while len(self._tasks) >= OPEN_CALLS_MAX or self._unsent_bytes >= UNSENT_BYTES_MAX:
+                    self._has_room.clear()
+                    await self._has_room.wait()
+        except Exception as error:  # noqa: BLE001 - raised by `serve`
+            self._end(error)
+        self._end()
+
+    def _receive(self, message: MultiplexRequest) -> None:
+        validation.max_items("calls", message.calls, CALLS_PER_MESSAGE_MAX)
+        validation.max_items("cancel", message.cancel, CALLS_PER_MESSAGE_MAX)
+        for sent in message.calls:
+            if sent.id in self._open:
+                raise InvalidRequest("id", f"call {sent.id} is still open", "use a new ID")
+            task = self._open[sent.id] = asyncio.create_task(self._run(sent))
+            self._tasks.add(task)
+            task.add_done_callback(self._on_task_done)
+        for call_id in message.cancel:
+            if call_id in self._open:
+                self._open.pop(call_id).cancel()
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.remove(task)
+        self._has_room.set()
+
+    async def _run(self, sent: UnaryCall) -> None:
+        caller, message = self._caller, MultiplexResponse()
+        call = Call(
+            caller.principal, certificates=caller.certificates, expires_ms=caller.expires_ms
+        )
+        result = message.results.add(id=sent.id)
+        try:
+            result.response = await self._dispatch(sent, call)
+        except Exception as error:  # noqa: BLE001 - the RPC boundary; the interceptor logs bugs
+            status = error_to_status(error)
+            result.code, result.message = status.code.value[0], status.text
+            call.trailing.update(status.trailing)
+        _set_trailers(result, call)
+        if self._open.get(sent.id) is asyncio.current_task():
+            del self._open[sent.id]
+            await self._send(message)
+
+    async def _dispatch(self, sent: UnaryCall, call: Call) -> bytes:
+        if self._is_closing:
+            raise Unavailable("this replica is shutting down; try another replica")
+        rpc = self._dispatcher.rpcs.get(sent.method)
+        if rpc is None or rpc.client_streams or rpc.server_streams:
+            problem = f"{sent.method!r:.120} is not a unary method"
+            raise PassedOn(Status(StatusCode.UNIMPLEMENTED, problem))
+        call.timeout_seconds = validation.duration_ms("timeout_ms", sent.timeout_ms) / 1000 or None
+        call.metadata = self._caller.metadata
+        if sent.metadata:
+            call.metadata = {**call.metadata, **_parse_metadata(sent)}
+        response = await self._dispatcher.unary(rpc, sent.request, call)
+        if len(response) > RESPONSE_BYTES_MAX - METADATA_BYTES_MAX:
+            raise OutcomeUnknown("the response is too large; the request may have been applied")
+        return response
+
+    async def _send(self, message: MultiplexResponse) -> None:
+        """Write at once, or leave the message to the task that is writing."""
+        self._unsent.append(message.SerializeToString())
+        self._unsent_bytes += len(self._unsent[-1]) + _RESULT_OVERHEAD_BYTES
+        if self._is_writing:
+            return
+        self._is_writing = True
+        try:
+            while self._unsent:
+                await self._write(self._take_unsent())
+                self._has_room.set()
+        except Exception:  # noqa: BLE001 - gRPC raises several types once the client has gone
+            self._end(OutcomeUnknown("the stream has ended"))
+        finally:
+            self._is_writing = False
+
+    def _take_unsent(self) -> bytes:
+        """Join messages, which protobuf parses as one with all of their results."""
+        parts = [self._unsent.popleft()]
+        size = len(parts[0])
+        while self._unsent and size + len(self._unsent[0]) <= PACKED_BYTES_MAX:
+            parts.append(self._unsent.popleft())
+            size += len(parts[-1])
+        self._unsent_bytes -= size + len(parts) * _RESULT_OVERHEAD_BYTES
+        return b"".join(parts)
+
+
+def _parse_metadata(sent: UnaryCall) -> dict[str, str]:
+    """Apply gRPC's rules for headers, since a follower forwards these values as such."""
+    metadata = {key: sent.metadata[key] for key in _CALL_KEYS if key in sent.metadata}
+    if len(metadata) < len(sent.metadata):
+        raise InvalidRequest("metadata", "has an unknown key", f"use {', '.join(_CALL_KEYS)}")
+    text = "".join(metadata.values())
+    if len(text) > METADATA_BYTES_MAX or not (text.isascii() and text.isprintable()):
+        remedy = f"send at most {METADATA_BYTES_MAX} printable ASCII characters"
+        raise InvalidRequest("metadata", "is too long or not printable", remedy)
+    return metadata
+
+
+def _set_trailers(result: UnaryResult, call: Call) -> None:
+    for key, value in call.trailing.items():
+        if value:
+            result.trailers[key] = value.encode() if isinstance(value, str) else value

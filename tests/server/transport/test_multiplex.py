@@ -1,0 +1,405 @@
+"""Calls over `Calls.Multiplex` behave like unary RPCs."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import grpc
+import pytest
+
+from raftalloc.api import multiplex
+from raftalloc.api.ranks import LOW
+from raftalloc.api.v1 import access_pb2, allocator_pb2
+from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse, UnaryCall
+from raftalloc.client.client import Client
+from raftalloc.client.handles.access import issue_token
+from raftalloc.client.rpc import multiplex as client_side
+from raftalloc.client.rpc.transport import GrpcTransport
+from raftalloc.config import Address
+from raftalloc.errors import (
+    Forbidden,
+    InvalidRequest,
+    OutcomeUnknown,
+    Overloaded,
+    Rejected,
+    Unauthenticated,
+    Unavailable,
+)
+from raftalloc.server.rpc import Call
+from raftalloc.server.transport import multiplex as server_side
+from raftalloc.server.transport.grpc_server import GrpcServer
+from raftalloc.service.leader.backlog import QUEUE_SHARES
+from tests.server.auth.support import HOUR_MS, open_world
+from tests.server.support.calls import allocate_request, ask, ask_all, register
+from tests.server.test_cluster import group
+from tests.waiting import PATIENCE_S, until
+
+ALLOCATE = "/raftalloc.api.v1.Allocator/Allocate"
+MESSAGE_BYTES = 64 << 10
+SMALL = allocate_request(resources={"cpu": 1})
+
+
+class Served:
+    """An embedded replica behind a gRPC server. Calls of the agent `held` wait for `release`."""
+
+    def __init__(self, world, port):
+        self.world, self.address = world, f"127.0.0.1:{port}"
+        self.replica = world.replica._replica
+        self.server = GrpcServer(self.replica.dispatcher, message_bytes=MESSAGE_BYTES)
+        self.transports, self.held, self.release = [], [], asyncio.Event()
+        route = self.replica.dispatcher._route
+
+        async def hold(rpc, data, call):
+            if b"held" in data:
+                self.held.append(call)
+                try:
+                    await self.release.wait()
+                finally:
+                    self.held.remove(call)
+            return await route(rpc, data, call)
+
+        self.replica.dispatcher._route = hold
+
+    async def connect(self, token=""):
+        self.transports.append(GrpcTransport(self.address, token=token))
+        return await streaming(self.transports[-1])
+
+    async def start_held(self, transport, timeout=PATIENCE_S):
+        call = transport.unary(
+            ALLOCATE,
+            allocate_request(agent_id="held"),
+            allocator_pb2.AllocateResponse,
+            timeout=timeout,
+        )
+        task = asyncio.create_task(call)
+        await until(lambda: self.held or task.done())
+        return task
+
+    def metric(self, prefix):
+        lines = self.replica.metrics.render().decode().splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(prefix))
+
+
+async def streaming(transport):
+    """Open the transport's stream, and record the calls that do not use it."""
+    await ask(transport, "Allocator/OpenSession", allocator_pb2.OpenSessionRequest())
+    await until(lambda: transport._streams[-1]._message_bytes_max)
+    call_alone, transport.alone = transport._call_alone, []
+
+    def record(method, *arguments):
+        transport.alone.append(method)
+        return call_alone(method, *arguments)
+
+    transport._call_alone = record
+    return transport
+
+
+@pytest.fixture
+def serve(run, free_ports):
+    async def main(scenario):
+        (port,) = free_ports(1)
+        async with open_world() as world:
+            served = Served(world, port)
+            await register(world.replica.transport)
+            await served.server.start(Address("127.0.0.1", port))
+            try:
+                await scenario(served)
+            finally:
+                for transport in served.transports:
+                    await transport.close()
+                await served.server.stop(0)
+
+    return lambda scenario: run(main(scenario))
+
+
+@asynccontextmanager
+async def bare_stream(address, **options):
+    async with grpc.aio.insecure_channel(address) as channel:
+        yield channel.stream_stream(multiplex.PATH, None, MultiplexResponse.FromString)(**options)
+
+
+def message(*calls, **fields):
+    return MultiplexRequest(calls=calls, **fields).SerializeToString()
+
+
+def allocate(call_id, request=SMALL, **fields):
+    return UnaryCall(id=call_id, method=ALLOCATE, request=request.SerializeToString(), **fields)
+
+
+def test_responses_errors_trailers_and_metrics_are_those_of_each_call(serve, monkeypatch):
+    monkeypatch.setitem(QUEUE_SHARES, LOW, 0)
+
+    async def scenario(served):
+        transport = await served.connect()
+        response, trailers = await ask_all(transport, "Allocator/Allocate", SMALL)
+        assert trailers["raftalloc-index"] == str(response.index)
+        with pytest.raises(InvalidRequest, match="agent_id"):
+            await ask(transport, "Allocator/Allocate", allocate_request(agent_id=""))
+        with pytest.raises(Rejected, match="999 not found"):
+            await ask(transport, "Allocator/Get", allocator_pb2.GetRequest(id=999))
+        with pytest.raises(Overloaded) as shed:
+            await ask(transport, "Allocator/Allocate", allocate_request(priority=LOW))
+        assert shed.value.retry_after >= 0.25
+        lookup = allocator_pb2.GetRequest(id=response.granted.allocations[0].id)
+        assert (await ask(transport, "Allocator/Get", lookup, raftalloc_read="any")).stale
+        assert not transport.alone
+        assert served.metric('raftalloc_rpcs_total{code="OK",method="Allocator/Allocate"}') == 1
+        assert served.metric("raftalloc_rpcs_open") == 0
+
+    serve(scenario)
+
+
+def test_many_calls_are_split_into_legal_messages_and_overtake_a_slow_one(serve):
+    async def scenario(served):
+        transport = await served.connect()
+        slow = await served.start_held(transport)
+        requests = [
+            allocate_request(agent_id=f"{number:0{1 + number}}"[-250:], resources={"cpu": 1})
+            for number in range(300)
+        ]
+        responses = await asyncio.gather(
+            *(ask(transport, "Allocator/Allocate", each) for each in requests)
+        )
+        agents = [each.granted.allocations[0].agent_id for each in responses]
+        assert agents == [each.agent_id for each in requests]
+        served.release.set()
+        await slow
+        assert not transport.alone
+
+    serve(scenario)
+
+
+def test_an_oversized_request_or_response_fails_alone(serve, monkeypatch):
+    async def scenario(served):
+        transport = await served.connect()
+        with pytest.raises(InvalidRequest, match="larger than max"):
+            await ask(
+                transport, "Allocator/Allocate", allocate_request(agent_id="a" * MESSAGE_BYTES)
+            )
+        with monkeypatch.context() as patch, pytest.raises(OutcomeUnknown, match="too large"):  # noqa: PT012
+            patch.setattr(server_side, "RESPONSE_BYTES_MAX", server_side.METADATA_BYTES_MAX)
+            await ask(transport, "Allocator/Allocate", SMALL)
+        await ask(transport, "Allocator/Allocate", SMALL)
+        assert transport.alone == [ALLOCATE]
+
+    serve(scenario)
+
+
+def test_cancellation_and_deadlines_end_only_their_call(serve):
+    async def scenario(served):
+        transport = await served.connect()
+        cancelled = await served.start_held(transport, timeout=3)
+        assert 0 < served.held[0].timeout_seconds <= 3
+        cancelled.cancel()
+        await until(lambda: not served.held)
+        assert served.metric('raftalloc_rpcs_total{code="CANCELLED"') == 1
+        with pytest.raises(OutcomeUnknown, match=r"(?i)deadline"):
+            await (await served.start_held(transport, timeout=0.05))
+        await until(lambda: not served.held)
+        await ask(transport, "Allocator/Allocate", SMALL)
+        assert (served.metric("raftalloc_grants_total"), transport.alone) == (1, [])
+
+    serve(scenario)
+
+
+@pytest.mark.parametrize("change", ["revoke", "expire", "unbind"])
+def test_every_call_is_authorized_and_denials_are_recorded(serve, change):
+    async def scenario(served):
+        admin = served.world.admin
+        await served.world.bind("alice", "agent")
+        token = await issue_token(admin, "alice", HOUR_MS)
+        transport = await served.connect(token.secret)
+        response = await ask(transport, "Allocator/Allocate", SMALL)
+        assert response.granted.allocations[0].principal == "alice"
+        if change == "revoke":
+            await admin.access.revoke_token(access_pb2.RevokeTokenRequest(token_id=token.id))
+        elif change == "unbind":
+            await admin.access.unbind(access_pb2.UnbindRequest(principal="alice"))
+        else:
+            served.replica.dispatcher._authorizer._cluster_clock.now_ms = lambda: token.expires_ms
+        with pytest.raises(Forbidden if change == "unbind" else Unauthenticated):
+            await ask(transport, "Allocator/Allocate", SMALL)
+        assert not transport.alone
+        assert served.metric("raftalloc_denials_total") == 1
+
+    serve(scenario)
+
+
+@pytest.mark.parametrize("caller", [{"certificates": ("ab12",)}, {"expires_ms": 1}], ids=str)
+def test_each_call_checks_the_certificate_of_the_stream(serve, caller):
+    async def scenario(served):
+        revocation = access_pb2.RevokeCertificateRequest(serial="ab12")
+        await served.world.admin.access.revoke_certificate(revocation)
+        written = []
+
+        async def write(data):
+            written.extend(MultiplexResponse.FromString(data).results)
+
+        async def messages():
+            yield message(allocate(1))
+
+        stream = server_side.CallStream(served.replica.dispatcher, Call(**caller), write)
+        await stream.serve(messages(), MESSAGE_BYTES)
+        assert [each.trailers["raftalloc-error"] for each in written] == [b"Unauthenticated"]
+
+    serve(scenario)
+
+
+def test_opening_a_stream_needs_valid_credentials(serve):
+    async def scenario(served):
+        async with bare_stream(served.address, metadata=[("authorization", "Bearer x")]) as stream:
+            assert await stream.code() is grpc.StatusCode.UNAUTHENTICATED
+
+    serve(scenario)
+
+
+def test_a_bad_call_fails_alone(serve):
+    invalid, unimplemented = grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.UNIMPLEMENTED
+    cases = [
+        (UnaryCall(id=0, method="/no/Method"), unimplemented),
+        (UnaryCall(id=1, method=multiplex.PATH), unimplemented),
+        (UnaryCall(id=2, method=ALLOCATE, request=b"\xff"), invalid),
+        (allocate(3, timeout_ms=-1), invalid),
+        (allocate(4, metadata={"raftalloc-principal": "root"}), invalid),
+        (allocate(5, metadata={"traceparent": "a\nb"}), invalid),
+        (allocate(6, metadata={"tracestate": "a" * 20_000}), invalid),
+        (allocate(7), grpc.StatusCode.OK),
+    ]
+
+    async def scenario(served):
+        async with bare_stream(served.address) as stream:
+            await stream.write(message(*(call for call, _ in cases), cancel=[99]))
+            await stream.done_writing()
+            codes = {each.id: each.code async for sent in stream for each in sent.results}
+            assert codes == {call.id: code.value[0] for call, code in cases}
+            assert await stream.code() is grpc.StatusCode.OK
+
+    serve(scenario)
+
+
+def test_a_bad_message_ends_the_stream(serve):
+    too_many = range(multiplex.CALLS_PER_MESSAGE_MAX + 1)
+
+    async def scenario(served):
+        for data in (
+            b"\xff",
+            message(allocate(1), allocate(1)),
+            message(*map(allocate, too_many)),
+            message(cancel=too_many),
+        ):
+            async with bare_stream(served.address) as stream:
+                await stream.read()
+                await stream.write(data)
+                assert await stream.code() is grpc.StatusCode.INVALID_ARGUMENT
+        assert served.metric("raftalloc_grants_total") == 0
+
+    serve(scenario)
+
+
+@pytest.mark.parametrize("limit", ["OPEN_CALLS_MAX", "UNSENT_BYTES_MAX"])
+def test_reading_pauses_while_the_client_takes_no_results(serve, monkeypatch, limit):
+    monkeypatch.setattr(server_side, limit, 1)
+
+    async def scenario(served):
+        written, can_write, read = [], asyncio.Event(), []
+
+        async def write(data):
+            if results := MultiplexResponse.FromString(data).results:
+                await can_write.wait()
+                written.extend(results)
+
+        async def messages():
+            for number in range(20):
+                read.append(number)
+                yield message(UnaryCall(id=number))
+                await asyncio.sleep(0)
+
+        stream = server_side.CallStream(served.replica.dispatcher, Call(), write)
+        task = asyncio.create_task(stream.serve(messages(), MESSAGE_BYTES))
+        for _ in range(100):
+            await asyncio.sleep(0)
+        assert 1 <= len(read) <= 3
+        can_write.set()
+        await task
+        assert len(written) == 20
+
+    serve(scenario)
+
+
+def test_shutdown_finishes_open_calls_and_does_not_wait_for_the_stream(serve):
+    async def scenario(served):
+        transport = await served.connect()
+        held = await served.start_held(transport)
+        async with bare_stream(served.address) as idle:
+            await idle.read()
+            stopping = asyncio.create_task(served.server.stop(10 * PATIENCE_S))
+            await until(lambda: transport._streams[-1]._is_retired)
+            served.release.set()
+            assert (await held)[0].granted.allocations
+            await asyncio.wait_for(stopping, PATIENCE_S)
+        with pytest.raises(Unavailable):
+            await ask(transport, "Allocator/Allocate", SMALL)
+
+    serve(scenario)
+
+
+def test_a_broken_stream_leaves_the_outcome_unknown_and_is_reopened(serve, monkeypatch):
+    monkeypatch.setattr(client_side, "REOPEN_S", 0)
+
+    async def scenario(served):
+        transport = await served.connect()
+        held = await served.start_held(transport)
+        (stream,) = served.server._call_streams
+        stream._end(Unavailable("failed to connect"))  # Must not pass for a call never sent.
+        with pytest.raises(OutcomeUnknown):
+            await held
+        await streaming(transport)
+        await ask(transport, "Allocator/Allocate", SMALL)
+        assert not transport.alone
+
+    serve(scenario)
+
+
+def test_a_release_without_the_stream_gets_unary_calls(serve, monkeypatch):
+    monkeypatch.setattr(client_side, "PATH", "/raftalloc.api.v1.Calls/Unknown")
+
+    async def scenario(served):
+        transport = GrpcTransport(served.address)
+        served.transports.append(transport)
+        await ask(transport, "Allocator/Allocate", SMALL)
+        (stream,) = transport._streams
+        await stream.task
+        assert (await ask(transport, "Allocator/Allocate", SMALL)).granted.allocations
+        assert transport._streams == [stream]
+        assert stream.reopen_at > asyncio.get_running_loop().time() + client_side.REOPEN_S
+
+    serve(scenario)
+
+
+@pytest.mark.slow
+def test_a_follower_forwards_and_a_retry_after_a_lost_result_applies_once(
+    tmp_path, run, free_ports
+):
+    async def scenario():
+        async with group(tmp_path, free_ports) as cluster:
+            follower, leader = (await cluster.followers())[0], await cluster.leader()
+            transport = await streaming(follower.transport)
+            await register(transport)
+            transport.alone.clear()
+            _, trailers = await ask_all(transport, "Allocator/Allocate", SMALL)
+            assert (trailers["raftalloc-leader"], transport.alone) == (leader.address, [])
+
+            async def lose(_data):
+                raise ConnectionError
+
+            async with Client([leader.address, follower.address]) as client:
+                await client.allocator.allocate(SMALL)
+                direct = client._router.transport(leader.address).inner
+                await until(lambda: direct._streams[-1]._message_bytes_max)
+                for stream in leader.server._call_streams:
+                    stream._write = lose
+                faults = client.faults
+                assert (await client.allocator.allocate(SMALL)).granted.allocations
+                assert client.faults > faults
+            assert (await cluster.leader()).replica.sample().allocations_live == 3
+
+    run(scenario())
