@@ -51,6 +51,8 @@ class JitLoop(Generic[Params, Result]):
 
     def compile(self, numba: Any, *, cache: bool) -> None:
         """Compile the function, or load it from numba's disk cache."""
+        if numba.config.DISABLE_JIT:  # Interpreted, the loop would return numpy's scalars.
+            return
         types = {
             "int": numba.int64,
             "bytes": numba.typeof(b""),

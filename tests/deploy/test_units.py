@@ -1,0 +1,52 @@
+"""The systemd units are valid and hardened, and the Dockerfile matches the package. test_guide.py runs the units."""
+
+import re
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+from tests.deploy.machines import ROOT
+from tests.deploy.systemctl import read_unit
+
+UNITS = sorted((ROOT / "deploy/systemd").iterdir())
+DOCKERFILE = (ROOT / "deploy/Dockerfile").read_text()
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+EXPOSURE_MAX = 25
+"""In tenths, on systemd's scale from 0 to 10."""
+
+
+def analyze(program, *arguments):
+    command = [program("systemd-analyze"), *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stderr
+
+
+def test_systemd_accepts_every_setting(program, tmp_path):
+    for unit in UNITS:  # It checks that the programs exist.
+        (tmp_path / unit.name).write_text(unit.read_text().replace("/opt/raftalloc", sys.prefix))
+    assert "raftalloc" not in analyze(program, "verify", *tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("unit", [u for u in UNITS if u.suffix == ".service"], ids=lambda u: u.name)
+def test_the_services_are_hardened(program, unit):
+    assert read_unit(unit)["User"] == ["raftalloc"]
+    analyze(program, "security", "--offline=true", f"--threshold={EXPOSURE_MAX}", unit)
+
+
+def test_the_image_gets_every_file_and_extra_of_the_wheel():
+    wheel = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]
+    needed = {
+        "pyproject.toml",
+        PROJECT["project"]["readme"],
+        *wheel["packages"],
+        *wheel["force-include"],
+    }
+    copied = re.findall(r"^COPY (?!--from)(.+) \S+$", DOCKERFILE, re.MULTILINE)
+    assert set(" ".join(copied).split()) == needed
+    ignore_file = (ROOT / "deploy/Dockerfile.dockerignore").read_text()
+    assert set(re.findall(r"^!(.+)$", ignore_file, re.MULTILINE)) == needed
+    extras = set(re.search(r'"\.\[(.+)]"', DOCKERFILE)[1].split(","))
+    assert extras == set(PROJECT["project"]["optional-dependencies"]) - {"fast", "llm"}
