@@ -113,17 +113,21 @@ class RateLimited(Rejected):
 
 
 class Compacted(RaftallocError):
-    """The requested log index is older than the retained history.
+    """The requested log index is older than the retained history, or was lost in a restore.
 
     Attributes:
         asked_index: The requested index.
-        lowest_index: The oldest index still available.
+        lowest_index: The first later index that is available.
+        restored: Whether a restore lost the index. Events read just before it may be undone.
     """
 
-    def __init__(self, asked_index: int, lowest_index: int) -> None:
+    def __init__(self, asked_index: int, lowest_index: int, *, restored: bool = False) -> None:
         super().__init__(
-            f"index {asked_index} is compacted; the oldest available index is {lowest_index}"
+            f"index {asked_index} was lost in a restore; the log continues at {lowest_index}"
+            if restored
+            else f"index {asked_index} is compacted; the oldest available index is {lowest_index}"
         )
+        self.restored = restored
         self.asked_index = asked_index
         self.lowest_index = lowest_index
 

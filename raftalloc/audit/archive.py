@@ -168,6 +168,13 @@ class Archive:
         if self.key_id(segment) != self._keyring.active_id:
             self._store(segment, self._load(segment))
 
+    def set_aside(self, segment: Segment, restore_index: int) -> Path:
+        """Move a file with entries that a restore lost to a subdirectory, and return that."""
+        directory = self.path / f"before-restore-{restore_index}"
+        directory.mkdir(exist_ok=True)
+        (self.path / segment.name).rename(directory / segment.name)
+        return directory
+
     def remove_unfinished(self, owner: str) -> None:
         """Delete the owner's temporary files, which a crash can leave unencrypted."""
         for name in os.listdir(self.path):

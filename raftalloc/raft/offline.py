@@ -1,9 +1,10 @@
-"""Inspect the WAL of a stopped replica, or mark one of its entries to be skipped."""
+"""Read the WAL of a stopped replica, or mark one of its entries to be skipped."""
 
 from __future__ import annotations
 
 import fcntl
 import os
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -17,12 +18,13 @@ from raftalloc.raft.wal.segments import SUFFIX, Identity, parse_sequence
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, MissingKey
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from raftalloc.raft.wal.recovery import Segment
 
 COMMAND_OFFSET: Final = 1
 """Length of an entry's type prefix, which is 0 for a proposal."""
+_PROPOSAL: Final = b"\0"
 REASON_CHARACTERS_MAX = 500
 
 
@@ -62,6 +64,14 @@ class RecordView:
     entry: bytes | None
 
 
+@dataclass(frozen=True, slots=True)
+class Proposals:
+    """The first index of a WAL, and its proposals as (index, bytes, whether it is skipped)."""
+
+    first_index: int
+    proposals: list[tuple[int, bytes, bool]]
+
+
 def find_log_directory(path: str) -> str:
     """Return `path` or `path/raft`, whichever holds a WAL, or raise `DataDirectoryError`."""
     for directory in (path, str(Path(path) / "raft")):
@@ -72,21 +82,45 @@ def find_log_directory(path: str) -> str:
     )
 
 
+@contextmanager
+def hold_unused(directory: str) -> Iterator[None]:
+    """Keep a replica from opening a WAL or data directory, without writing to it.
+
+    Raises `DataDirectoryError` if a process has it locked.
+    """
+    with ExitStack() as stack:
+        if os.path.exists(path := f"{directory}/{LOCK}"):
+            lock = stack.enter_context(open(path, "rb"))
+            try:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                holder = lock.read(32).decode("ascii", "replace").strip() or "unknown"
+                raise DataDirectoryError(
+                    f"{directory}: in use by pid {holder}; stop that replica first"
+                ) from error
+        yield
+
+
 def check_unused(directory: str) -> None:
     """Raise `DataDirectoryError` if a process has the WAL locked."""
-    try:
-        descriptor = os.open(f"{directory}/{LOCK}", os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
+    with hold_unused(directory):
         return
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError as error:
-        holder = os.read(descriptor, 32).decode("ascii", "replace").strip() or "unknown"
-        raise DataDirectoryError(
-            f"{directory}: in use by pid {holder}; stop that replica first, or inspect a copy"
-        ) from error
-    finally:
-        os.close(descriptor)
+
+
+def read_proposals(directory: str, identity: Identity, keyring: Keyring) -> Proposals | None:
+    """Return the proposals in a WAL, or None if there is no WAL. Raises `DataDirectoryError`."""
+    recovered = read_log(SystemLogDisk(), directory, identity, keyring=keyring)
+    if recovered is None:
+        return None
+    log = recovered.contents
+    return Proposals(
+        log.base,
+        [
+            (index, command[COMMAND_OFFSET:], index in log.skips)
+            for command, index, _ in log.entries
+            if command[:COMMAND_OFFSET] == _PROPOSAL
+        ],
+    )
 
 
 def _select_log_key(directory: str, keyring: Keyring) -> Keyring:
@@ -109,15 +143,15 @@ def inspect_log(
 
     Raises `DataDirectoryError` if it is corrupt or in use.
     """
-    check_unused(directory)
 
     def visit(segment: Segment, offset: int, batch: int, records: list[Record]) -> None:
         if on_record is not None:
             for record in records:
                 on_record(_view_record(segment, offset, batch, record))
 
-    keyring = _select_log_key(directory, keyring)
-    recovered = read_log(SystemLogDisk(), directory, None, visit, keyring=keyring)
+    with hold_unused(directory):
+        keyring = _select_log_key(directory, keyring)
+        recovered = read_log(SystemLogDisk(), directory, None, visit, keyring=keyring)
     if recovered is None:
         raise DataDirectoryError(f"{directory}: no Raft log found")
     contents, header = recovered.contents, recovered.segments[-1].header
@@ -139,7 +173,7 @@ def inspect_log(
 
 def _view_record(segment: Segment, offset: int, batch: int, record: Record) -> RecordView:
     kind, a, b, payload = record
-    is_proposal = KIND_NAMES[kind] == "entry" and payload[:COMMAND_OFFSET] == b"\0"
+    is_proposal = KIND_NAMES[kind] == "entry" and payload[:COMMAND_OFFSET] == _PROPOSAL
     return RecordView(
         segment=segment.path,
         offset=offset,

@@ -64,4 +64,5 @@ class Replica(RaftNode):
             security=self.security,
             body_bytes_max=max(FRAME_BODY_BYTES, self.timing.entry_bytes_max + 1),
             count=self.count,
+            term=lambda: self.term,
         )

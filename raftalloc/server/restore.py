@@ -1,48 +1,56 @@
-"""Restore a backup into the data directories of a new, stopped cluster.
+"""Create the data directories of a new, stopped cluster from a backup or a replica's directory.
 
 The whole backup is verified first: checksums, the hash chain up to the snapshot, and the snapshot's
-index. Each directory is built under a temporary name and renamed when complete. Target directories
-must be absent or empty.
+index. One entry is then added, which makes indexes, IDs and fencing tokens jump ahead
+(`core.model.restores`). Every directory receives the same bytes for it.
 
 All directories are created together because the Raft membership records a random incarnation for
 each. A directory that could be recreated later would rejoin as a voter without its earlier votes.
+
+A target may be a mount point, so it is built in a subdirectory of itself. Its identity is moved up
+last, and a replica refuses the directory until then.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from contextlib import closing
+import shutil
+import tempfile
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.codec import entries
+from raftalloc.core.model.restores import is_clock_behind
 from raftalloc.errors import DataDirectoryError
 from raftalloc.raft import membership
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
+from raftalloc.server.offline_backup import back_up_directory, identify, require_outside
 from raftalloc.server.wiring.bootstrap import initial_members
 from raftalloc.service.fsm.indexing import build_index_keys
 from raftalloc.service.fsm.recovery import Manifest, hash_state
+from raftalloc.service.fsm.restores import apply_restore, highest_number
 from raftalloc.storage.backups import BackupHeader, backup_key_id, parse_header, read_backup
-from raftalloc.storage.directory import open_directory
+from raftalloc.storage.directory import IDENTITY, LOST_AND_FOUND, open_directory, select_key
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.rollups import DIRECTORY as ROLLUPS
 from raftalloc.storage.rollups import RollupStore
-from raftalloc.system import SystemDisk, SystemRng, sync_directory
+from raftalloc.system import SystemClock, SystemDisk, SystemRng, sync_directory
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from raftalloc.config import Config
+    from raftalloc.ports import Clock
     from raftalloc.raft.membership import Configuration
     from raftalloc.storage.directory import DataDirectory
 
-FIRST_TERM: Final = 1
-"""Term of the base entry of a restored log. The first election uses a higher term."""
+STAGING: Final = ".restoring"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +58,11 @@ class RestoreResult:
     """Summary of a restore.
 
     Attributes:
+        index: The last log index in the source.
+        content_digest: The digest of the state at that index.
         first_event: The lowest event index, or 0 without events.
-        decrypted_directories: The directories that are not encrypted although the backup is.
+        decrypted_directories: The directories that are not encrypted although the source is.
+        restore_index: The index of the restore's entry. New IDs and fencing tokens are higher.
     """
 
     index: int
@@ -62,10 +73,13 @@ class RestoreResult:
     first_event: int
     directories: tuple[str, ...]
     decrypted_directories: tuple[str, ...]
+    restore_index: int
+    warnings: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class _VerifiedBackup:
+    path: Path
     head: BackupHeader
     state: bytes
     blocks: int
@@ -73,29 +87,57 @@ class _VerifiedBackup:
     keyring: Keyring
 
 
+@dataclass(frozen=True, slots=True)
+class _Start:
+    """The block of the restore's entry, and the state after it."""
+
+    block: entries.Block
+    state: bytes
+    warnings: tuple[str, ...]
+
+
 def restore(
-    path: Path,
+    source: Path,
     config: Config,
     progress: Callable[[str], None] = lambda _what: None,
-    backup_keys: Keyring = NO_ENCRYPTION,
+    source_keys: Keyring = NO_ENCRYPTION,
+    clock: Clock | None = None,
 ) -> RestoreResult:
     """Create the data directory of every replica, under that replica's active key.
 
-    The backup is opened with `backup_keys` or the key of any replica. Raises ConfigError or
-    DataDirectoryError. A failure never leaves a partial directory under its final name.
+    `source` is a backup or a stopped replica's data directory, and is not modified. It is opened
+    with `source_keys` or the key of any replica. Raises ConfigError or DataDirectoryError. After a
+    failure, the directories are as they were.
     """
     rng = SystemRng()
     members = initial_members(config, lambda: rng.token(membership.INCARNATION_BYTES))
     directories = [Path(config.data_directory(member.replica_id)) for member in members]
     for directory in directories:
         _require_empty(directory)
+        require_outside(source, directory)
     keyrings = [config.load_keyring(member.replica_id) for member in members]
-    progress("checking the backup")
-    backup = _verify_backup(path, Keyring(itertools.chain(backup_keys, *keyrings)))
-    for member, directory, keyring in zip(members, directories, keyrings, strict=True):
-        progress(f"creating {directory}")
-        identity = Identity(config.cluster_id, member.replica_id)
-        _create_directory(path, backup, directory, identity, members=members, keyring=keyring)
+    keys = Keyring(itertools.chain(source_keys, *keyrings))
+    with ExitStack() as cleanup:
+        progress(f"checking {source}")
+        path, warnings = source, tuple[str, ...]()
+        if source.is_dir():
+            key = select_key(str(source), identify(source), keys)
+            path = _make_staging(directories[0], cleanup) / "backup"
+            warnings = back_up_directory(source, path, keys, key).warnings
+        backup = _verify_backup(path, keys)
+        if not backup.head.index:
+            raise DataDirectoryError(
+                f"{source} holds no log entries; use another replica or backup"
+            )
+        start = _start_log(backup, clock or SystemClock())
+        stagings = [_make_staging(directory, cleanup) for directory in directories]
+        for member, staging, keyring in zip(members, stagings, keyrings, strict=True):
+            progress(f"creating {staging.parent}")
+            identity = Identity(config.cluster_id, member.replica_id)
+            _fill_directory(backup, start, staging, identity, members=members, keyring=keyring)
+        is_encrypted = bool(backup_key_id(path))
+        for staging in stagings:
+            _publish(staging)
     return RestoreResult(
         index=backup.head.index,
         cluster_id=config.cluster_id,
@@ -107,24 +149,58 @@ def restore(
         decrypted_directories=tuple(
             str(each)
             for each, keyring in zip(directories, keyrings, strict=True)
-            if backup_key_id(path) and not keyring.is_enabled
+            if is_encrypted and not keyring.is_enabled
         ),
+        restore_index=start.block.index,
+        warnings=warnings + start.warnings,
     )
 
 
 def _require_empty(directory: Path) -> None:
-    if directory.exists() and any(directory.iterdir()):
+    names = set(SystemDisk().list(str(directory))) - {LOST_AND_FOUND}
+    if any(name.startswith(STAGING) for name in names):
+        raise DataDirectoryError(f"{directory} was left by an interrupted restore; empty it")
+    if names:
         raise DataDirectoryError(
             f"{directory} is not empty; restore creates a new cluster, "
-            "so choose another storage.data_dir"
+            "so move the directory aside or choose another storage.data_dir"
         )
-    staging = _staging_path(directory)
-    if staging.exists():
-        raise DataDirectoryError(f"{staging} was left by an interrupted restore; remove it")
 
 
-def _staging_path(directory: Path) -> Path:
-    return directory.with_name(directory.name + ".restoring")
+def _make_staging(directory: Path, cleanup: ExitStack) -> Path:
+    """Create a private subdirectory. `cleanup` removes it, and new parents that are then empty."""
+    for each in reversed((directory, *directory.parents)):
+        if not each.exists():
+            SystemDisk().make_directory(str(each))
+            cleanup.callback(_remove_if_empty, each)
+    staging = tempfile.mkdtemp(prefix=STAGING, dir=directory)
+    cleanup.callback(shutil.rmtree, staging)
+    return Path(staging)
+
+
+def _remove_if_empty(directory: Path) -> None:
+    if not any(directory.iterdir()):
+        directory.rmdir()
+
+
+def _publish(staging: Path) -> None:
+    directory = staging.parent
+    for each in [*set(staging.iterdir()) - {staging / IDENTITY}, staging / IDENTITY]:
+        each.rename(directory / each.name)
+        sync_directory(str(directory))
+
+
+def _start_log(backup: _VerifiedBackup, clock: Clock) -> _Start:
+    head, state = backup.head, entries.decode_state(backup.state)
+    warnings = []
+    if is_clock_behind(highest_number(state), clock.wall_ms()):
+        warnings.append(
+            "this machine's clock is behind that of an earlier restore, so IDs and fencing tokens "
+            "may repeat; if this clock is wrong, set it and restore again"
+        )
+    source = f"cluster {head.cluster_id} at index {head.index}"
+    block = apply_restore(state, bytes.fromhex(head.chain), clock, source)
+    return _Start(block, entries.encode_state(state), tuple(warnings))
 
 
 def _verify_backup(path: Path, keyring: Keyring) -> _VerifiedBackup:
@@ -152,7 +228,7 @@ def _verify_backup(path: Path, keyring: Keyring) -> _VerifiedBackup:
         raise DataDirectoryError(
             f"{path}: the snapshot index does not match the header; use another backup"
         )
-    return _VerifiedBackup(head, state, count, first, keyring)
+    return _VerifiedBackup(path, head, state, count, first, keyring)
 
 
 def _verify_chain(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
@@ -167,71 +243,73 @@ def _verify_chain(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
     return block.chain
 
 
-def _create_directory(
-    path: Path,
+def _fill_directory(
     backup: _VerifiedBackup,
-    directory: Path,
+    start: _Start,
+    path: Path,
     identity: Identity,
     *,
     members: Configuration,
     keyring: Keyring,
 ) -> None:
-    staging = _staging_path(directory)
     cluster_id, replica_id = identity.cluster_id, identity.replica_id
     opened = open_directory(
-        SystemDisk(), str(staging), cluster_id=cluster_id, replica_id=replica_id, keyring=keyring
+        SystemDisk(), str(path), cluster_id=cluster_id, replica_id=replica_id, keyring=keyring
     )
-    try:
-        asyncio.run(_fill_event_store(path, backup, opened))
-        _fill_rollups(path, backup, opened)
-        _create_log(opened.raft_path, backup.head.index, identity, members, keyring)
-    finally:
-        opened.close()
-    if directory.exists():
-        directory.rmdir()
-    staging.rename(directory)
-    sync_directory(str(directory.parent))
+    with closing(opened):
+        asyncio.run(_fill_event_store(backup, start, opened))
+        _fill_rollups(backup, opened)
+        _create_log(opened.raft_path, start.block.index, identity, members, keyring)
 
 
 def _create_log(
     path: str, index: int, identity: Identity, members: Configuration, keyring: Keyring
 ) -> None:
-    """Create a Raft log that starts after the backup's index, with the given members."""
+    """Create a Raft log that starts after `index`, with the given members.
+
+    The term jumps to the same number, so the transport refuses replicas of the old cluster.
+    """
     local_member = membership.find_member(members, identity.replica_id)
     assert local_member is not None
     journal = Journal(SystemLogDisk(), path, identity, token=SystemRng().token, keyring=keyring)
     journal.ensure_incarnation(local_member.incarnation)
-    journal.rebase(index + 1, FIRST_TERM, membership.encode(members))
-    journal.setCurrentTerm(FIRST_TERM, None)
+    journal.rebase(index + 1, index, membership.encode(members))
+    journal.setCurrentTerm(index, None)
     journal.close()
 
 
-async def _fill_event_store(path: Path, backup: _VerifiedBackup, directory: DataDirectory) -> None:
-    cluster_id = directory.cluster_id
+async def _fill_event_store(
+    backup: _VerifiedBackup, start: _Start, directory: DataDirectory
+) -> None:
+    cluster_id, block = directory.cluster_id, start.block
     store = RocksStore(
         SystemDisk(), directory.events_path, keyring=directory.keyring, cluster_id=cluster_id
     )
-    try:
-        for kind, content in read_backup(path, backup.keyring):
-            if kind == "blocks":
-                await store.append_all(
-                    [(index, data, _index_keys(data)) for index, data in content]
-                )
+
+    async def append(blocks: Sequence[tuple[int, bytes]]) -> None:
+        await store.append_all([(index, data, _index_keys(data)) for index, data in blocks])
+
+    async def save_snapshot(index: int, chain: bytes, state: bytes) -> None:
         manifest = Manifest.create(
-            cluster_id=cluster_id,
-            index=backup.head.index,
-            chain=bytes.fromhex(backup.head.chain),
-            state_digest=hash_state(backup.state),
+            cluster_id=cluster_id, index=index, chain=chain, state_digest=hash_state(state)
         )
-        await store.save_snapshot(backup.head.index, backup.state, manifest.encode())
+        await store.save_snapshot(index, state, manifest.encode())
+
+    try:
+        for kind, content in read_backup(backup.path, backup.keyring):
+            if kind == "blocks":
+                await append(content)
+        await save_snapshot(backup.head.index, bytes.fromhex(backup.head.chain), backup.state)
+        await append([(block.index, entries.encode_block(block))])
+        await save_snapshot(block.index, block.chain, start.state)
     finally:
         await store.close()
 
 
-def _fill_rollups(path: Path, backup: _VerifiedBackup, directory: DataDirectory) -> None:
+def _fill_rollups(backup: _VerifiedBackup, directory: DataDirectory) -> None:
     """Restore the rollups. Without them, the replica builds what it can from the events."""
     frames = itertools.takewhile(
-        lambda frame: frame[0] != "blocks", read_backup(path, backup.keyring)
+        lambda frame: frame[0] != "blocks", read_backup(backup.path, backup.keyring)
     )
     parts = (content for kind, content in frames if kind == "rollups")
     if first := next(parts, None):

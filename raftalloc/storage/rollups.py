@@ -152,8 +152,10 @@ class Export:
     """Reads a store as a stream of bytes. Values are decrypted, so that any key can seal them again."""
 
     def __init__(self, file: Path, keyring: Keyring) -> None:
-        self._db = sqlite3.connect(file)
-        rows = self._db.execute(f"SELECT {_KEY}, value FROM chunks")
+        with ExitStack() as on_failure:
+            self._db = on_failure.enter_context(closing(sqlite3.connect(file)))
+            rows = self._db.execute(f"SELECT {_KEY}, value FROM chunks")
+            on_failure.pop_all()
         self._records = _encode_records(rows, keyring)
         self._buffer = bytearray()
         self._offset = 0
@@ -167,6 +169,13 @@ class Export:
         while len(self._buffer) < PART_BYTES and (record := next(self._records, b"")):
             self._buffer += record
         return bytes(self._buffer[:PART_BYTES])
+
+    def parts(self) -> Iterator[bytes]:
+        """Yield the whole stream."""
+        offset = 0
+        while part := self.read(offset):
+            yield part
+            offset += len(part)
 
     def close(self) -> None:
         self._db.close()
@@ -221,6 +230,18 @@ def key_ids(data_directory: str) -> set[str]:
     return {"" if name == _PLAIN else name for name in names}
 
 
+def export_rollups(data_directory: str, keyring: Keyring) -> Iterator[bytes]:
+    """Yield the parts of a stopped replica's rollups, if any. Raises `DataDirectoryError`."""
+    # If a change of key was interrupted, both files are complete.
+    for key_id in sorted(key_ids(data_directory))[:1]:
+        file = _file_name(Path(data_directory) / DIRECTORY, key_id)
+        try:
+            with closing(Export(file, keyring.select(key_id))) as source:
+                yield from source.parts()
+        except sqlite3.Error as error:
+            raise DataDirectoryError(f"{DIRECTORY}/{file.name}: {error}") from error
+
+
 def rekey_rollups(data_directory: str, keyring: Keyring) -> None:
     """Rewrite the rollups under the active key, and delete every other copy. Safe to repeat."""
     directory = Path(data_directory) / DIRECTORY
@@ -236,10 +257,8 @@ def rekey_rollups(data_directory: str, keyring: Keyring) -> None:
                 closing(Export(_file_name(directory, old_id), old_keys)) as source,
                 closing(Import(directory / _INCOMING, keyring)) as copy,
             ):
-                offset = 0
-                while part := source.read(offset):
+                for part in source.parts():
                     copy.write(part)
-                    offset += len(part)
                 copy.finish()
             (directory / _INCOMING).replace(target)
             sync_directory(str(directory))

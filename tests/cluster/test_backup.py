@@ -103,6 +103,6 @@ def test_a_new_group_goes_on_from_a_backup_of_a_live_one(tmp_path, run):
             found = await collect.fetch_digests(new)
             assert found.equal
             assert found.invariant_status == "ok"
-            assert token > first.fencing_token > 100, "they go on from where the backup was"
+            assert first.fencing_token > made["restore_index"] > token
 
     run(story(), timeout=170)

@@ -61,6 +61,20 @@ def test_released_data_directory_can_be_encrypted(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+def test_released_data_directory_restores_and_keeps_its_rules(tmp_path):
+    deployment = Deployment(tmp_path, free_ports(3), "restored")
+    restored = deployment.offline(f"restore {FIXTURES / 'data/n1'} -c cluster.toml")
+    assert restored["index"] == EXPECTED["log verify"]["last_index"]
+    with deployment.running():
+        results = {query: deployment.online(query) for query in EXPECTED["queries"]}
+        deployment.online("submit cpu=1 --agent new_1")
+        (status,) = deployment.online("status")["replicas"].values()
+    assert list(differences(EXPECTED["queries"], results)) == []
+    assert status["rules_version"] == 1
+    assert int(status["grants_total"]) == restored["restore_index"] + 1
+
+
+@pytest.mark.slow
 def test_released_backup_restores(tmp_path):
     shutil.copy(FIXTURES / "backup.bin", tmp_path)
     deployment = Deployment(tmp_path, free_ports(3), "restored")

@@ -8,6 +8,7 @@ import asyncio
 import json
 from collections import Counter
 from contextlib import aclosing, suppress
+from pathlib import Path
 from random import Random  # noqa: TID251 - seeded
 
 import pytest
@@ -15,6 +16,7 @@ import pytest
 from raftalloc import Rejected, ResourceManager, ResourceRequest
 from raftalloc.api.v1 import admin_pb2, events_pb2
 from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.server.restore import restore
 from tests.random_api import access_operations as _access  # noqa: F401 - adds to OPERATIONS
 from tests.random_api import analytics_operations as _analytics  # noqa: F401 - adds to OPERATIONS
 from tests.random_api import pool_operations as _registered  # noqa: F401 - adds to OPERATIONS
@@ -170,6 +172,23 @@ async def exercise(world, rng, http_port):
     assert not missing, "some operations never took effect"
 
 
+async def exercise_after_restore(cluster, world, rng):
+    """Continue with the same client, and with small and very large IDs side by side."""
+    await cluster.stop()
+    directory = Path(cluster.config.data_directory("n1"))
+    survivor = await asyncio.to_thread(directory.rename, directory.with_suffix(".old"))
+    await asyncio.to_thread(restore, survivor, cluster.config)
+    cluster.start()
+    await cluster.wait_leader()
+    await wait_for_fast_path(world, cluster.config.replica("n1").http.port)
+    for operations in (FAST_PATH_OPERATIONS, OPERATIONS, OPERATIONS):
+        await run_round(world, rng, operations)
+        await check_state(world.client)
+    events = await read_log(world.client)
+    check_log(events, world.acknowledged)
+    await check_audit(world.manager, events)
+
+
 @pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.parametrize("seed", SEEDS)
@@ -187,7 +206,10 @@ def test_random_operations_keep_the_invariants(run, free_ports, tmp_path, seed):
             await cluster.wait_leader()
             try:
                 async with ResourceManager(config_path=str(config), timeout=STALLED_S) as manager:
-                    await exercise(World(manager), Random(seed), http)
+                    world, rng = World(manager), Random(seed)
+                    await exercise(world, rng, http)
+                    if seed == SEEDS[0]:
+                        await exercise_after_restore(cluster, world, rng)
             finally:
                 # The daemon's traceback explains a failure better than the client's timeout.
                 log = cluster.log("n1").read_text()

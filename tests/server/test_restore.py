@@ -59,6 +59,7 @@ def block(index: int, chain: bytes) -> tuple[int, bytes]:
         (replace(HEAD, index=5), [], "snapshot index does not match"),
         (HEAD, [block(3, b"a" * 32)], "events do not match the snapshot"),
         (HEAD, [block(3, b"a" * 32), block(9, b"b" * 32)], "before index 9 are missing"),
+        (HEAD, [], "holds no log entries"),
         (HEAD, [(3, b"rubbish")], "events at index 3"),
     ],
 )
@@ -80,6 +81,6 @@ def test_a_directory_that_holds_anything_is_refused_untouched(tmp_path: Path):
         restore(backup_in(tmp_path, HEAD, []), config)
     assert [each.name for each in used.iterdir()] == ["identity.json"]
     (used / "identity.json").unlink()
-    (tmp_path / "data" / "n1.restoring").mkdir()
+    (used / ".restoring1234").mkdir()
     with pytest.raises(DataDirectoryError, match="interrupted restore"):
         restore(tmp_path / "backup", config)

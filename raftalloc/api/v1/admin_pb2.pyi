@@ -129,7 +129,7 @@ class StatusResponse(_message.Message):
     invariants: _builtins.str
     """`ok`, or the first violated conservation invariant. Set only with `with_digest`."""
     grants_total: _builtins.int
-    """The fencing counter: the number of grants since the cluster was created."""
+    """The fencing counter: the number of grants since the cluster was created, plus the jump of any restore."""
     digest_index: _builtins.int
     """The log index at which both digests were computed."""
     divergence: _builtins.str

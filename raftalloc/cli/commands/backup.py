@@ -19,11 +19,14 @@ from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.config import load_config
 from raftalloc.errors import InvalidRequest, ReplicaFailed, Unavailable
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
+from raftalloc.server.offline_backup import back_up_directory
 from raftalloc.server.restore import restore as make
 from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter
 from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftalloc.client.client import Client
 
 PAGE_BLOCKS = 1000
@@ -40,11 +43,20 @@ def backup(
         bool,
         typer.Option("--unencrypted", help="Do not encrypt the backup of an encrypted cluster."),
     ] = False,
+    data_dir: Annotated[
+        Path | None,
+        typer.Option(
+            "--data-dir",
+            metavar="DIR",
+            help="Back up this stopped replica's data directory instead of a running cluster.",
+        ),
+    ] = None,
 ) -> None:
-    """Back up the state, events and usage rollups of a running cluster to a file.
+    """Back up the state, events and usage rollups of a cluster to a file.
 
     The backup is encrypted with the first of the given keys, which need not be the
     cluster's own. An encrypted cluster requires keys or --unencrypted.
+    With --data-dir, the keys must include the directory's own.
     """
     keyring = NO_ENCRYPTION if unencrypted else keys.load()
 
@@ -56,7 +68,12 @@ def backup(
             raise Unavailable("the cluster has no leader; try again")
         return await _write_backup(client, leader, file, keyring)
 
-    record = {**connection.call(back_up_leader), "bytes": file.stat().st_size}
+    if data_dir is None:
+        record = connection.call(back_up_leader)
+    else:
+        made = back_up_directory(data_dir, file, keys.load() if unencrypted else keyring, keyring)
+        _print_warnings(made.warnings)
+        record = _summarize(file, made.cluster_id, made.index, made.blocks, keyring)
     if connection.as_json:
         output.show_json(record)
     else:
@@ -96,13 +113,25 @@ async def _write_backup(
             blocks += len(page_blocks)
             position = page.next_index
             progress.show("events", min(position, index), index, "")
+    return _summarize(file, status.cluster_id, index, blocks, keyring)
+
+
+def _summarize(
+    file: Path, cluster_id: str, index: int, blocks: int, keyring: Keyring
+) -> dict[str, output.JsonValue]:
     return {
         "file": str(file),
-        "cluster_id": status.cluster_id,
+        "cluster_id": cluster_id,
         "index": index,
         "blocks": blocks,
         "key_id": keyring.active_id,
+        "bytes": file.stat().st_size,
     }
+
+
+def _print_warnings(warnings: Sequence[str]) -> None:
+    for warning in warnings:
+        output.print_line(f"warning: {warning}", error=True)
 
 
 async def _begin_rollups(client: Client, leader: str) -> rollups_pb2.ExportRollupsResponse:
@@ -159,18 +188,20 @@ async def _write_state(
 def restore(
     as_json: bool,
     file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="File written by `raftalloc backup`.")
+        Path,
+        typer.Argument(metavar="SOURCE", help="A backup, or a stopped replica's data directory."),
     ],
     config: Annotated[
         Path, typer.Option("--config", "-c", metavar="FILE", help="The new cluster's cluster.toml.")
     ],
     keys: KeyOptions,
 ) -> None:
-    """Create a new cluster's data directories from a backup.
+    """Create a new cluster's data directories from a backup or a surviving replica.
 
-    The target cluster must be stopped and have no data directories. All
-    directories are created on this machine; move each one to the host that runs
-    its replica. An encrypted backup is opened with the given keys or those of the
+    Stop the old cluster first. The source is not modified. All directories are
+    created on this machine; move each one to the host that runs its replica. New
+    IDs and fencing tokens are higher than any that the old cluster issued.
+    An encrypted source is opened with the given keys or those of the
     configuration, and each directory is encrypted as the configuration says.
     """
     loaded = load_config(config)
@@ -185,7 +216,8 @@ def restore(
         )
     if result.decrypted_directories:
         names = ", ".join(result.decrypted_directories)
-        output.print_line(f"warning: the backup is encrypted, but not {names}", error=True)
+        output.print_line(f"warning: the source is encrypted, but not {names}", error=True)
+    _print_warnings(result.warnings)
     if as_json:
         output.show_json(dataclasses.asdict(result))
         return
@@ -193,3 +225,4 @@ def restore(
         f"restored cluster {result.cluster_id}: {', '.join(result.directories)}",
         note=f"from cluster {result.from_cluster_id} at index {result.index}, content digest {result.content_digest}",
     )
+    output.print_line(f"log indexes, IDs and fencing tokens continue after {result.restore_index}")

@@ -14,6 +14,7 @@ from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.local_cluster import find_leader, member_ids
 from raftalloc.cli.output import Exit
 from raftalloc.client.rpc.transport import Untrusted, WrongName
+from raftalloc.core.model.restores import BLIND_JUMP
 from raftalloc.errors import (
     Forbidden,
     OutcomeUnknown,
@@ -356,6 +357,12 @@ def certificate_warnings(responses: Sequence[admin_pb2.StatusResponse], now_s: i
     return [f"{', '.join(names)}: {warning}" for warning, names in replicas.items()]
 
 
+def _describe_grants(token: int) -> str:
+    """A restore makes the fencing counter jump, after which it no longer counts the grants."""
+    is_restored = token >= BLIND_JUMP
+    return f"fencing token {token}" if is_restored else f"{output.pluralize(token, 'grant')} so far"
+
+
 def _print_status(statuses: Statuses, summary: Health) -> None:
     output.console().print(replicas_table(statuses))
     responses = _successful_responses(statuses)
@@ -365,7 +372,7 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
             f"cluster {latest.cluster_id}: {summary.up} of {summary.total} replicas up,"
             f" {output.pluralize(latest.nodes_total, 'node')}, {latest.allocations_live} live,"
             f" {latest.requests_waiting} waiting,"
-            f" {output.pluralize(latest.grants_total, 'grant')} so far",
+            f" {_describe_grants(latest.grants_total)}",
             note=f"clock {output.format_time(latest.clock_ms)}",
         )
         _print_rules_notice(latest.rules_version, responses)

@@ -181,7 +181,11 @@ def _build_invalid_request(text: str, trailing: Trailing) -> RaftallocError:
 
 def _build_compacted(_: str, trailing: Trailing) -> RaftallocError:
     numbers = _parse_rejection(trailing).numbers
-    return Compacted(numbers.get("asked_index", 0), numbers.get("lowest_index", 0))
+    return Compacted(
+        numbers.get("asked_index", 0),
+        numbers.get("lowest_index", 0),
+        restored="restored" in numbers,
+    )
 
 
 def _build_not_leader(_: str, trailing: Trailing) -> RaftallocError:

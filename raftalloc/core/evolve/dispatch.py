@@ -95,6 +95,7 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.pools import PoolEvent
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaOverrun, QuotaPassed
 from raftalloc.core.model.records import EndedRecord
+from raftalloc.core.model.restores import JUMP_MIN
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.model.throttle_events import CallThrottled, ThrottleEvent
 from raftalloc.core.scheduler.from_reservation import is_left_behind
@@ -107,6 +108,8 @@ from raftalloc.core.state.root import RULES_VERSION, NewerRules, State
 def begin_entry(state: State, index: int, at_ms: int) -> None:
     """Advance the log index and the cluster clock. The clock never moves backward."""
     assert index > state.index, f"entry index {index} must be greater than {state.index}"
+    if index - state.index >= JUMP_MIN:  # A restore: see `model.restores`.
+        state.token, state.next_id = max(state.token, index), max(state.next_id, index + 1)
     state.index = index
     state.now_ms = max(state.now_ms, at_ms)
     state.strings.sweep()

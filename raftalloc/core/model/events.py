@@ -702,7 +702,7 @@ class LeaderTook:
     The same leader repeats this after a long operation has kept renewals waiting.
 
     Attributes:
-        replica_id: The new leader.
+        replica_id: The new leader, or `system:restore` in the first entry of a restored cluster.
         gap_ms: Time without a leader.
     """
 

@@ -6,7 +6,8 @@ Invariants (see `core.invariants`):
    unallocated remainder of open reservations.
 2. The same holds for each GPU, and for each quota over its subtree.
 3. `free = capacity - used - held`, and `score` is the weighted sum of positive free capacity.
-4. IDs and fencing tokens only increase. An ID below `next_id` that is in no table has ended.
+4. IDs and fencing tokens only increase. An ID below `next_id` that is in no table has ended,
+   or was skipped by a restore.
 5. Each pending request is in exactly one bucket. After `settle`, no unblocked request fits.
 
 Stored fields change only through events. The caches, `freed`, `label_index`, `shares`,

@@ -1,16 +1,18 @@
 """Read the event log from a stored cursor, and check that it is still the same log.
 
-A restored or recreated cluster can have the same ID and reach the same index with other entries.
-A cursor therefore includes the digest of the log's hash chain.
+A recreated cluster can have the same ID and reach the same index with other entries. A cursor
+therefore includes the digest of the log's hash chain. A restored cluster never repeats an index,
+and the export continues at the restore.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import events_pb2
+from raftalloc.core.model.restores import JUMP_MIN
 from raftalloc.errors import Compacted, OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
@@ -42,11 +44,15 @@ class Cursor:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """The events up to `cursor`. If `resumed_at` is set, the entries before it were pruned."""
+    """The events up to `cursor`.
+
+    If `resumed_at` is set, the entries before it were pruned or, with `is_restored`, lost.
+    """
 
     events: Sequence[events_pb2.Event]
     cursor: Cursor
     resumed_at: Cursor | None = None
+    is_restored: bool = False
 
 
 class LogReader:
@@ -57,7 +63,7 @@ class LogReader:
         self._filter = events_pb2.EventFilter(types=types)
 
     async def verify(self, cursor: Cursor, head: int) -> None:
-        """Raise `LogDiverged` if the log differs at the cursor. A pruned entry cannot be checked.
+        """Raise `LogDiverged` if the log differs at the cursor. A pruned or lost entry passes.
 
         `head` must come from a linearizable read that started after the cursor was loaded. A
         replica's own head could be lower only because it lags.
@@ -65,20 +71,19 @@ class LogReader:
         if head < cursor.index:
             raise LogDiverged
         with suppress(Compacted):
-            if (
-                cursor.index
-                and (await self.cursor_at(cursor.index)).chain_digest != cursor.chain_digest
-            ):
+            found = await self.cursor_at(cursor.index) if cursor.index else cursor
+            is_lost = found.index - cursor.index >= JUMP_MIN // 2
+            if found.chain_digest != cursor.chain_digest and not is_lost:
                 raise LogDiverged
 
     async def read_after(self, cursor: Cursor, head: int) -> Page:
-        """Return the next page, or the oldest one if retention has passed the cursor."""
+        """Return the next page, or the first available one if the cursor was pruned or lost."""
         if head <= cursor.index:
             return Page((), cursor)
         try:
             return _to_page(await self._read(cursor.index + 1))
         except Compacted as error:
-            return await self._read_oldest(error.lowest_index)
+            return replace(await self._read_oldest(error.lowest_index), is_restored=error.restored)
 
     async def cursor_at(self, index: int) -> Cursor:
         """Return the cursor of a committed entry. Raises `Compacted`."""

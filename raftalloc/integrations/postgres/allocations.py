@@ -84,7 +84,7 @@ async def write_events(transaction: Transaction, events: Iterable[events_pb2.Eve
 
 
 async def _upsert(transaction: Transaction, rows: Sequence[Document]) -> None:
-    # Once retention has passed the cursor, a reused ID is the only sign of a restore.
+    # Once retention has passed the cursor, a reused ID is the only sign of a recreated cluster.
     if await transaction.execute_batches(_REUSED_IDS, rows):
         raise LogDiverged
     await transaction.execute_batches(_UPSERT, rows)

@@ -102,7 +102,7 @@ class PostgresExporter:
             # The tables may be the only record of the lost entries, so they are not rewritten.
             raise self._refuse(
                 f"holds a log up to index {status.head_index} that differs from the cluster's, "
-                f"so {cluster_id!r} was restored or recreated"
+                f"so {cluster_id!r} was recreated"
             ) from None
         if batch.usage and not batch.usage.has_more:
             self._usage_due = _now() + USAGE_INTERVAL_SECONDS
@@ -180,7 +180,8 @@ async def _write(transaction: Transaction, batch: _Batch, status: _Status) -> li
     await write_quotas(transaction, batch.quotas)
     if resumed_at := batch.page.resumed_at:
         await allocations.reconcile(transaction, batch.live)
-        gaps += await record_gap(transaction, "allocations", status.log_at_ms, resumed_at.at_ms)
+        period = status.log_at_ms, resumed_at.at_ms
+        gaps += await record_gap(transaction, "allocations", *period, batch.page.is_restored)
     await allocations.write_events(transaction, batch.page.events)
     gaps += await write_audit(transaction, batch.audit)
     if batch.usage:

@@ -1,4 +1,4 @@
-"""Record the periods that retention removed before they were exported."""
+"""Record the periods that retention removed before they were exported, or that a restore lost."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 async def record_gap(
-    transaction: Transaction, table: str, from_ms: int, until_ms: int
+    transaction: Transaction, table: str, from_ms: int, until_ms: int, is_restored: bool = False
 ) -> list[str]:
     """Add a row to `export_gaps`, and return a message if it is new. `from_ms` is 0 at first."""
     start, end = format_time(from_ms), format_time(until_ms)
@@ -19,4 +19,5 @@ async def record_gap(
     if not await transaction.execute(insert, table, start, end):
         return []
     period = f"between {start} and {end}" if start else f"before {end}"
-    return [f"{table}: the cluster has no history {period}; resynchronized, see export_gaps"]
+    problem = "was restored, and has" if is_restored else "has"
+    return [f"{table}: the cluster {problem} no history {period}; resynchronized, see export_gaps"]

@@ -120,7 +120,7 @@ class RedisExporter:
             else:
                 if page.resumed_at is None:
                     return page, ""
-                reason = "COMPACTED"
+                reason = "DIVERGED" if page.is_restored else "COMPACTED"
         count = min(self._events_max - 1, REFILL_EVENTS_MAX)
         return await self._log.read_latest(count, head, self._hidden), reason
 

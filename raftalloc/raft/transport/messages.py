@@ -136,7 +136,14 @@ SCHEMAS: Final[Mapping[str, Mapping[str, Field]]] = {
         "asks": FLAG,
     },
     # Connection-level messages, which never reach Raft's handlers.
-    "hello": {"version": COUNT, "oldest": COUNT, "cluster_id": NAME, "from": NAME, "to": NAME},
+    "hello": {
+        "version": COUNT,
+        "oldest": COUNT,
+        "cluster_id": NAME,
+        "from": NAME,
+        "to": NAME,
+        "term": optional(COUNT),
+    },
     "ping": {},
 }
 

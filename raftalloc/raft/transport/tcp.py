@@ -35,6 +35,8 @@ VERSION: Final = 1
 OLDEST_VERSION: Final = 1
 HANDSHAKES_MAX: Final = 64
 """Limit on inbound handshakes. The oldest is evicted, since real peers finish in milliseconds."""
+TERM_DISTANCE_MAX: Final = 500_000
+"""A restore raises the term by more than this, which keeps the old cluster's replicas out."""
 CHECK_SECONDS: Final = 0.5
 FALLBACK_DIAL_SECONDS: Final = 1.0
 """Time without a connection after which the member with the higher id also dials."""
@@ -62,12 +64,13 @@ class TcpTransport(Transport):
         security: TlsContexts | None,
         body_bytes_max: int,
         count: Callable[[str, str], None],
+        term: Callable[[], int] = lambda: 0,
     ) -> None:
         """Set up the transport without opening any socket.
 
         `nodes` are the other members, each with an `id` and a (host, port) `address`. `security` is
         None for plaintext. `count(kind, reason)` records a failed connection attempt ("refused"), a
-        closed connection ("lost") or an invalid message ("dropped").
+        closed connection ("lost") or an invalid message ("dropped"). `term` returns Raft's term.
         """
         super().__init__(replica_id, nodes)
         self.cluster_id = cluster_id
@@ -76,6 +79,7 @@ class TcpTransport(Transport):
         self._net, self._clock, self._rng = net, clock, rng
         self._security = security
         self._count = count
+        self._term = term
         self._accept_limiter = AcceptRateLimiter(clock)
         self._non_members = NonMemberPeers(
             clock, lambda replica_id: self.make_non_member(replica_id)
@@ -178,6 +182,7 @@ class TcpTransport(Transport):
                 "cluster_id": self.cluster_id,
                 "from": self.replica_id,
                 "to": peer,
+                "term": self._term(),
             }
         )
 
@@ -199,6 +204,10 @@ class TcpTransport(Transport):
                 return "revoked"
         if hello["to"] != self.replica_id or connection.dialled not in ("", hello["from"]):
             return "other_name"
+        # An empty replica is in term 0 and may join anything. Older releases send no term.
+        terms = self._term(), hello.get("term", 1)
+        if min(terms) and max(terms) - min(terms) > TERM_DISTANCE_MAX:
+            return "other_restore"
         if hello["from"] not in self._nodes and not self._non_members.can_connect(hello["from"]):
             return "not_a_member"
         return ""

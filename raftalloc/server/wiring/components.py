@@ -38,6 +38,7 @@ from raftalloc.server.wiring.traced import TracedEngine, TracedProposer
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine, EntryFailed
 from raftalloc.service.fsm.retention import Retention
+from raftalloc.service.leader.id_pacer import IdPacer
 from raftalloc.service.leader.proposer import Proposer
 from raftalloc.service.leader.ticker import Ticker
 from raftalloc.service.peers.divergence import DivergenceDetector, SnapshotVerifier
@@ -366,6 +367,7 @@ class ComponentBuilder:
             on_shed=self.metrics.record_shed,
             initial=initial_commands(self.config),
             initial_rules=RULES_VERSION,
+            pacer=IdPacer(self.ports.clock),
         )
         self.exit_stack.push_async_callback(proposer.close)
         return proposer

@@ -15,6 +15,7 @@ from raftalloc.audit.archive import UNKNOWN_KEY, Blocks, Segment, owner_name
 from raftalloc.audit.chain import ChainHead
 from raftalloc.core.codec import entries
 from raftalloc.errors import DataDirectoryError, RaftallocError
+from raftalloc.service.fsm.restores import find_restore_over
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -111,6 +112,7 @@ class Archiver:
     async def _archive_through(self, target: int) -> int:
         """Archive the stored blocks up to `target`, and return the last index that is safe."""
         segments = await asyncio.to_thread(self._archive.segments, self._owner)
+        segments = await self._set_lost_aside(segments)
         head = ChainHead(0, b"")
         while first := await self._store.read(head.index + 1, 1):
             index = first[0][0]
@@ -130,6 +132,24 @@ class Archiver:
             self._confirmed.add(written)
             head = ChainHead(written.last, entries.decode_block(blocks[-1][1]).chain)
         return head.index
+
+    async def _set_lost_aside(self, segments: list[Segment]) -> list[Segment]:
+        """Move away the files that end in entries which a restore lost, and return the others."""
+        lowest, _ = await self._store.bounds()
+        kept = []
+        for segment in segments:
+            is_checked = segment in self._confirmed or segment.last < lowest
+            if is_checked or self._engine.gaps.is_missing_after(segment.last - 1):
+                kept.append(segment)
+            elif restore := await find_restore_over(self._store, segment.last):
+                moved_to = await asyncio.to_thread(self._archive.set_aside, segment, restore)
+                logger.warning(
+                    "moved an archive file with entries that a restore lost",
+                    file=str(moved_to / segment.name),
+                )
+            else:
+                kept.append(segment)
+        return kept
 
     async def _confirm(self, segment: Segment) -> ChainHead:
         """Check that a file is an intact copy of this log, and return the chain at its end."""

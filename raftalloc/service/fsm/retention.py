@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.core.codec import entries
+from raftalloc.service.fsm.restores import stored_ranges
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -63,10 +64,17 @@ class Retention:
         if self._bytes_max:
             size = await self._store.size()
             if size > self._bytes_max:
-                # Assume equally sized blocks; the next pass corrects any error.
-                cutoff = max(cutoff, highest - (highest - lowest) * self._bytes_max // size)
+                cutoff = max(cutoff, await self._first_index_within(size))
         # Keep the newest block so that data loss can be distinguished from pruning.
         return self._apply_holds(lowest, min(cutoff, snapshots[-1] + 1, highest))
+
+    async def _first_index_within(self, size: int) -> int:
+        """Return the index from which the blocks fit, if equally sized. The next pass corrects any error."""
+        ranges = await stored_ranges(self._store)
+        kept = (sum(map(len, ranges)) - 1) * self._bytes_max // size + 1
+        while kept > len(ranges[-1]):
+            kept -= len(ranges.pop())
+        return ranges[-1][-kept]
 
     def _apply_holds(self, lowest: int, wanted: int) -> int:
         cutoff = wanted

@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from raftalloc.ports import Consensus
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.leader.id_pacer import IdPacer
 
 _CONFIG_ORIGIN: Final = Origin(CONFIG_PRINCIPAL)
 logger = get_logger(__name__)
@@ -125,6 +126,7 @@ class Proposer:
         initial: Sequence[Command] = (),
         initial_rules: int = GENESIS_RULES,
         on_shed: Callable[[str], None] = lambda _: None,
+        pacer: IdPacer | None = None,
     ) -> None:
         """Create a proposer.
 
@@ -144,6 +146,7 @@ class Proposer:
         self._initial = tuple(CommandEnvelope(command, _CONFIG_ORIGIN) for command in initial)
         self._initial_rules = initial_rules
         self._on_shed = on_shed
+        self._pacer = pacer
         self._overloaded_until_ms = 0
         self._queue: Backlog[ProposalResult] = Backlog()
         self._pending_commands = 0
@@ -292,6 +295,8 @@ class Proposer:
                     break
                 await self._wait_for_batches()
                 await self._engine.wait_for_capacity()
+                if self._pacer is not None:
+                    await self._pacer.wait(self._engine.state)
                 await self._extend_leases_after_pause()
                 if self.is_active_leader:
                     await self._propose_batch()

@@ -10,6 +10,7 @@ from raftalloc.audit.catalog import INDEX_KEY
 from raftalloc.core.codec import entries
 from raftalloc.errors import Unavailable
 from raftalloc.service.fsm.event_log import INDEX_MAX
+from raftalloc.service.fsm.restores import last_index_before
 from raftalloc.service.fsm.retention import first_index_since
 from raftalloc.service.watch.streams import is_first_block
 
@@ -131,7 +132,8 @@ class BlockSource:
             window = [each async for page in self.forward(coverage, low, high) for each in page]
             yield window[::-1]
             is_small = sum(len(data) for _, data in window) < 1 << 20
-            high, width = low - 1, min(2 * width, _PAGE_BLOCKS_MAX // 4) if is_small else width
+            width = min(2 * width, _PAGE_BLOCKS_MAX // 4) if is_small else width
+            high = low - 1 if window else max(floor - 1, await last_index_before(self._store, low))
         for segment in reversed(coverage.segments):
             if segment.after < high:
                 yield _within(await self._load(segment), 0, high)[::-1]

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.codec import entries
+from raftalloc.core.model.restores import JUMP_MIN
 from raftalloc.errors import (
     Compacted,
     InvalidRequest,
@@ -20,6 +21,7 @@ from raftalloc.errors import (
     ReplicaFailed,
     Unavailable,
 )
+from raftalloc.service.fsm.restores import find_restore_over
 from raftalloc.service.watch.subscriptions import (
     BufferedMatches,
     FilterChange,
@@ -185,6 +187,7 @@ class WatchHub:
         try:
             position = from_index or self._engine.index + 1
             await self._check_retained(position)
+            await self._check_not_lost(position)
             while position + SUBSCRIBE_LAG_MAX < self._engine.stored_index:
                 end = self._engine.stored_index
                 matches, position = await self._read_stored_page(
@@ -255,6 +258,7 @@ class WatchHub:
         """Return up to `limit` raw blocks from `from_index` (0: oldest). Raises `Compacted`."""
         installs = self._snapshot_installs
         await self._check_retained(from_index or 1 << 62)
+        await self._check_not_lost(from_index)
         head = self._engine.index
         await self._engine.wait_stored(head)
         lowest = await self._store.read(0, 1)
@@ -364,6 +368,13 @@ class WatchHub:
                 (subscription.number, matched) for subscription, matched in by_subscription.items()
             )
         return tuple(matches), blocks[-1][0] + 1
+
+    async def _check_not_lost(self, index: int) -> None:
+        """Raise `Compacted` if a restore lost the entry before `index`, which the caller has seen."""
+        could_be_lost = 1 < index < self._engine.index - JUMP_MIN // 2
+        restore = await find_restore_over(self._store, index - 1) if could_be_lost else 0
+        if restore > index:
+            raise Compacted(index, restore, restored=True)
 
     async def _check_retained(self, index: int) -> None:
         """Raise `Compacted` if `index` was pruned. The hash chain shows if older blocks existed."""

@@ -5,14 +5,13 @@ import json
 import os
 import subprocess
 import sys
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.errors import InvalidRequest
-from tests.cluster.test_backup import raftalloc
 from tests.integrations.export.scenarios import (
     allocate,
     check_allocations,
@@ -134,48 +133,16 @@ def test_nothing_is_lost_or_repeated_through_kills(run, tmp_path, postgres, redi
     run(main(), timeout=220)
 
 
-def test_a_restored_cluster_and_another_cluster(run, tmp_path, postgres, redis):
-    backup = tmp_path / "backup"
-
-    def create(name, cluster_id):
-        return LocalCluster.create(
-            tmp_path / name, replicas=1, cluster_id=cluster_id, any_ports=True
-        )
-
-    @asynccontextmanager
-    async def started(cluster):
-        async with cluster:
+def test_another_cluster_is_refused(run, tmp_path, postgres, redis):
+    async def story():
+        async with LocalCluster.create(
+            tmp_path / "old", replicas=1, cluster_id="prod", any_ports=True
+        ) as cluster:
             cluster.start()
             await cluster.wait_leader()
             async with Client(cluster.endpoints, tls=cluster.tls, timeout=PATIENCE_S) as client:
-                yield client
-
-    async def story():
-        old, restored = create("old", "prod"), create("restored", "prod")
-        async with started(old) as client:
-            await register(client)
-            await allocate(client)
-            assert (await raftalloc(old, "backup", backup, "-e", old.endpoints[0]))[0] == 0
-            await allocate(client, "lost_1")
-            await export(postgres_exporter(client, postgres))
-            await export(redis_exporter(client, redis))
-        assert (await raftalloc(restored, "restore", backup, "--config", restored.config.path))[
-            0
-        ] == 0
-        async with started(restored) as client:
-            for _ in range(10):
-                await allocate(client)
-            with pytest.raises(InvalidRequest, match="restored"):
                 await export(postgres_exporter(client, postgres))
-            assert postgres.query("SELECT agent_id FROM allocations ORDER BY id") == [
-                ("etl_1",),
-                ("lost_1",),
-            ]
-            postgres.query("ALTER SCHEMA raftalloc RENAME TO other")
-            await export(postgres_exporter(client, postgres))
-            await export(redis_exporter(client, redis))
-            await check_allocations(client, postgres)
-            await check_stream(client, redis)
+                await export(redis_exporter(client, redis))
         async with replica(tmp_path / "embedded") as client:
             for exporter in (postgres_exporter(client, postgres), redis_exporter(client, redis)):
                 with pytest.raises(InvalidRequest, match="to cluster 'prod'"):

@@ -17,7 +17,7 @@ export default {
     const quotas = queryAt("quotas", { with_implicit: true });
     const providers = queryAt("nodes", { providers_only: true, page_size: 1000 });
     const held = ["agent_id", "workflow_id"].map((name) => queryAt("allocations", { [name]: q, page_size: RESULTS_MAX }));
-    const [lookup, byId] = /^\d{1,15}$/.test(q) ? findAllocation(q) : [{ data: null }];
+    const [lookup, byId] = /^\d{1,16}$/.test(q) ? findAllocation(q) : [{ data: null }];
     const found = [byId, ...held.flatMap((result) => result.data?.allocations ?? [])].filter(Boolean);
     const allocations = [...new Map(found.map((each) => [rowKey(each), each])).values()];
     const names = (title, page, candidates = [], toLink) => {

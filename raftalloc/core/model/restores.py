@@ -1,0 +1,38 @@
+"""The jump that keeps a restored cluster from repeating a log index, an ID or a fencing token.
+
+A restore cannot know what the old cluster issued after the data was saved, nor what an earlier
+restore of the same data issued. It therefore continues from a number that depends only on the time:
+`JUMP_PER_MS` for each millisecond since `EPOCH_MS`. Leaders issue at most `ISSUED_PER_MS_MAX`, so no
+cluster catches up with that number. The factor of two allows for clock errors.
+
+The restore writes its entry at that index, and the counters follow the index (`begin_entry`). This
+needs no new command, event or field, so it works under every rules version.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+RESTORE_PRINCIPAL: Final = "system:restore"
+"""The proposer and the actor of a restore's entry. No replica or caller can have this name."""
+EPOCH_MS: Final = 1_735_689_600_000
+"""2025-01-01 UTC."""
+JUMP_PER_MS: Final = 8_000
+"""Keeps the numbers below 2**53, and so exact in JSON, until 2060."""
+ISSUED_PER_MS_MAX: Final = JUMP_PER_MS // 2
+JUMP_MIN: Final = 1 << 20
+"""The smallest jump. Raft's own entries, which have no block, skip only a few indexes."""
+BLIND_JUMP: Final = 10**12
+"""The jump if the clock is unusable: about three days at `ISSUED_PER_MS_MAX`."""
+
+
+def is_clock_behind(highest: int, wall_ms: int) -> bool:
+    """Return whether the time is before the restore that led to the number `highest`."""
+    return (wall_ms - EPOCH_MS) * JUMP_PER_MS < highest
+
+
+def restore_index(highest: int, wall_ms: int) -> int:
+    """Return the index of a restore's entry, given the highest index, ID or token in its data."""
+    if is_clock_behind(highest, wall_ms):
+        return highest + BLIND_JUMP
+    return max((wall_ms - EPOCH_MS) * JUMP_PER_MS, highest + JUMP_MIN)

@@ -1,0 +1,90 @@
+"""Write the log entry of a restore, and find the indexes that it skipped.
+
+See `core.model.restores` for the size of the jump.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.core import machine
+from raftalloc.core.codec import entries
+from raftalloc.core.model.audit import CLUSTER, OK, RecordCall
+from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, Origin, TakeLead
+from raftalloc.core.model.restores import JUMP_MIN, RESTORE_PRINCIPAL, restore_index
+from raftalloc.core.model.rules import RULES_2
+from raftalloc.service.fsm.clock import ClusterClock
+
+if TYPE_CHECKING:
+    from raftalloc.core.state.root import State
+    from raftalloc.ports import Clock, EventReader
+
+_PROBE_STEP: Final = JUMP_MIN // 4
+
+
+def highest_number(state: State) -> int:
+    """Return the highest log index, ID or fencing token that a state has used."""
+    return max(state.index, state.next_id - 1, state.token)
+
+
+def apply_restore(state: State, chain: bytes, clock: Clock, source: str) -> entries.Block:
+    """Apply the entry that begins a restored cluster, and return its block.
+
+    Like a new leader, it extends the leases by the time since the last entry. `source` describes
+    the data for the audit trail.
+    """
+    index = restore_index(highest_number(state), clock.wall_ms())
+    cluster_clock = ClusterClock(clock)
+    commands: list[Command] = [
+        TakeLead(RESTORE_PRINCIPAL, cluster_clock.begin_leadership(state.now_ms))
+    ]
+    at_ms = cluster_clock.stamp(state.now_ms)
+    if state.rules_version >= RULES_2:
+        commands.append(RecordCall(CLUSTER, "Restore", OK, "", clock.wall_ms(), source))
+    envelopes = tuple(CommandEnvelope(each, Origin(RESTORE_PRINCIPAL)) for each in commands)
+    entry = entries.encode_entry(Entry(at_ms, RESTORE_PRINCIPAL, envelopes))
+    events = entries.encode_events(machine.apply(state, entries.decode_entry(entry), index).events)
+    return entries.Block(
+        index, at_ms, entry, events, entries.next_chain(chain, index, entry, events)
+    )
+
+
+async def find_restore_over(store: EventReader, index: int) -> int:
+    """Return the index of the restore that skipped `index`, or 0. `index` must not be pruned."""
+    for found, data in await store.read(index, 1):
+        if found > index and _is_restore(entries.decode_block(data)):
+            return found
+    return 0
+
+
+async def last_index_before(store: EventReader, index: int) -> int:
+    """Return the highest stored index below `index`, or 0, however far below it is."""
+    last, high = 0, index - 1
+    while last < high:
+        middle = (last + high + 1) // 2
+        blocks = await store.read(middle, 1)
+        if blocks and blocks[0][0] < index:
+            last = blocks[0][0]
+        else:
+            high = middle - 1
+    return last
+
+
+async def stored_ranges(store: EventReader) -> list[range]:
+    """Return the stored indexes in order, split at each jump."""
+    start, highest = await store.bounds()
+    ranges, probe = [], start + _PROBE_STEP
+    while probe < highest:
+        ((found, _),) = await store.read(probe, 1)
+        if found - probe >= _PROBE_STEP:
+            ranges.append(range(start, await last_index_before(store, found) + 1))
+            start = found
+        probe = (found if start == found else probe) + _PROBE_STEP
+    return [*ranges, range(start, highest + 1)]
+
+
+def _is_restore(block: entries.Block) -> bool:
+    try:
+        return entries.decode_entry(block.entry).proposer == RESTORE_PRINCIPAL
+    except ValueError:  # A skipped entry.
+        return False
