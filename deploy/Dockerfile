@@ -5,9 +5,9 @@ COPY pyproject.toml README.md ./
 COPY protos protos
 COPY raftalloc raftalloc
 COPY resource_manager resource_manager
-# Every dependency has a wheel, so no compiler is needed.
+# No compiler is needed: each dependency has a wheel or is pure Python.
 RUN python -m venv /opt/raftalloc \
-    && /opt/raftalloc/bin/pip install --no-cache-dir --only-binary :all: ".[kubernetes,otel,postgres,redis]"
+    && /opt/raftalloc/bin/pip install --no-cache-dir ".[kubernetes,otel,postgres,redis]"
 
 FROM python:3.13-slim
 COPY --from=build /opt/raftalloc /opt/raftalloc
