@@ -10,6 +10,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.evolve import quotas
 from raftalloc.core.evolve.queue import (
+    before_release,
     consume_planned_start,
     dequeue,
     on_order_changed,
@@ -210,9 +211,7 @@ def apply_ended(state: State, event: Ended) -> None:
     """Free an allocation's resources and leave a tombstone."""
     row = state.allocations.row(event.allocation_id)
     assert row >= 0, f"allocation {event.allocation_id} ended twice"
-    if not state.allocations.known_end_ms(row):
-        state.unplannable.clear()
-    on_order_changed(state)
+    before_release(state, row)
     successor = _uncharged_replacement(state, row)
     if successor >= 0:
         _charge(state, successor, state.allocations.parts(successor), -1)

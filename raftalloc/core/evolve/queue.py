@@ -5,9 +5,11 @@ from __future__ import annotations
 from itertools import filterfalse, islice
 from typing import assert_never
 
+import numpy as np
+
 from raftalloc.core.evolve.reservation_templates import on_workflow_changed
-from raftalloc.core.fairshare.drf import ranks_interact
-from raftalloc.core.fairshare.hierarchy import is_flat
+from raftalloc.core.fairshare.drf import ranking_quota, ranks_interact
+from raftalloc.core.fairshare.hierarchy import is_flat, is_group
 from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import (
     HOUR_MS,
@@ -26,6 +28,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.scheduler import overdue
+from raftalloc.core.scheduler.unplannable import may_enable_plan
 from raftalloc.core.state.queue import NOT_OVERDUE_YET, PendingRequest
 from raftalloc.core.state.root import State
 from raftalloc.core.state.usage_history import SAMPLE_INTERVAL_MS
@@ -36,6 +39,8 @@ def on_order_changed(state: State, agent_type: str = "") -> None:
 
     With `agent_type`, consider only plans whose owner's share rises with that type's share.
     """
+    if not state.planned_starts.by_id:
+        return
     if agent_type and state.queue.buckets.agent_type_count() == 1 and is_flat(state):
         return  # All pending requests share one type, so their order is unchanged.
     if state.rules_version >= RULES_2 and state.queue.settings.reclaim != NO_RECLAIM:
@@ -46,6 +51,29 @@ def on_order_changed(state: State, agent_type: str = "") -> None:
         owner_type = state.queue.requests[request_id].queued.agent_type
         if not agent_type or ranks_interact(state, owner_type, agent_type):
             state.mark_plan_freed(request_id)
+
+
+def before_release(state: State, row: int) -> None:
+    """Wake the requests that an allocation's end can help other than by the resources it frees."""
+    if state.unplannable and may_enable_plan(state, np.array([row]))[0]:
+        state.unplannable.clear()
+    if state.planned_starts.by_id and _may_reorder(state, state.allocations.get(row, "quota")):
+        on_order_changed(state)
+
+
+def _may_reorder(state: State, quota: int) -> bool:
+    """Return whether less usage in a quota can move a pending request past a planned start."""
+    queue, quotas, buckets = state.queue, state.quotas, state.queue.buckets
+    if state.rules_version < RULES_2 or queue.settings.reclaim != NO_RECLAIM:
+        return True  # See `fastpath.wakeup_guard` and `scheduler.precedence`.
+    if not queue.uses_shares() or queue.uses_fair_tree():
+        return queue.uses_shares()
+    top = ranking_quota(state, quotas.names[quota])
+    if is_group(state, top):
+        names = buckets.agent_types(buckets.all_slots())
+        if any(ranking_quota(state, name) == top for name in names):
+            return True
+    return any(buckets.has_agent_type(quotas.names[each]) for each in quotas.chain(quota))
 
 
 def apply_scheduling_event(

@@ -43,6 +43,7 @@ from raftalloc.core.fairshare.hierarchy import (
 )
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.quantities import Vector
+from raftalloc.core.state.quotas import ROOT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.shares import ZERO_SHARE, Share, SharePath, compare_share_paths, max_share
 
@@ -118,14 +119,18 @@ def _compute_levels(state: State, path: list[int], kind: int) -> SharePath:
 
 def ranks_interact(state: State, first: str, second: str) -> bool:
     """Return whether a grant to one agent type can change the other's rank."""
+    if first == second or state.queue.uses_fair_tree():
+        return True
+    row = ranking_quota(state, first)
+    return row >= 0 and row == ranking_quota(state, second)
+
+
+def ranking_quota(state: State, agent_type: str) -> int:
+    """Return the quota outside of which no usage affects an agent type's rank, or -1."""
     if state.queue.uses_fair_tree():
-        return True  # Any grant can create or break a tie.
-    return first == second or _top_level_quota(state, first) == _top_level_quota(state, second)
-
-
-def _top_level_quota(state: State, name: str) -> str | int:
-    row = state.quotas.row(name)
-    return name if row < 0 else list(ranking_path(state, row))[-1]
+        return state.quotas.row(ROOT)  # Any grant can create or break a tie.
+    row = state.quotas.row(agent_type)
+    return list(ranking_path(state, row))[-1] if row >= 0 else -1
 
 
 def _get_group(state: State, row: int) -> Group:

@@ -212,17 +212,13 @@ def _empty_columns(type_id: int) -> RecordColumns:
 def is_state_eligible(state: State) -> bool:
     """Return whether only capacity, `quota_guard` and `queue_guard` can affect a command.
 
-    Call this after `settle`. Soft borrowing rules, bursts that a release could end and
-    any work that is still due require the slow path.
+    Call this after `settle`. It does bounded work, and anything still due requires the slow path.
     """
     return can_batch_releases(state) and not (
         state.planned_starts.unchecked
         or state.is_sharing_due
         or state.budgets.dirty_rows
         or (state.budgets.by_row and state.budgets.deadlines.due(state.now_ms))
-        or not state.quotas.soft.keys().isdisjoint(state.quotas.lending.configured_rows)
-        or (state.quotas.soft and state.quotas.adjustments.activations)
-        or any(burst.until_ms or burst.spent for burst in state.quotas.bursts.values())
         or state.deadlines.due(state.now_ms) is not None
     )
 
@@ -230,14 +226,10 @@ def is_state_eligible(state: State) -> bool:
 def can_batch_releases(state: State) -> bool:
     """Return whether ending an allocation affects only its suppliers and quota usage.
 
-    This is false while there are victims, migrations, delegated budgets or quota overruns. Callers
-    must also keep releases off `placement.at_risk.awaited_rows`.
+    Callers must also keep releases off `placement.at_risk.awaited_rows` and `quota_guard.is_prepaid`.
     """
     return not (
-        state.allocations.victims
-        or state.allocations.orphaned_migrations
-        or state.delegations.by_id
-        or state.quotas.overruns
+        state.allocations.orphaned_migrations
         # The usage period expired while idle; the next charge starts a new one.
         or 0 < state.quotas.history.ends_ms <= state.now_ms
     )

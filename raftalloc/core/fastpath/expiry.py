@@ -22,6 +22,7 @@ from raftalloc.core.fastpath.kernel_call import KernelCall
 from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.events import DURATION_ENDED, LEASE_EXPIRED, Ended
 from raftalloc.core.placement.at_risk import awaited_rows
+from raftalloc.core.scheduler.unplannable import may_enable_plan
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
 
@@ -43,6 +44,8 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
     if state.reservations.at_risk:
         suppliers, in_use = _suppliers(state, rows)
         is_slow |= (awaited_rows(state)[suppliers] & in_use).any(axis=1)
+    if state.delegations.by_id:
+        is_slow |= quota_guard.is_prepaid(state, rows)
     if state.templates.watched:
         is_slow |= tenant_guard.is_watched(state, rows)
     rows = rows[: np.flatnonzero(is_slow).min(initial=len(rows))]
@@ -99,7 +102,7 @@ def _suppliers(state: State, rows: Column) -> tuple[Column, Mask]:
 def _mark_freed(state: State, rows: Column) -> None:
     """Flag the freed suppliers and quotas for the scheduler, as an `Ended` event would."""
     columns = state.allocations.table.columns
-    if not columns["ends_ms"][rows].all():
+    if state.unplannable and may_enable_plan(state, rows).any():
         state.unplannable.clear()
     on_order_changed(state)
     suppliers, in_use = _suppliers(state, rows)

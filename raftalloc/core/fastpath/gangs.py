@@ -11,11 +11,12 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fastpath import quota_guard
 from raftalloc.core.fastpath.commit import Run
+from raftalloc.core.fastpath.plan_guard import ranks_behind_planned
 from raftalloc.core.fastpath.queue_guard import (
     contended_providers,
-    ranks_behind_planned,
     unplanned_nodes,
 )
+from raftalloc.core.fastpath.wakeup_guard import contested_nodes
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, kind_scope
 from raftalloc.core.placement.timeline import full_spare_table
 from raftalloc.core.scheduler import backfill
@@ -35,6 +36,7 @@ def gang_fits(state: State, run: Run) -> bool:
         state.quotas.lending.active
         or state.quotas.allocations_max
         or quota_guard.has_agent_limits_or_budgets(state)
+        or contested_nodes(state).any()
     ):
         return False  # These could stop the kernel and are not modelled here.
     if inputs.duration_ms[0] and state.queue.requests and backfill.lacks_end_times(state):

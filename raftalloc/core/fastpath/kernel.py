@@ -38,7 +38,7 @@ from raftalloc.core.fastpath.kernel_arrays import (
 )
 from raftalloc.core.fastpath.kernel_placement import try_place
 from raftalloc.core.fastpath.kernel_queue import (
-    fits_after_release,
+    makes_room,
     may_affect_plans,
     may_unblock_pending,
     update_spare_capacity,
@@ -370,7 +370,7 @@ class Kernel:
             )
             queue_helpers = (
                 may_unblock_pending,
-                fits_after_release,
+                makes_room,
                 may_affect_plans,
                 update_spare_capacity,
             )

@@ -230,27 +230,42 @@ class PlannedNodes(NamedTuple):
     spare_devices: Column
 
 
+class Needs(NamedTuple):
+    """What the pending requests that may lack capacity need of a node.
+
+    Attributes:
+        amounts: One member's demand, shape (needs, len(kinds)).
+        members: Per need, the members beyond which room on one node is of no use, or 0 if any
+            release may help on a node that has the amounts.
+        filters: Per need, its row of `allowed`.
+        allowed: The nodes that a request may use, shape (filters, fleet rows).
+        is_committed: Mask of the nodes whose free capacity may be needed at a later start.
+    """
+
+    kinds: Column
+    amounts: Column
+    members: Column
+    filters: Column
+    allowed: Mask
+    is_committed: Mask
+
+
 class QueueGuard(NamedTuple):
     """Conditions that stop a run because a pending request or a reservation may be affected.
 
     Attributes:
-        no_grant: Mask over fleet rows of providers that a grant must not use.
+        no_grant: Mask over fleet rows of suppliers that a grant must not use.
         no_release: Mask over fleet rows of suppliers that a release must not free.
         blocking_quotas: Mask of quotas that a release must not free.
-        needs: Node demand of each bucket blocked on capacity, shape (buckets, len(kinds)).
-        stop_all_releases: Set if some bucket's blocking reason is still unknown.
+        needs: A release must not make room for any of these.
         stop_timed_grants: Stop at any grant with an end time.
-        stop_untimed_releases: Stop at any release of an allocation without an end time.
     """
 
     no_grant: Mask
     no_release: Mask
     blocking_quotas: Mask
-    kinds: Column
-    needs: Column
-    stop_all_releases: bool
+    needs: Needs
     stop_timed_grants: bool
-    stop_untimed_releases: bool
     planned: PlannedNodes
 
 
@@ -260,15 +275,15 @@ _EMPTY_MATRIX: Final = np.zeros((0, 0), np.int64)
 NO_PLANNED_NODES: Final = PlannedNodes(
     _EMPTY, _EMPTY_MASK, _EMPTY_MASK, _EMPTY, _EMPTY, _EMPTY_MASK, _EMPTY_MATRIX, _EMPTY_MATRIX
 )
+NO_NEEDS: Final = Needs(
+    _EMPTY, _EMPTY_MATRIX, _EMPTY, _EMPTY, np.zeros((0, 0), np.bool_), _EMPTY_MASK
+)
 EMPTY_GUARD: Final = QueueGuard(
     no_grant=_EMPTY_MASK,
     no_release=_EMPTY_MASK,
     blocking_quotas=_EMPTY_MASK,
-    kinds=_EMPTY,
-    needs=_EMPTY_MATRIX,
-    stop_all_releases=False,
+    needs=NO_NEEDS,
     stop_timed_grants=False,
-    stop_untimed_releases=False,
     planned=NO_PLANNED_NODES,
 )
 """The guard for an empty queue."""

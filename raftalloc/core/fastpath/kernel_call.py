@@ -80,7 +80,9 @@ class KernelCall:
         allocations.sync_counts(free_count, high)
         if done > start:
             state.shares.clear()
-            state.timeline_cache.clear()
+            for row in list(state.timeline_cache):
+                if matrix.row_versions.item(row) == matrix.version:
+                    del state.timeline_cache[row]
             if used_before is not None:
                 _record_usage_history(quotas, used_before)
         return done - start

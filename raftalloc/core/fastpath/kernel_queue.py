@@ -10,6 +10,7 @@ from raftalloc.core.fastpath.kernel_arrays import (
     FleetArrays,
     KernelInput,
     KernelOutput,
+    Needs,
     PlannedNodes,
     QueueGuard,
     QuotaArrays,
@@ -23,8 +24,6 @@ def may_unblock_pending(
     """Return whether a release might start or plan a pending request, or place a reservation."""
     if len(guard.no_release) == 0:
         return False
-    if guard.stop_all_releases or (guard.stop_untimed_releases and table.ends_ms[row] == 0):
-        return True
     quota = table.quota[row]
     while quota >= 0:
         if guard.blocking_quotas[quota]:
@@ -34,28 +33,33 @@ def may_unblock_pending(
         if guard.no_release[table.suppliers[row, part]]:
             return True
     if table.node[row] >= 0:
-        for bucket in range(len(guard.needs)):
-            if fits_after_release(row, bucket, table, supply, guard):
+        for need in range(len(guard.needs.amounts)):
+            if makes_room(row, need, table, supply, guard.needs):
                 return True
     return False
 
 
-def fits_after_release(
-    row: int, bucket: int, table: AllocationArrays, supply: FleetArrays, guard: QueueGuard
+def makes_room(
+    row: int, need: int, table: AllocationArrays, supply: FleetArrays, needs: Needs
 ) -> bool:
-    """Return whether a bucket's demand would fit on the node after this release."""
+    """Return whether a release may let its node take more members of a pending request."""
     node = table.node[row]
-    for index in range(len(guard.kinds)):
-        kind, need = guard.kinds[index], guard.needs[bucket, index]
-        if need <= max(supply.free[node, kind], 0):
+    if not needs.allowed[needs.filters[need], node]:
+        return False
+    before = after = 1 << 62
+    for index in range(len(needs.kinds)):
+        kind, amount = needs.kinds[index], needs.amounts[need, index]
+        if amount == 0:
             continue
-        free = supply.free[node, kind]
+        free = freed = supply.free[node, kind]
         for part in range(table.kind_count[row]):
-            if table.kinds[row, part] == kind and table.suppliers[row, part] == node:
-                free += table.amounts[row, part]
-        if need > free:
+            if table.kinds[row, part] == kind:
+                freed += table.amounts[row, part]
+        if freed < amount:
             return False
-    return True
+        before, after = min(before, max(free, 0) // amount), min(after, freed // amount)
+    members = needs.members[need]
+    return bool(members == 0 or needs.is_committed[node] or before < min(after, members))
 
 
 def may_affect_plans(

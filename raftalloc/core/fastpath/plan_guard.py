@@ -1,17 +1,84 @@
-"""The parts of planned starts that the kernel does not model: quota, and exemptions from holds."""
+"""Keep the fast path from delaying a planned start, or from skipping a search for one."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from copy import copy
+from itertools import tee
+
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.fastpath.commit import Run
+from raftalloc.core.fastpath.order_bounds import OrderBounds
 from raftalloc.core.model.commands import LOWER_PRIORITY, NO_RECLAIM
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.quota.checks import Charge
+from raftalloc.core.scheduler import backfill
 from raftalloc.core.scheduler.planned_quota import QuotaForecast, bounded_quotas, planned_charge
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.planned_starts import PlannedStart
+from raftalloc.core.state.queue import OVERDUE
 from raftalloc.core.state.root import State
+
+
+def ranked_plans(state: State) -> list[PlannedStart]:
+    """Return the plans that bind only requests behind their owner. A claim binds every request."""
+    return [plan for plan in state.planned_starts.by_id.values() if not plan.event.held]
+
+
+def count_before_overtaking(state: State, run: Run) -> int:
+    """Count the commands before the first that might take planned quota or require a new plan."""
+    grants = np.flatnonzero(~run.is_release)
+    if not len(grants):
+        return len(run.is_release)
+    order, contested = OrderBounds(state, run), _contested_quotas(state, run)
+    # Heads are listed lazily, because the first one often stops the first grant.
+    (heads,) = tee(backfill.unplanned_heads(state, order.slots_within), 1)
+    if not contested and next(copy(heads), None) is None:
+        return len(run.is_release)
+    keys, firsts = np.unique(run.inputs.quotas * OVERDUE + run.inputs.priority, return_index=True)
+    for first, key in sorted(zip(firsts.tolist(), keys.tolist(), strict=True)):
+        quota, priority = divmod(key, OVERDUE)
+        path = dict.fromkeys(state.quotas.chain(quota)).keys()
+        if not path.isdisjoint(contested) or any(
+            (rows is None or not path.isdisjoint(rows))
+            and not order.is_ahead(quota, priority, head)
+            for head, rows in work.counted(copy(heads), 5)
+        ):
+            return int(grants[first])
+    return len(run.is_release)
+
+
+def ranks_behind_planned(state: State, run: Run) -> Mask:
+    """Return a mask of the grants that must certainly respect every planned start."""
+    requests = state.queue.requests
+    owners = [requests[plan.event.request_id].queued for plan in ranked_plans(state)]
+    if not owners:
+        return np.ones(len(run.inputs.quotas), np.bool_)
+    is_behind = OrderBounds(state, run).behind_all(owners)
+    return ~_may_pass_holds(state, run) & _evaluate_per_grant(run, is_behind)
+
+
+def _evaluate_per_grant(run: Run, predicate: Callable[[int, int], bool]) -> Mask:
+    """Return a mask over grants, evaluating `predicate` once per (quota, priority)."""
+    keys = (run.inputs.quotas * OVERDUE + run.inputs.priority).tolist()
+    found = {key: predicate(*divmod(key, OVERDUE)) for key in work.counted(dict.fromkeys(keys), 20)}
+    return np.array([found[key] for key in keys], np.bool_)
+
+
+def _may_pass_holds(state: State, run: Run) -> Mask:
+    """Return a mask of the grants that `scheduler.precedence` might exempt from some hold."""
+    settings, passes = state.queue.settings, np.zeros(len(run.inputs.quotas), np.bool_)
+    for request_id, plan in state.planned_starts.by_id.items():
+        if plan.is_hold and settings.reclaim != NO_RECLAIM:
+            passes[:] = True
+        elif plan.is_hold and settings.preemption == LOWER_PRIORITY:
+            passes |= run.inputs.priority > state.queue.requests[request_id].queued.priority
+    return passes
+
+
+# Planned quota
 
 
 def _widest_bound(state: State, plan: PlannedStart) -> list[int]:
@@ -27,20 +94,14 @@ def awaited_quotas(state: State) -> list[int]:
     return [row for plan in plans if not plan.amounts for row in _widest_bound(state, plan)]
 
 
-def pending_may_need_planned_quota(state: State) -> bool:
-    """Return whether a change in shares could admit a request that planned quota blocks."""
-    buckets, quotas, plans = state.queue.buckets, state.quotas, state.planned_starts.by_id
-    rows = [row for plan in plans.values() for row in _widest_bound(state, plan)]
-    return bool(rows) and any(
-        row in rows
-        for number in np.unique(buckets.agent_type[buckets.unknown()]).tolist()
-        for row in quotas.chain(quotas.charged_row(buckets.agent_type_name(number)))
-    )
+def planned_quotas(state: State) -> list[int]:
+    """Return the quotas under which a plan may keep headroom from the requests behind it."""
+    return [row for plan in ranked_plans(state) for row in _widest_bound(state, plan)]
 
 
-def contested_quotas(state: State, run: Run) -> list[int]:
+def _contested_quotas(state: State, run: Run) -> list[int]:
     """Return the quotas under which a grant of this run might leave a plan short of headroom."""
-    plans = [plan for plan in state.planned_starts.by_id.values() if _widest_bound(state, plan)]
+    plans = [plan for plan in ranked_plans(state) if _widest_bound(state, plan)]
     if not plans:
         return []
     charges, bounds = [planned_charge(state, plan) for plan in plans], _largest_grants(run)
@@ -66,14 +127,3 @@ def _largest_grants(run: Run) -> list[tuple[int, tuple[tuple[int, int], ...], in
     np.maximum.at(largest, cells, inputs.amounts)
     parts = (tuple(enumerate(amounts)) for amounts in largest.tolist())
     return list(zip(quotas.tolist(), parts, counts.tolist(), strict=True))
-
-
-def may_pass_holds(state: State, run: Run) -> Mask:
-    """Return a mask of the grants that `scheduler.precedence` might exempt from some hold."""
-    settings, passes = state.queue.settings, np.zeros(len(run.inputs.quotas), np.bool_)
-    for request_id, plan in state.planned_starts.by_id.items():
-        if plan.is_hold and settings.reclaim != NO_RECLAIM:
-            passes[:] = True
-        elif plan.is_hold and settings.preemption == LOWER_PRIORITY:
-            passes |= run.inputs.priority > state.queue.requests[request_id].queued.priority
-    return passes

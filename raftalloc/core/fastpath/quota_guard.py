@@ -2,18 +2,21 @@
 
 The kernel checks limits, allocation counts and borrowing with `fits_quotas` and `charge_quotas`,
 which must stay within numba's subset of Python. It treats every limit as hard and counts future
-reservations at their peak, so it admits a subset of what `quota.checks` admits. The slow path may
+reservations and claims at their peak, so it admits a subset of what `quota.checks` admits. The slow path may
 still grant the rest, for example through a burst or soft limit.
 
 Per-agent limits and budgets are not stored in arrays. `admit` checks them in Python before the
 kernel runs, using `quota.checks`, and `reconcile` follows it. A run has a single timestamp, so
 remaining budgets are constant within it. Requests that depend on `quota.commitments`, which are
 not constant, take the slow path.
+
+`count_before_event` ends a run at a command for which a quota may record an event.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from itertools import pairwise
@@ -21,12 +24,16 @@ from typing import Final
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.evolve import quotas
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.kernel_arrays import KernelInput, QuotaArrays
 from raftalloc.core.model.quota_spec import UNLIMITED_COUNT
 from raftalloc.core.quota import checks, commitments
+from raftalloc.core.quota.delegation import get_budget_token
+from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.lending import NO_LIMIT, UNSET, parent_load_delta
 from raftalloc.core.state.root import State
 
@@ -44,6 +51,9 @@ def build_quota_arrays(state: State) -> QuotaArrays:
     if state.reservations.any_upcoming():
         is_bounded = (quotas.limit != NO_LIMIT) | lending.active
         booked = state.reservations.bookings.quota_peaks(quotas.parents, is_bounded)
+    if state.planned_starts.held:
+        booked = booked.copy() if len(booked) else np.zeros_like(quotas.used)
+        _set_aside_claims(state, booked, limit)
     return QuotaArrays(
         np.asarray(quotas.parents),
         quotas.limit,
@@ -59,6 +69,64 @@ def build_quota_arrays(state: State) -> QuotaArrays:
         lending.private,
         lending.load,
     )
+
+
+def _set_aside_claims(state: State, booked: Column, count_limits: Column) -> None:
+    """Charge each preemptor's quotas in full. The slow path credits what its victims free."""
+    quotas, plans = state.quotas, state.planned_starts
+    totals: Counter[tuple[str, str]] = Counter()
+    for request_id in work.counted(plans.held, 2):
+        claim = plans.by_id[request_id].event
+        for kind, amount in (*claim.demand, ("", 1)):
+            totals[state.queue.requests[request_id].queued.agent_type, kind] += (
+                amount * claim.members
+            )
+    for (agent_type, kind), total in work.counted(totals.items(), 3):
+        for row in quotas.chain(quotas.charged_row(agent_type)):
+            if kind:
+                booked[row, state.kinds.column(kind)] += total
+            elif row in quotas.allocations_max:
+                count_limits[row] -= total
+
+
+def count_before_event(state: State, run: Run) -> int:
+    """Count the commands before the first that may need a quota's event or a refund.
+
+    A grant can exceed a soft borrowing rule, and a release can end a burst or an overrun.
+    """
+    quotas = state.quotas
+    if not (quotas.soft or quotas.bursts or quotas.overruns or state.delegations.by_id):
+        return len(run.is_release)
+    lending, adjusted = quotas.lending.configured_rows, quotas.adjustments.activations
+    soft = [row for row in quotas.soft if row in lending or row in adjusted]
+    exceeded = [row for row, burst in quotas.bursts.items() if burst.until_ms or burst.spent]
+    stops = is_under(state, run, soft) & ~run.is_release
+    stops |= is_under(state, run, [*exceeded, *quotas.overruns]) & run.is_release
+    if state.delegations.by_id:
+        rows = state.allocations.find_rows(run.inputs.allocation_ids)
+        stops[np.flatnonzero(run.is_release)[rows >= 0]] |= is_prepaid(state, rows[rows >= 0])
+    return int(np.flatnonzero(stops).min(initial=len(stops)))
+
+
+def is_under(state: State, run: Run, rows: Collection[int]) -> Mask:
+    """Select the commands that charge or refund a quota in the subtrees of `rows`."""
+    if not rows:
+        return np.zeros(len(run.is_release), np.bool_)
+    leaves, tops = np.empty(len(run.is_release), np.int64), dict.fromkeys(rows).keys()
+    leaves[~run.is_release] = run.inputs.quotas
+    released = state.allocations.find_rows(run.inputs.allocation_ids)
+    leaves[run.is_release] = state.allocations.table.columns["quota"][np.maximum(released, 0)]
+    found, indices = distinct(leaves)
+    inside = [not tops.isdisjoint(state.quotas.chain(leaf)) for leaf in work.counted(found, 2)]
+    return np.array(inside, np.bool_)[indices]
+
+
+def is_prepaid(state: State, rows: Column) -> Mask:
+    """Select the allocation rows that were paid for from a delegated budget."""
+    saved = state.allocations.table.columns["wish"][rows]
+    _, firsts, indices = np.unique(saved, return_index=True, return_inverse=True)
+    tokens = (get_budget_token(state, row) for row in work.counted(rows[firsts].tolist(), 10))
+    return np.array([token in state.delegations.by_token for token in tokens], np.bool_)[indices]
 
 
 def fits_quotas(grant: int, inputs: KernelInput, limits: QuotaArrays) -> bool:

@@ -44,7 +44,7 @@ from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.fastpath.kernel_call import KernelCall
 from raftalloc.core.fastpath.queue_guard import (
     build_queue_guard,
-    count_before_overtaking,
+    count_before_queue_work,
     queue_allows_fast_path,
 )
 from raftalloc.core.fastpath.rejections import Rejections
@@ -274,12 +274,14 @@ def count_eligible(state: State, run: commit.Run) -> int:
         known = (quotas >= 0) & (run.inputs.filters >= 0)
         known[np.repeat(np.arange(len(known)), np.diff(starts))[kinds < 0]] = False
         eligible = min(eligible, np.flatnonzero(~run.is_release).item(known.argmin()))
+    if eligible:
+        eligible = quota_guard.count_before_event(state, run.prefix(eligible))
     if eligible and state.templates.watched:
         eligible = tenant_guard.count_before_trigger(state, run.prefix(eligible))
     if eligible and state.reservations.shared:
         eligible = tenant_guard.count_before_draw(state, run.prefix(eligible))
     return (
-        count_before_overtaking(state, run.prefix(eligible))
+        count_before_queue_work(state, run.prefix(eligible))
         if eligible and state.queue.requests
         else eligible
     )

@@ -20,13 +20,12 @@ Rules 1 plan neither quota nor holds.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, islice
 
-import numpy as np
-
 from raftalloc.core import work
+from raftalloc.core.fairshare.drf import ranking_quota
 from raftalloc.core.fairshare.hierarchy import is_flat
 from raftalloc.core.model.commands import CRITICAL, NO_BACKFILL
 from raftalloc.core.model.events import Event, Promised, PromiseDropped, Queued, Unpromised
@@ -48,6 +47,7 @@ from raftalloc.core.scheduler.feasibility import (
     required_members,
 )
 from raftalloc.core.scheduler.forecast import ReleaseForecast
+from raftalloc.core.scheduler.planned_quota import bounded_quotas
 from raftalloc.core.scheduler.start_search import Start, earliest_start
 from raftalloc.core.state import queue_buckets
 from raftalloc.core.state.planned_starts import (
@@ -113,34 +113,37 @@ def _unplanned_ahead(
     if not depth or not _can_plan(state):
         return
     key = _order_key(state)
-    if key is not None and state.backfill_cache_key == key:
+    if state.backfill_cache_key == key and (state.shares.watched or not _shares_matter(state)):
         return
     exempt = len(plans.held) if state.rules_version >= RULES_2 else 0
     for head in _blocked_ahead(state, queued, depth):
         below_limit = len(plans.by_id) - exempt + len(new_starts) < PLANNED_STARTS_MAX
         if below_limit and _needs_plan(state, head.request_id):
             yield head
-    if key is not None and all_heads_planned(state, depth):
-        # Cached until the queue order or the plans change.
+    # Under `none`, any release can outdate a hold.
+    if state.queue.settings.backfill != NO_BACKFILL and _all_heads_planned(state, depth):
         state.backfill_cache_key = key
+        names = state.queue.buckets.agent_types(state.queue.buckets.all_slots())
+        state.shares.watched = {ranking_quota(state, name): None for name in work.counted(names, 3)}
 
 
-def unplanned_heads(state: State) -> Iterator[tuple[Queued, list[int] | None]]:
-    """Yield the bucket heads that may need a plan if overtaken, under any queue order.
+def unplanned_heads(
+    state: State, slots_within: Callable[[int], Iterable[int]]
+) -> Iterator[tuple[Queued, list[int] | None]]:
+    """Yield the bucket heads that may need a plan if overtaken.
 
     Each comes with the quota rows that the overtaking request must be under, or None for any.
+    `slots_within` lists the buckets that a scan to some depth may reach.
     """
     yield from ((head, None) for head in overdue.unplanned(state))
     depth, buckets = state.queue.backfill_depth(), state.queue.buckets
     if not depth or not _can_plan(state):
         return
-    key = _order_key(state)
-    if key is not None and (state.backfill_cache_key == key or all_heads_planned(state, depth)):
-        return
     slots = buckets.all_slots() & (buckets.next_plan_ms <= state.now_ms)
+    slots &= ~overdue.overdue_slots(state)
     if state.rules_version < RULES_2:
         slots &= buckets.status != queue_buckets.QUOTA
-    for slot in work.counted(np.flatnonzero(slots & ~overdue.overdue_slots(state)).tolist(), 10):
+    for slot in work.counted(filter(slots.item, slots_within(depth)) if slots.any() else (), 10):
         head = state.queue.requests[buckets.at(slot).head].queued
         if not _needs_plan(state, head.request_id) or _is_throttled(state, head):
             continue
@@ -158,19 +161,34 @@ def lacks_end_times(state: State) -> bool:
     return state.queue.backfill_depth() > 0 and not _can_plan(state)
 
 
-def all_heads_planned(state: State, depth: int) -> bool:
+def always_counts(state: State, slot: int) -> bool:
+    """Return whether a bucket takes one of the `depth` places at its own rank, under any usage."""
+    head = state.queue.requests[state.queue.buckets.at(slot).head]
+    queued = head.queued
+    if queued.behind or queued.request_id in state.planned_starts.by_id:
+        return not queued.behind
+    return not (
+        queued.terms.budget
+        or bounded_quotas(state, queued.agent_type)
+        or overdue.is_overdue(state, head)
+        or _is_throttled(state, queued)
+    )
+
+
+def _all_heads_planned(state: State, depth: int) -> bool:
     """Return whether every protected bucket head already has a planned start."""
     heads = (state.queue.buckets.at(slot).head for slot in ordering.slots_in_order(state, depth))
     return all(head in state.planned_starts.by_id for head in islice(heads, depth))
 
 
-def _order_key(state: State) -> tuple[object, ...] | None:
-    """Return a cache key for the order and plans, or None if any grant can reorder them."""
+def _shares_matter(state: State) -> bool:
     queue = state.queue
-    if queue.settings.backfill == NO_BACKFILL:
-        return None  # Any release can outdate a hold.
-    if queue.uses_shares() and (queue.buckets.agent_type_count() > 1 or not is_flat(state)):
-        return None
+    return queue.uses_shares() and (queue.buckets.agent_type_count() > 1 or not is_flat(state))
+
+
+def _order_key(state: State) -> tuple[object, ...]:
+    """Return a cache key for the plans and the order. `ShareCache.watched` covers the shares."""
+    queue = state.queue
     return (
         queue.version,
         queue.buckets.candidate_version,

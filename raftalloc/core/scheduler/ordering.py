@@ -37,7 +37,7 @@ from raftalloc.core.state.shares import compare_share_paths
 
 SortKey = tuple[int, int, int]
 """`(-class, share rank, request ID)`. The lowest key is served first."""
-_RANKS_PER_CLASS = 1 << 32
+RANKS_PER_CLASS = 1 << 32
 _SELECTED_MAX = 4
 """Slots that `take_in_order` selects one by one before it sorts the rest."""
 
@@ -85,10 +85,10 @@ def _share_ranks(state: State, mask: SlotMask, slots: Column) -> Column:
     """Return the fair-share rank of each of `slots`, all of which `mask` selects."""
     if not state.queue.uses_shares():
         return np.zeros(len(slots), np.int64)
-    numbers = _requester_numbers(state, mask)[slots]
+    numbers = requester_numbers(state, mask)[slots]
     ranks = np.bincount(numbers)
     distinct = np.flatnonzero(ranks)
-    requesters = [_decode_requester(state, each) for each in work.counted(distinct.tolist(), 10)]
+    requesters = [decode_requester(state, each) for each in work.counted(distinct.tolist(), 10)]
     by_requester = drf.rank_requesters(state, requesters)
     ranks[distinct] = [by_requester[each] for each in requesters]
     return ranks[numbers]
@@ -162,19 +162,20 @@ def _lowest_share_slots(state: State, slots: SlotMask) -> SlotMask:
     """Narrow a mask to the slots with the lowest share."""
     if not drf.rank_depends_on_kind(state) and state.queue.buckets.agent_type_count() == 1:
         return slots
-    requesters = _requester_numbers(state, slots)
-    numbers = np.flatnonzero(np.bincount(requesters[slots])).tolist()
+    requesters = requester_numbers(state, slots)
+    counts = np.bincount(requesters[slots], minlength=requesters.max() + 1)
+    numbers = counts.nonzero()[0].tolist()
     if len(numbers) == 1:
         return slots
-    by_requester = {_decode_requester(state, number): number for number in work.counted(numbers, 5)}
-    least = [
-        by_requester[requester] for requester in drf.lowest_share_requesters(state, by_requester)
-    ]
-    selected: SlotMask = slots & np.isin(requesters, np.array(least, np.int64))
+    by_requester = {decode_requester(state, number): number for number in work.counted(numbers, 5)}
+    is_lowest = np.zeros(len(counts), np.bool_)
+    for requester in drf.lowest_share_requesters(state, by_requester):
+        is_lowest[by_requester[requester]] = True
+    selected: SlotMask = slots & is_lowest[requesters]
     return selected
 
 
-def _requester_numbers(state: State, slots: SlotMask) -> Column:
+def requester_numbers(state: State, slots: SlotMask) -> Column:
     """Encode each slot's fair-share key as a number. Only those in the mask are valid."""
     buckets = state.queue.buckets
     if not drf.rank_depends_on_kind(state):
@@ -183,7 +184,8 @@ def _requester_numbers(state: State, slots: SlotMask) -> Column:
     return buckets.agent_type * KINDS_MAX + buckets.dominant
 
 
-def _decode_requester(state: State, number: int) -> drf.Requester:
+def decode_requester(state: State, number: int) -> drf.Requester:
+    """Return the key that one of `requester_numbers` stands for."""
     if not drf.rank_depends_on_kind(state):
         return state.queue.buckets.agent_type_name(number), drf.ANY_KIND
     return state.queue.buckets.agent_type_name(number // KINDS_MAX), number % KINDS_MAX
@@ -210,7 +212,7 @@ def _tiers(state: State) -> Column:
     classes = _classes(state, queue.buckets.priority[fields.slot], levels)
     tiers = _share_ranks(state, queue.buckets.all_slots(), fields.slot)
     tiers[classes == OVERDUE] = 0
-    tiers -= classes * _RANKS_PER_CLASS
+    tiers -= classes * RANKS_PER_CLASS
     requeued = fields.request_id[fields.behind > 0].tolist()
     for request_id in work.counted(sorted(requeued), 1):  # A preemptor has a lower ID.
         row = rows[request_id]
@@ -222,7 +224,7 @@ def sort_keys(state: State) -> dict[int, SortKey]:
     """Return every pending request's sort key. O(pending + types log types)."""
     ids, tiers = state.queue.columns.fields().request_id.tolist(), _tiers(state).tolist()
     return {
-        request_id: (*divmod(tier, _RANKS_PER_CLASS), request_id)
+        request_id: (*divmod(tier, RANKS_PER_CLASS), request_id)
         for request_id, tier in work.counted(zip(ids, tiers, strict=True), 1)
     }
 

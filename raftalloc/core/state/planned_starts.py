@@ -7,7 +7,7 @@ even briefly. A hold belongs to an overdue request, and stays in force after `st
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, TypeVar
 
@@ -125,6 +125,10 @@ class PlannedStarts:
     def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
         """Return the plans that use a node or provider."""
         return [self.by_id[request_id] for request_id in self._by_supplier.get(node_id, ())]
+
+    def suppliers(self) -> Collection[str]:
+        """Return the nodes and providers that some plan uses, in no particular order."""
+        return self._by_supplier.keys()
 
     def mark_unchecked(self, node_id: str, until_ms: int = 0) -> None:
         """Flag the plans on a changed supplier for revalidation.

@@ -38,7 +38,7 @@ _NO_CANDIDATE = np.iinfo(np.int64).max
 NO_DURATION = np.iinfo(np.int64).max
 _ZEROED_ARRAYS = (
     *("priority", "level", "agent_type", "head", "queued_ms", "next_plan_ms"),
-    *("family", "has_alternatives", "shortest_ms", "has_open_ended"),
+    *("family", "has_alternatives", "has_topology_rules", "shortest_ms", "has_open_ended"),
 )
 
 
@@ -104,6 +104,7 @@ class QueueBuckets:
         # bounds: they include requests that have left the bucket.
         self.family = np.zeros(_SLOTS_MIN, np.int64)
         self.has_alternatives = np.zeros(_SLOTS_MIN, np.int64)
+        self.has_topology_rules = np.zeros(_SLOTS_MIN, np.int64)
         self.shortest_ms = np.zeros(_SLOTS_MIN, np.int64)
         self.has_open_ended = np.zeros(_SLOTS_MIN, np.int64)
         self._families = StringPool()
@@ -130,6 +131,7 @@ class QueueBuckets:
             family = repr(bucket_key(unsized, per_agent=self.per_agent))
             self.family[bucket.slot] = self._families.acquire(family)
             self.has_alternatives[bucket.slot] = bool(queued.terms.alternatives)
+            self.has_topology_rules[bucket.slot] = queued.terms.has_topology_rules
             self.shortest_ms[bucket.slot] = NO_DURATION
             for needs, kinds, amounts in (
                 (self._node_needs, self._node_kinds, node_needs),
@@ -173,6 +175,16 @@ class QueueBuckets:
         # Exclude the pool's permanent empty string. Skip the scan if the queue is empty, as it
         # usually is.
         return self._types.count() - 1 if self.by_key else 0
+
+    def agent_types(self, slots: SlotMask) -> list[str]:
+        """Return the distinct agent types of some buckets."""
+        numbers = np.bincount(self.agent_type[slots]).nonzero()[0].tolist()
+        return list(self._types.texts(numbers))
+
+    def has_agent_type(self, name: str) -> bool:
+        """Return whether an agent type has pending requests."""
+        number = self._types.find(name)
+        return number > 0 and bool((self.agent_type == number).any())
 
     def agent_type_name(self, number: int) -> str:
         """Decode a value from the `agent_type` array."""
@@ -222,11 +234,15 @@ class QueueBuckets:
 
     def unblocked_by_provider(self, capacity: Column) -> SlotMask:
         """Select the capacity-blocked buckets that request a kind this provider offers."""
+        return self.filter_supplied(capacity, self.status == CAPACITY)
+
+    def filter_supplied(self, capacity: Column, slots: SlotMask) -> SlotMask:
+        """Return those of `slots` that request a kind which a provider's `capacity` has."""
         matching: SlotMask = np.zeros(len(self.status), np.bool_)
         for kind in self._provider_kinds:
             if capacity[kind]:
                 matching |= self._provider_needs[:, kind] > 0
-        matching &= self.status == CAPACITY
+        matching &= slots
         return matching
 
     def unblocked_by_quotas(self, rows: Iterable[int]) -> SlotMask:
@@ -237,11 +253,13 @@ class QueueBuckets:
         blocked &= self.status == QUOTA
         return blocked
 
-    def capacity_blocked_demands(self) -> tuple[Column, Column]:
-        """Return kind columns and the (buckets, kinds) node demands blocked by capacity."""
-        kinds = np.array(list(self._node_kinds), np.int64)
-        needs = self._node_needs[np.ix_(np.flatnonzero(self.status == CAPACITY), kinds)]
-        return kinds, np.ascontiguousarray(needs[needs.any(axis=1)])
+    def node_needs(self, slots: Column) -> Column:
+        """Return the amounts requested of a node, of shape (slots, all kinds)."""
+        return self._node_needs[slots]
+
+    def provider_needs(self, slots: Column) -> Column:
+        """Return the amounts requested of providers, of shape (slots, all kinds)."""
+        return self._provider_needs[slots]
 
     def needs(self, slots: Column, kinds: list[int]) -> Column:
         """Return the requested amounts, of shape (slots, kinds)."""

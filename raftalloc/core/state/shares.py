@@ -68,6 +68,7 @@ class ShareCache:
         child_groups: Children that have children of their own.
         groups_by_level: The same groups by level, valid until usage changes.
         groups_depth: Maximum nesting of groups, or -1 if not computed.
+        watched: Quotas on whose usage a cached queue order depends. Emptied when one changes.
     """
 
     by_row: dict[int, Share] = field(default_factory=dict)
@@ -79,6 +80,7 @@ class ShareCache:
     child_groups: dict[int, list[int]] = field(default_factory=dict)
     groups_by_level: dict[int, dict[int, list[tuple[int, Share]]]] = field(default_factory=dict)
     groups_depth: int = -1
+    watched: dict[int, None] = field(default_factory=dict)
 
     def clear(self) -> None:
         """Drop everything after a change to the weights, the tree or the fleet."""
@@ -91,6 +93,7 @@ class ShareCache:
         self.child_groups.clear()
         self.groups_by_level.clear()
         self.groups_depth = -1
+        self.watched.clear()
 
     def invalidate(self, chain: Sequence[int]) -> None:
         """Drop the entries for a quota and its ancestors after its usage changed."""
@@ -99,6 +102,8 @@ class ShareCache:
             self.by_row.pop(row, None)
             self.groups.pop(row, None)
             self.paths.pop(row, None)
+            if row in self.watched:
+                self.watched.clear()
             if self.historical:
                 self.historical.pop(row, None)
                 self.historical.pop(~row, None)

@@ -1,0 +1,198 @@
+"""Queue order comparisons that hold throughout a run.
+
+Under fair sharing every grant and release can change the order. However, DRF shares are monotonic in
+usage at every level of the quota tree. If A's share after all of a run's grants is below B's after
+all of its releases, then A ranks ahead of B throughout the run.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from copy import copy
+from functools import cached_property, cmp_to_key
+from itertools import islice
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.fairshare import drf
+from raftalloc.core.fastpath.commit import Run
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
+from raftalloc.core.scheduler import backfill, ordering
+from raftalloc.core.state.queue import OVERDUE
+from raftalloc.core.state.root import State
+from raftalloc.core.state.shares import ShareCache, SharePath, compare_share_paths
+
+_SHARE_KEY = cmp_to_key(compare_share_paths)
+
+
+class OrderBounds:
+    """Conservative comparisons among a run's requests, by quota and priority, and pending ones."""
+
+    def __init__(self, state: State, run: Run) -> None:
+        self._state, self._run = state, run
+        self._kinds = [drf.ANY_KIND]
+        if drf.rank_depends_on_kind(state):
+            self._kinds = np.unique(run.inputs.kinds).tolist()
+
+    def is_ahead(self, quota: int, priority: int, pending: Queued) -> bool:
+        """Return whether a new request certainly outranks `pending`."""
+        state = self._state
+        new_class, pending_class = self._new_class(priority), self._pending_class(pending)
+        if pending.behind or new_class != pending_class:
+            return not pending.behind and new_class > pending_class
+        if new_class == OVERDUE or not self._has_monotonic_shares:
+            return False
+        least = drf.share_levels(self._min_usage_state, ordering.requester_key(state, pending))
+        highest = self._new_shares(self._max_usage_state, quota)
+        return all(compare_share_paths(share, least) < 0 for share in highest)
+
+    def behind_all(self, others: list[Queued]) -> Callable[[int, int], bool]:
+        """Return a test of whether a new request certainly ranks behind all of `others`.
+
+        They are pending, and so win ties by arrival.
+        """
+        state = self._state
+        if any(other.behind for other in others):
+            return lambda _quota, _priority: False
+        classes = list(map(self._pending_class, others))
+        lowest = min(classes)
+        rivals = {
+            ordering.requester_key(state, other): None
+            for other, own_class in zip(others, classes, strict=True)
+            if own_class == lowest
+        }
+        highest: list[tuple[SharePath, drf.Requester]] = []
+        if self._has_monotonic_shares:
+            highest = [(drf.share_levels(self._max_usage_state, each), each) for each in rivals]
+            highest.sort(key=lambda pair: _SHARE_KEY(pair[0]), reverse=True)
+
+        def is_behind(quota: int, priority: int) -> bool:
+            new_class, own = self._new_class(priority), (state.quotas.names[quota], drf.ANY_KIND)
+            if new_class != lowest:
+                return new_class < lowest
+            if new_class == OVERDUE or not state.queue.uses_shares() or list(rivals) == [own]:
+                return True
+            if not highest:
+                return False
+            rival = next(share for share, requester in highest if requester != own)
+            least = self._new_shares(self._min_usage_state, quota)
+            return all(compare_share_paths(share, rival) >= 0 for share in least)
+
+        return is_behind
+
+    def slots_within(self, depth: int) -> Iterator[int]:
+        """Yield the buckets that may be among the first `depth` that backfill counts."""
+        state, buckets = self._state, self._state.queue.buckets
+        mask = buckets.all_slots()
+        slots = np.flatnonzero(mask)
+        work.spend(100 + len(slots) // 10)
+        ids, classes = buckets.head[slots], ordering.slot_classes(state)[slots]
+        requesters = np.full(len(slots), -1)  # For the buckets whose rank ignores shares.
+        if state.queue.uses_shares():
+            numbers = ordering.requester_numbers(state, mask)[slots]
+            requesters = np.where(classes < OVERDUE, numbers, -1)
+        earliest, latest = self._rank_bounds(requesters) - classes * ordering.RANKS_PER_CLASS
+        in_order = np.lexsort((ids, latest))[: backfill.BUCKET_SCAN_MAX].tolist()
+        counted = (each for each in in_order if backfill.always_counts(state, slots.item(each)))
+        found = np.arange(len(slots))
+        for last in islice(counted, depth - 1, depth):
+            found = np.flatnonzero(earliest - (ids <= ids[last]) < latest[last])
+        # The buckets of one class and requester keep their order, whatever its share does.
+        counts: Counter[tuple[int, int]] = Counter()
+        for each in work.counted(found[ids[found].argsort(kind="stable")].tolist(), 2):
+            group = classes.item(each), requesters.item(each)
+            if counts[group] < depth:
+                counts[group] += backfill.always_counts(state, slots.item(each))
+                yield slots.item(each)
+
+    def _rank_bounds(self, numbers: Column) -> Column:
+        """Return the lowest and highest share rank of each requester, shape `(2, numbers)`."""
+        state, distinct = self._state, np.flatnonzero(np.bincount(numbers + 1)[1:]).tolist()
+        bounds = np.zeros((2, max(distinct, default=0) + 2), np.int64)  # The last is for -1.
+        shares: list[tuple[SharePath, int | slice, int]] = []
+        for number in work.counted(distinct, 20):
+            requester = ordering.decode_requester(state, number)
+            if drf.ranking_quota(state, requester[0]) not in self._changed_quotas:
+                shares.append((drf.share_levels(state, requester), slice(2), number))
+            elif self._has_monotonic_shares:
+                shares.append((drf.share_levels(self._min_usage_state, requester), 0, number))
+                shares.append((drf.share_levels(self._max_usage_state, requester), 1, number))
+            else:
+                bounds[:, number] = -1, 2 * len(distinct)
+        shares.sort(key=lambda item: _SHARE_KEY(item[0]))
+        rank = 0
+        for index, (share, side, number) in enumerate(shares):
+            rank += index > 0 and compare_share_paths(shares[index - 1][0], share) < 0
+            bounds[side, number] = rank
+        found: Column = bounds[:, numbers]
+        return found
+
+    def _new_class(self, priority: int) -> int:
+        return ordering.priority_class(self._state, priority, None)
+
+    def _pending_class(self, queued: Queued) -> int:
+        pending = self._state.queue.requests[queued.request_id]
+        return ordering.priority_class(self._state, queued.priority, pending)
+
+    def _new_shares(self, state: State, quota: int) -> Iterable[SharePath]:
+        """Return a new request's share for each kind that may be its dominant one."""
+        return (drf.share_levels(state, (state.quotas.names[quota], kind)) for kind in self._kinds)
+
+    @cached_property
+    def _has_monotonic_shares(self) -> bool:
+        """Whether the order uses shares that are monotonic in usage, unlike historical ones."""
+        if sum(self._run.inputs.amounts.tolist()) > FLEET_AMOUNT_MAX:
+            return False  # The amounts are still unchecked, and their sum could overflow int64.
+        queue = self._state.queue
+        return (
+            queue.uses_shares()
+            and not queue.uses_fair_tree()
+            and not self._state.quotas.history.enabled
+        )
+
+    @cached_property
+    def _released_rows(self) -> Column:
+        """The allocation rows that the run may release. Clients may send a release twice."""
+        ids = self._run.inputs.allocation_ids
+        rows = np.unique(self._state.allocations.find_rows(ids)) if len(ids) else ids
+        return rows[rows >= 0]
+
+    @cached_property
+    def _changed_quotas(self) -> dict[int, None]:
+        """The quota rows whose usage the run may change."""
+        released = self._state.allocations.table.columns["quota"][self._released_rows]
+        leaves = dict.fromkeys(self._run.inputs.quotas.tolist() + released.tolist())
+        return {row: None for leaf in leaves for row in self._state.quotas.chain(leaf)}
+
+    @cached_property
+    def _max_usage_state(self) -> State:
+        """The state with all of the run's grants charged."""
+        inputs = self._run.inputs
+        quotas = np.repeat(inputs.quotas, np.diff(inputs.starts))
+        return _with_usage(self._state, quotas, inputs.kinds, inputs.amounts)
+
+    @cached_property
+    def _min_usage_state(self) -> State:
+        """The state with all of the run's releases applied."""
+        if not len(self._released_rows):
+            return self._state
+        allocations = self._state.allocations
+        rows, kinds, amounts, _, _ = allocations.all_parts(self._released_rows)
+        return _with_usage(self._state, allocations.table.columns["quota"][rows], kinds, -amounts)
+
+
+def _with_usage(state: State, quotas: Column, kinds: Column, amounts: Column) -> State:
+    """Return a shallow copy with signed amounts charged. It is valid only for computing shares."""
+    used, parents = state.quotas.used.copy(), np.asarray(state.quotas.parents)
+    while len(quotas):
+        np.add.at(used, (quotas, kinds), amounts)
+        has_parent = parents[quotas] >= 0
+        quotas, kinds, amounts = parents[quotas[has_parent]], kinds[has_parent], amounts[has_parent]
+    hypothetical = copy(state)
+    hypothetical.quotas, hypothetical.shares = copy(state.quotas), ShareCache()
+    hypothetical.quotas.used = used
+    return hypothetical
