@@ -26,6 +26,7 @@ from tests.bench import (
     guard,
     idle,
     kernel,
+    kubernetes,
     machine,
     memory,
     mixed,
@@ -92,6 +93,7 @@ BENCHES: Final[dict[str, Bench]] = {
         ui,
         analytics,
         stalls,
+        kubernetes,
         telemetry,
         guard,
     )

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import allocator_pb2, events_pb2
+from raftalloc.api.v1 import allocator_pb2
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.core.model.rejections import UNKNOWN_ALLOCATION
 from raftalloc.errors import InvalidRequest, Rejected
@@ -86,23 +86,15 @@ class Supervisor:
             if error.code != UNKNOWN_ALLOCATION:
                 raise
             found = Allocation()
-        if pod.owns(found):
-            return None  # The cache is behind.
-        if found.state == Allocation.STATE_ENDED and await self._has_held(pod, found):
-            return await self._evict(
-                pod, "Evicted", f"Allocation {found.id} ended: {found.end_reason}"
+        if not pod.owns(found):
+            message = (
+                f"The pod does not hold allocation {pod.allocation_id}, and counts as unmanaged"
             )
-        message = f"The pod does not hold allocation {pod.allocation_id}, and counts as unmanaged"
-        self._recorder.record(pod.reference, "Unmanaged", message, warning=True)
+            self._recorder.record(pod.reference, "Unmanaged", message, warning=True)
+        elif found.state == Allocation.STATE_ENDED:  # Otherwise the cache is behind.
+            message = f"Allocation {found.id} ended: {found.end_reason}"
+            return await self._evict(pod, "Evicted", message)
         return None
-
-    async def _has_held(self, pod: Pod, ended: Allocation) -> bool:
-        for agent in filter(None, (pod.agent, pod.group)):
-            request = events_pb2.HistoryRequest(agent_id=agent, from_ms=ended.ended_ms - 1)
-            rows = [row async for row in self._view.client.events.history_all(request)]
-            if any(row.allocation_id == ended.id for row in rows):
-                return True
-        return False
 
     async def evict_duplicate(self, pod: Pod) -> float | None:
         """Evict a group member that names the same allocation as an older one."""

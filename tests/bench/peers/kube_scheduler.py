@@ -1,0 +1,72 @@
+"""kube-scheduler on a real control plane with fake nodes: nodes and pods in, pods per second out.
+
+    rate = kube_scheduler_rate([node_body("n1", cpu=8)], [pod_body("p1", cpu="500m", gpu=1)])
+
+Call it from a thread, because it blocks. Check `missing_programs()` first.
+"""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+
+import httpx2
+
+from tests.integrations.kubernetes.plane import container, control_plane
+
+PODS = "api/v1/namespaces/default/pods"
+STALLED_SECONDS = 60.0
+
+
+def pod_body(name, *, spec=None, **resources):
+    """Return a pod with one container. Resources are named as for `node_body`."""
+    return {
+        "metadata": {"name": name},
+        "spec": {"containers": [container(**resources)], **(spec or {})},
+    }
+
+
+def create_all(plane, path, bodies):
+    with ThreadPoolExecutor(8) as threads:
+        for _ in threads.map(lambda body: plane.create(path, body), bodies):
+            pass
+
+
+@contextmanager
+def timed_bindings(plane, expected):
+    """Yield a list that gets the time of each binding. Exiting waits for all, or for a stall."""
+    times = []
+    version = plane.get(PODS, limit=1)["metadata"]["resourceVersion"]
+    params = {"watch": "true", "fieldSelector": "spec.nodeName!=", "resourceVersion": version}
+
+    def follow():
+        watch = plane.http.stream("GET", PODS, params=params, timeout=STALLED_SECONDS)
+        with suppress(httpx2.ReadTimeout), watch as response:
+            # Events are counted and not parsed, to leave the CPUs to the scheduler.
+            for line in response.iter_lines():
+                assert not line.startswith('{"type":"ERROR"'), line
+                if line.startswith('{"type":"ADDED"'):
+                    times.append(time.perf_counter())
+                if len(times) >= expected:
+                    return
+
+    with ThreadPoolExecutor(1) as thread:
+        following = thread.submit(follow)
+        yield times
+        following.result()
+
+
+def binding_rate(times):
+    """Return pods per second from the first binding to the last, which leaves out startup."""
+    assert len(times) > 1, "too few pods were bound"
+    return (len(times) - 1) / (times[-1] - times[0])
+
+
+def kube_scheduler_rate(nodes, pods, *, expected=None):
+    """Return the rate at which a backlog is bound. Set `expected` if only that many pods fit."""
+    with control_plane(controller_manager=False) as plane:
+        plane.kill("kube-scheduler")
+        create_all(plane, "api/v1/nodes", nodes)
+        create_all(plane, PODS, pods)
+        with timed_bindings(plane, expected or len(pods)) as times:
+            plane.start("kube-scheduler")
+    return binding_rate(times)
