@@ -87,10 +87,14 @@ class Namespace:
         """
 
         def inside() -> T:
-            _libc("setns", self._descriptor, _CLONE_NEWNET)
+            self.enter()
             return function()
 
         return _on_new_thread(inside)
+
+    def enter(self) -> None:
+        """Move this thread, and the threads that it starts later, into the namespace for good. Not for pytest."""
+        _libc("setns", self._descriptor, _CLONE_NEWNET)
 
     def ip(self, *lines: str) -> None:
         """Run `ip` commands, such as "link set eth0 down", in the namespace."""

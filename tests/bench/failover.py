@@ -1,4 +1,4 @@
-"""The leader killed: how long until a client's writes are taken again. The same run as scripts/chaos, fewer rounds."""
+"""The leader killed: how long until a client's writes are taken again. scripts/chaos without its scenarios."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 from tests.bench.registry import Bench, Context
 from tests.chaos import etcd, runner
+from tests.chaos.plan import Plan
 from tests.chaos.report import Report
-from tests.chaos.runner import Plan
 
 if TYPE_CHECKING:
     from tests.bench.figures import Figures
@@ -22,7 +22,7 @@ QUICK_AGENTS: Final = 10
 async def measure(context: Context) -> None:
     """Whole replicas, agents at work, kill -9; then etcd in the same way."""
     rounds, agents = (QUICK_ROUNDS, QUICK_AGENTS) if context.quick else (ROUNDS, AGENTS)
-    plan, report = Plan(("kill",), rounds, 1, agents), Report(1)
+    plan, report = Plan(("kill",), rounds, 1, agents, scenarios=False), Report(1)
     directory = context.directory / "failover"
     await runner.run(plan, directory, report, context.say)
     for violation in report.violations:

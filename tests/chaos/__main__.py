@@ -1,39 +1,68 @@
-"""The command behind `scripts/chaos`; `--help` says the rest.
+"""The command behind `scripts/chaos`.
 
-It ends with 1 where anything was lost, doubled, given beyond capacity, or did not come back, and keeps the data of such
-a run; with 130 after Ctrl-C; with 6 where something of this machine stands in the way.
+It exits with 1 on a violation, and then keeps the run's data; with 6 if this machine cannot run it; with 130 on Ctrl-C.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
+import os
 import shutil
 import sys
 import tempfile
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.output import Exit
 from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import RaftallocError
 from tests.chaos import etcd, power
-from tests.chaos.faults import FAULTS
+from tests.chaos.faults import CLIENTS, FAULTS, GROUPS, RESTART_ALL
+from tests.chaos.injection.planted_bugs import BUGS
+from tests.chaos.links import Links
+from tests.chaos.plan import Plan
 from tests.chaos.report import Report, table
-from tests.chaos.runner import Plan, run
+from tests.chaos.runner import run
+from tests.namespaces import Network
 from tests.reporting import say, write
 
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
 ROUNDS: Final = 20
+AGENTS: Final = 40
+SOAK_MINUTES: Final = 45.0
+SOAK_FAULTS: Final = [name for name in FAULTS if name not in RESTART_ALL]
 
 
-def main() -> int:
-    """Parse, run, report; the exit code."""
-    arguments = _parse()
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit code."""
+    arguments = parse(argv)
     report = Report(arguments.seed)
+    report.skipped = {name: why for name in arguments.faults if (why := FAULTS[name].why_not())}
+    for name, why in report.skipped.items():
+        say(f"skipping {name}: {why}")
+    faults = [name for name in arguments.faults if name not in report.skipped]
+    if not faults or (report.skipped and os.environ.get("CI") == "true"):
+        say("CI must not skip a fault" if faults else "no fault is left to inject")
+        return int(Exit.LOCAL)
+    plan = Plan(
+        faults,
+        arguments.rounds,
+        arguments.seed,
+        arguments.agents,
+        replicas=arguments.replicas,
+        bugs=arguments.bugs,
+        soak_seconds=(arguments.soak or 0) * 60,
+    )
     arguments.directory.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="chaos-", dir=arguments.directory)).resolve()
     try:
-        ran = asyncio.run(run_until_signal(_course(arguments, directory, report)))
+        with _connected(plan) as links:
+            course = _course(plan, directory, report, links, with_etcd=arguments.etcd == "auto")
+            ran = asyncio.run(run_until_signal(course))
     except (RaftallocError, power.NoPowerDisk) as error:
         say(f"{error}; no verdict, the data is kept in {directory}")
         return int(Exit.LOCAL)
@@ -41,65 +70,86 @@ def main() -> int:
     for line in table(report):
         say(line)
     if not ran and not report.checks:
-        say(
-            "stopped: the replicas have been ended, and what was acknowledged was not accounted for"
-        )
+        say("interrupted: the replicas were stopped, and the history was not checked")
         shutil.rmtree(directory)
         return int(Exit.INTERRUPTED)
     if report.violations:
-        say(f"the data, with the log of each replica, is kept in {directory}")
+        say(f"the data, the replicas' logs and history.sqlite are kept in {directory}")
         return int(Exit.FAILURE)
     shutil.rmtree(directory)
     return int(Exit.OK)
 
 
-async def _course(arguments: argparse.Namespace, directory: Path, report: Report) -> bool:
-    """True: to its end."""
-    plan = Plan(
-        arguments.faults.split(","),
-        arguments.rounds,
-        arguments.seed,
-        arguments.agents,
-        without_sync=arguments.without_sync,
-        encrypted=arguments.encrypted,
-    )
-    await run(plan, directory, report, say)
-    if arguments.etcd == "auto" and "kill" in plan.faults and etcd.on_path():
-        # Our account is known, and stands whatever becomes of etcd.
+@contextlib.contextmanager
+def _connected(plan: Plan) -> Iterator[Links | None]:
+    """Create the hosts if a fault needs them, and move to the clients' before gRPC starts its threads."""
+    if not any(FAULTS[name].needs_network for name in plan.faults):
+        yield None
+        return
+    with Network(*plan.replica_ids, CLIENTS) as network:
+        network[CLIENTS].enter()
+        with contextlib.closing(Links(network, plan.seed)) as links:
+            yield links
+
+
+async def _course(
+    plan: Plan, directory: Path, report: Report, links: Links | None, *, with_etcd: bool
+) -> bool:
+    await run(plan, directory, report, say, links)
+    is_comparable = set(plan.faults) == {"kill"} and plan.replicas == 3 and not plan.soak_seconds
+    if with_etcd and is_comparable and etcd.on_path():
         say(f"{len(report.violations)} violations; now etcd, in the same way")
         await etcd.beside(plan, directory, report, say)
     return True
 
 
-def _parse() -> argparse.Namespace:
+def parse(argv: Sequence[str] | None) -> argparse.Namespace:
+    """Parse the command line, with `faults` and `bugs` as lists of names."""
     parser = argparse.ArgumentParser(
-        prog="chaos", description="A group of real processes under faults, and the full account."
+        prog="chaos", description="Inject faults into real replicas, and check what clients saw."
     )
-    parser.add_argument("--faults", default="kill", help=f"in turn, of {','.join(FAULTS)}")
-    parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"faults (default {ROUNDS})")
-    parser.add_argument("--seed", type=int, default=1, help="of load and pauses (default 1)")
-    parser.add_argument("--agents", type=int, default=40, help="at work (default 40)")
-    parser.add_argument("--encrypted", action="store_true", help="turn on encryption at rest")
-    parser.add_argument("--json", default="", metavar="FILE", help="the report; - is stdout")
-    parser.add_argument(
-        "--etcd", choices=("auto", "off"), default="auto", help="beside it, where it is on PATH"
+    add = parser.add_argument
+    add("--faults", help=f"used in turn (default kill): {', '.join([*FAULTS, *GROUPS])}")
+    add("--rounds", type=int, default=ROUNDS, help=f"number of faults (default {ROUNDS})")
+    add("--replicas", type=int, choices=(3, 5), default=3, help="cluster size (default 3)")
+    add("--seed", type=int, default=1, help="seed of the load and the faults (default 1)")
+    add("--agents", type=int, default=AGENTS, help=f"number of demo agents (default {AGENTS})")
+    add(
+        "--soak",
+        type=float,
+        nargs="?",
+        const=SOAK_MINUTES,
+        metavar="MINUTES",
+        help=f"add 100,000 grants a minute and report resource trends (default {SOAK_MINUTES:g} minutes)",
     )
-    parser.add_argument(
-        "--directory", type=Path, default=Path("local"), help="where data is made (default local)"
+    add("--bugs", default="", help=f"plant bugs that the checker must find: {', '.join(BUGS)}")
+    add("--without-sync", action="store_true", help="the same as --bugs no-sync")
+    add("--json", default="", metavar="FILE", help="write the report; - is stdout")
+    add(
+        "--etcd",
+        choices=("auto", "off"),
+        default="auto",
+        help="after a run of only leader kills on three replicas, measure etcd if it is on PATH",
     )
-    parser.add_argument(
-        "--without-sync",
-        action="store_true",
-        help="replicas whose fdatasync does nothing: a proof that --faults power can fail",
-    )
-    arguments = parser.parse_args()
-    unknown = [name for name in arguments.faults.split(",") if name not in FAULTS]
-    if unknown:
-        parser.error(f"no fault is called {unknown[0]!r}; there are {', '.join(FAULTS)}")
+    add("--directory", type=Path, default=Path("local"), help="data directory (default local)")
+    arguments = parser.parse_args(argv)
+    is_soak = arguments.soak is not None
+    default = SOAK_FAULTS if is_soak else ["kill"]
+    names = default if arguments.faults is None else arguments.faults.split(",")
+    arguments.faults = [each for name in names for each in GROUPS.get(name, [name])]
+    arguments.bugs = [
+        *filter(None, arguments.bugs.split(",")),
+        *["no-sync"] * arguments.without_sync,
+    ]
+    for option, known in (("faults", [*FAULTS, *GROUPS]), ("bugs", BUGS)):
+        if unknown := [name for name in getattr(arguments, option) if name not in known]:
+            parser.error(f"--{option}: {unknown[0]!r} is unknown; choose from {', '.join(known)}")
     if arguments.rounds < 1 or arguments.agents < 1:
-        parser.error("--rounds and --agents are at least 1")
-    if "power" in arguments.faults.split(",") and power.why_not():
-        parser.error(power.why_not())
+        parser.error("--rounds and --agents must be at least 1")
+    if is_soak and not 1 <= arguments.soak <= 24 * 60:
+        parser.error("--soak must be from 1 to 1440 minutes")
+    if is_soak and (restarting := [name for name in arguments.faults if name in RESTART_ALL]):
+        parser.error(f"--soak keeps one replica running, so it cannot inject {restarting[0]}")
     return arguments
 
 

@@ -1,66 +1,83 @@
-"""The full account at the end: every replica's whole event log against what the callers were told.
-
-It is the oracle of the demonstration: pure functions over the logs, which trust no counter of a server.
-"""
+"""The end of a run: collect each replica's log, digests and rollups, and judge the history."""
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+import functools
 from typing import TYPE_CHECKING
 
-from raftalloc.cli.commands.demo import collect, oracle
-from raftalloc.cli.commands.demo.log import Violation
+from raftalloc.cli.commands.demo import collect
+from tests.chaos import checks
+from tests.chaos.calls import CALL_SECONDS
+from tests.chaos.history import PROGRESS
+from tests.chaos.patience import lasting_problem
+from tests.chaos.report import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
-    from raftalloc.cli.commands.demo.log import Log
-    from raftalloc.cli.commands.demo.oracle import Acknowledgements
-    from raftalloc.cli.local_cluster import LocalCluster
-
-
-@dataclass(frozen=True, slots=True)
-class Account:
-    """violations: what must not be. checks: how many things each check looked at."""
-
-    violations: list[Violation]
-    checks: dict[str, int]
+    from tests.chaos.cluster import ChaosCluster
+    from tests.chaos.history import History
+    from tests.chaos.log_copy import LogCopy
+    from tests.chaos.plan import Plan
+    from tests.chaos.workload import Workload
 
 
-async def settle(
-    group: LocalCluster, told: Acknowledgements, say: Callable[[str], None]
-) -> Account:
-    """Wait until the replicas stand still, read the log of each, and judge. Raises what keeps it from that."""
-    say("waiting until the last leases run out")
-    await collect.wait_idle(group, await group.wait_leader())
-    found = await collect.fetch_digests(group)
-    say(f"reading the event log of each replica up to index {found.index}")
-    logs = await collect.fetch_logs(group, found.index)
-    events = min(len(log) for log in logs.values())
-    say(f"judging {events} events a replica")
-    violations = await asyncio.to_thread(_judge, told, logs)
-    if not found.equal:
-        digests = f"digests differ at index {found.index}: {found.by_replica}"
-        violations.append(Violation("digests", "", found.index, digests))
-    if found.invariant_status != "ok":
-        violations.append(Violation("invariants", "", found.index, found.invariant_status))
-    checks = {
-        "grants": len(told.grants),
-        "releases": len(told.released),
-        "queued": len(told.queued),
-        "jobs": len(told.asked),
-        "events": events,
-        "replicas": len(logs),
-        "index": found.index,
+async def inspect_replicas(
+    plan: Plan, cluster: ChaosCluster, workload: Workload, copy: LogCopy
+) -> list[Violation]:
+    """Complete the history while the replicas run, and return the differences between them."""
+    calls, violations = workload.calls, []
+
+    async def require(check: str, replica: str, find: Callable[[], Awaitable[str]]) -> None:
+        if problem := await lasting_problem(find):
+            violations.append(Violation(check, replica, 0, problem))
+
+    async def incomplete_copy() -> str:
+        for name in cluster.replica_ids:
+            await copy.extend(name)
+        return "" if copy.index >= aim else f"no replica continues the log after {copy.index}"
+
+    async def unfinished_rollups(name: str) -> str:
+        is_final = await workload.observers.read_rollups(name, calls.cluster_ms)
+        return "" if is_final else f"the rollups do not reach {calls.cluster_ms}"
+
+    digests = await collect.fetch_digests(cluster)
+    if not digests.equal:
+        violations.append(Violation("digests", "", digests.index, str(digests.by_replica)))
+    if digests.invariant_status != "ok":
+        violations.append(Violation("invariants", "", digests.index, digests.invariant_status))
+    # The copy must reach a block that is later than every observation.
+    await workload.agents.probe()
+    aim = calls.floor
+    await require("disagreement", "", incomplete_copy)
+    for name in cluster.replica_ids:
+        compare = functools.partial(copy.compare, name, is_pruned=bool(plan.soak_seconds))
+        await require("disagreement", name, compare)
+        status = await cluster.status(name, seconds=CALL_SECONDS)
+        if status.default_role != "none" or bool(status.encryption_key_id) != plan.encrypted:
+            violations.append(Violation("settings", name, 0, "access control or encryption is off"))
+    if plan.scenarios:
+        finders = {
+            name: functools.partial(unfinished_rollups, name) for name in cluster.replica_ids
+        }
+        await asyncio.gather(*(require("rollups", *each) for each in finders.items()))
+    return violations
+
+
+def judge(history: History) -> tuple[list[Violation], dict[str, int]]:
+    """Return the violations, and the number of observations that each check had."""
+    violations = checks.judge(history, checks.read_log(history))
+    return violations, {
+        "grants": history.count("writes", "kind = 'Granted'"),
+        "releases": history.count("writes", "kind = 'Released'"),
+        "queued": history.count("writes", "kind = 'Queued'"),
+        "writes": history.count("writes"),
+        "jobs": history.count("jobs"),
+        "reads": history.count("reads"),
+        "watched": history.count("deliveries", f"sequence != {PROGRESS}"),
+        "permits": history.count("permits"),
+        "reservations": history.count("effects", "kind = 'Reserved'"),
+        "rollups": history.count("rollups"),
+        "entries": history.count("blocks"),
     }
-    return Account(violations, checks)
-
-
-def _judge(told: Acknowledgements, logs: dict[str, Log]) -> list[Violation]:
-    return [
-        *oracle.find_lost(told, logs),
-        *oracle.find_duplicates(told, logs),
-        *oracle.find_over_capacity(logs),
-        *oracle.find_disagreements(logs),
-    ]

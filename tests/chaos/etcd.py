@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
+    from tests.chaos.plan import Plan
     from tests.chaos.report import Report
-    from tests.chaos.runner import Plan
 
 PROGRAM: Final = "etcd"
 SETTINGS: Final = {

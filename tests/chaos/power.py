@@ -24,9 +24,9 @@ _UNMOUNT_PAUSE_SECONDS: Final = 0.05
 def why_not() -> str:
     """Why no power can be cut here; empty where it can, as far as one sees without trying."""
     if os.geteuid() != 0:
-        return "a real power cut needs root, to mount a file system of its own"
+        return "mounting a file system for each replica needs root"
     if shutil.which("mkfs.ext4") is None:
-        return "a real power cut needs mkfs.ext4"
+        return "creating a file system for each replica needs mkfs.ext4"
     return ""
 
 

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.cli.commands.demo.stats import quantile
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+
+MONTHLY_DOWNTIME_MS: Final = 30 * 86_400_000 // 10_000
+"""The downtime that 99.99% availability allows in 30 days."""
+VIOLATIONS_PER_CHECK: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +31,8 @@ class Round:
     """One fault. Milliseconds; None: not within the time that there was.
 
     gap: until a write that was asked after the fault began was acknowledged. slowest: the longest call of any agent.
-    back: from the end of the fault until every replica had caught up.
+    back: from the end of the fault until every replica had caught up. downtime: all stalls of the writes until then,
+    and at least the gap. fails_over: whether the fault took the leader away from a running majority.
     """
 
     fault: str
@@ -34,6 +40,8 @@ class Round:
     gap_ms: float | None
     slowest_ms: float | None = None
     back_ms: float | None = None
+    downtime_ms: float | None = None
+    fails_over: bool = True
 
 
 @dataclass(slots=True)
@@ -47,6 +55,17 @@ class Report:
     violations: list[Violation] = field(default_factory=list)
     checks: dict[str, int] = field(default_factory=dict)
     etcd: dict[str, Any] = field(default_factory=dict)
+    skipped: dict[str, str] = field(default_factory=dict)
+    scenarios: dict[str, int] = field(default_factory=dict)
+    soak: dict[str, Any] = field(default_factory=dict)
+
+    def add(self, violations: Iterable[Violation]) -> None:
+        """Keep the first violations of each check, because one bug can cause thousands."""
+        counts = Counter(each.check for each in self.violations)
+        for violation in violations:
+            counts[violation.check] += 1
+            if counts[violation.check] <= VIOLATIONS_PER_CHECK:
+                self.violations.append(violation)
 
     @property
     def failovers_ms(self) -> list[float]:
@@ -58,7 +77,8 @@ class Report:
         """The share of the time in which writes were taken."""
         if not self.seconds:
             return 1.0
-        return round(max(0.0, 1 - sum(self.failovers_ms) / 1000 / self.seconds), 5)
+        down_ms = sum(each.downtime_ms or each.gap_ms or 0 for each in self.rounds)
+        return round(max(0.0, 1 - down_ms / 1000 / self.seconds), 5)
 
     def plain(self) -> dict[str, Any]:
         """As JSON has it."""
@@ -70,6 +90,10 @@ class Report:
             "violations": [asdict(each) for each in self.violations],
             "failovers_ms": self.failovers_ms,
             "figures": {name: figures(rounds) for name, rounds in self.by_fault().items()},
+            "totals": {name: figures(rounds) for name, rounds in self.totals().items()},
+            "skipped": self.skipped,
+            "scenarios": self.scenarios,
+            "soak": self.soak,
             "availability": self.availability,
             "checks": self.checks,
             "etcd": self.etcd,
@@ -83,6 +107,10 @@ class Report:
             found.setdefault(each.fault, []).append(each)
         return found
 
+    def totals(self) -> dict[str, list[Round]]:
+        """The rounds in which the leader was taken away, and all rounds."""
+        return {"failovers": [each for each in self.rounds if each.fails_over], "all": self.rounds}
+
 
 def figures(rounds: Sequence[Round]) -> dict[str, float | int]:
     """Median, p99 and worst of the gaps, of the slowest calls, and of the times until all were back."""
@@ -95,13 +123,19 @@ def figures(rounds: Sequence[Round]) -> dict[str, float | int]:
                 f"{name.removesuffix('_ms')}_p99_ms": quantile(values, 0.99),
                 f"{name.removesuffix('_ms')}_worst_ms": values[-1],
             }
+    if downtimes := [each.downtime_ms for each in rounds if each.downtime_ms]:
+        mean_ms = sum(downtimes) / len(downtimes)
+        found["downtime_mean_ms"] = round(mean_ms, 1)
+        found["faults_per_month"] = int(MONTHLY_DOWNTIME_MS / mean_ms)
     return found
 
 
 def table(report: Report) -> Iterable[str]:
     """For people: a line for each fault, and for each etcd beside it."""
-    yield f"{'writes taken again after':<34} {'rounds':>6} {'median':>9} {'p99':>9} {'worst':>9}"
-    for name, rounds in report.by_fault().items():
+    gaps = f"{'median':>9} {'p99':>9} {'worst':>9}"
+    yield f"{'writes resumed after':<34} {'rounds':>6} {gaps} {'downtime':>9}  a month at 99.99%"
+    by_fault = report.by_fault()
+    for name, rounds in (by_fault | (report.totals() if len(by_fault) > 1 else {})).items():
         yield _line(f"raftalloc, {name}", figures(rounds))
     for setting, found in report.etcd.items():
         yield _line(f"etcd {setting}, kill", found)
@@ -109,13 +143,29 @@ def table(report: Report) -> Iterable[str]:
     yield f"availability {report.availability:.3%}; calls: {operations}"
     checks = " ".join(f"{name}={count}" for name, count in report.checks.items())
     yield f"checked: {checks}"
-    for violation in report.violations[:20]:
+    if report.soak:
+        yield from _soak_lines(report.soak)
+    for name, why in report.skipped.items():
+        yield f"skipped {name}: {why}"
+    for violation in report.violations:
         where = f" {violation.replica}" if violation.replica else ""
         yield f"VIOLATION {violation.check}{where} {violation.index}: {violation.message}"
     yield f"{len(report.violations)} violations"
 
 
+def _soak_lines(soak: dict[str, Any]) -> Iterable[str]:
+    yield f"soak: {soak['grants_per_minute']} grants a minute; medians of each quarter of the run:"
+    for name, trend in soak["trends"].items():
+        values = " ".join(f"{value:9.1f}" for value in trend["quarters"])
+        yield f"  {name:<18} {values}  {'level' if trend['level'] else 'GROWING'}"
+    yield (
+        f"disk per million grants: {soak['events_mb_per_million_grants']} MB of events, "
+        f"{soak['rollups_mb_per_million_grants']} MB of rollups"
+    )
+
+
 def _line(name: str, found: dict[str, Any]) -> str:
     values = [found.get(f"gap_{which}_ms") for which in ("median", "p99", "worst")]
+    values.append(found.get("downtime_mean_ms"))
     texts = " ".join(f"{value:6.0f} ms" if value is not None else "        -" for value in values)
-    return f"{name:<34} {found['rounds']:>6} {texts}"
+    return f"{name:<34} {found['rounds']:>6} {texts} {found.get('faults_per_month', '-'):>18}"

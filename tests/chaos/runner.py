@@ -1,198 +1,212 @@
-"""A run: a group of real processes, agents at work, and fault after fault, each ended before the next begins."""
+"""A run: real replicas under the workload, and one fault after another, each ended before the next begins."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-from dataclasses import asdict, dataclass
-from pathlib import Path
-from typing import TYPE_CHECKING, Final
+import time
+from typing import TYPE_CHECKING, Final, TypeVar
 
+from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.commands.demo.rng import SplitMix64
-from raftalloc.cli.local_cluster import GroupError, LocalCluster
-from raftalloc.client.client import Client
+from raftalloc.cli.local_cluster import GroupError
 from raftalloc.errors import RaftallocError, Unavailable
-from raftalloc.security.key_files import create_key_file
-from tests.chaos import audit, faults
-from tests.chaos.faults import FAULTS, Victims
-from tests.chaos.load import Load, register
+from tests.chaos import audit, soak
+from tests.chaos.calls import EXPECTED, Calls
+from tests.chaos.cluster import ChaosCluster
+from tests.chaos.faults import FAULTS, Injector, own_disks
+from tests.chaos.history import History
+from tests.chaos.log_copy import LogCopy
 from tests.chaos.probe import until_written
 from tests.chaos.report import Report, Round, Violation
+from tests.chaos.soak import Soak
+from tests.chaos.workload import Workload
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator, Sequence
+    from collections.abc import Callable, Coroutine
+    from pathlib import Path
+
+    from tests.chaos.links import Links
+    from tests.chaos.plan import Plan
+
+T = TypeVar("T")
 
 CALM_MS: Final = (300, 900)
-"""Between the end of a fault and the next; no fault may always meet the same moment."""
-HOLD_MS: Final = (100, 500)
-"""How long a fault goes on once writes are taken again."""
+"""The range of the pause before a fault, so that faults meet different moments."""
+SOAK_CALM_MS: Final = (15_000, 25_000)
 CATCH_UP_SECONDS: Final = 90.0
-FIRST_GRANTS: Final = 20
-WITHOUT_SYNC: Final = Path(__file__).parent / "without_sync"
+DISK_MEGABYTES: Final = 512
+SOAK_DISK_MEGABYTES: Final = 4096
 _POLL_SECONDS: Final = 0.05
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
-    """A run. without_sync: replicas whose fdatasync does nothing, which a power cut must show."""
-
-    faults: Sequence[str]
-    rounds: int
-    seed: int
-    agents: int = 40
-    nodes: int = 60
-    without_sync: bool = False
-    encrypted: bool = False
-
-
-async def run(plan: Plan, directory: Path, report: Report, say: Callable[[str], None]) -> None:
-    """Play it; `report` grows, so that what broke off says how far it came. Raises what keeps it from a verdict."""
-    settings = {"encryption": {"key_file": "keys"}} if plan.encrypted else {}
-    group = LocalCluster.create(directory, cluster_id="chaos", any_ports=True, settings=settings)
-    if plan.encrypted:
-        create_key_file(directory / "keys")
-    disks = faults.power_disks(group) if "power" in plan.faults else {}
-    try:
-        with _environment(without_sync=plan.without_sync):
-            async with group:
-                await _play(plan, Victims(group, disks), report, say)
-    finally:
-        faults.unmount(disks)
-
-
-async def _play(plan: Plan, victims: Victims, report: Report, say: Callable[[str], None]) -> None:
-    group = victims.group
-    say(f"starting {len(group.replica_ids)} replicas in {group.directory}")
-    group.start()
-    await group.wait_responsive()
-    await group.wait_leader()
-    async with Client(group.endpoints, tls=group.tls) as client:
-        await register(client, plan.nodes)
-        load = Load(client, plan.seed)
-        try:
-            await _rounds(plan, victims, load, report, say)
-        except GroupError as error:
-            # It was well, and does not come back: that is a finding, not a mishap.
-            report.violations.append(Violation("start", "", 0, str(error)))
-            return
-        finally:
-            load.cancel()
-    found = await audit.settle(group, load.told, say)
-    report.violations += [Violation(**asdict(each)) for each in found.violations]
-    report.checks = found.checks
-
-
-@contextlib.contextmanager
-def _environment(*, without_sync: bool) -> Iterator[None]:
-    """What replicas that are started now find in theirs."""
-    before = os.environ.get("PYTHONPATH")
-    if without_sync:
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(WITHOUT_SYNC), before)))
-    try:
-        yield
-    finally:
-        if before is None:
-            os.environ.pop("PYTHONPATH", None)
-        else:
-            os.environ["PYTHONPATH"] = before
-
-
-async def _rounds(
-    plan: Plan, victims: Victims, load: Load, report: Report, say: Callable[[str], None]
+async def run(
+    plan: Plan,
+    directory: Path,
+    report: Report,
+    say: Callable[[str], None],
+    links: Links | None = None,
 ) -> None:
-    loop, dice = asyncio.get_running_loop(), SplitMix64(plan.seed)
-    load.start(plan.agents)
-    say(f"{plan.agents} agents at work")
-    while load.told.count() < FIRST_GRANTS:
-        load.check()
-        await asyncio.sleep(_POLL_SECONDS)
-    began = loop.time()
-    for number in range(plan.rounds):
-        fault = plan.faults[number % len(plan.faults)]
-        await asyncio.sleep(dice.randint(*CALM_MS) / 1000)
-        done = await _round(fault, dice.randint(*HOLD_MS) / 1000, victims, load)
+    """Fill in `report` as the run proceeds. Network faults need `links`, and this process on the clients' host."""
+    cluster = ChaosCluster(plan, directory, links.network if links else None)
+    with contextlib.closing(History(directory / "history.sqlite")) as history:
+        calls = Calls(history)
+        async with contextlib.AsyncExitStack() as stack:
+            disks = {}
+            if any(FAULTS[name].needs_disks for name in plan.faults):
+                size = SOAK_DISK_MEGABYTES if plan.soak_seconds else DISK_MEGABYTES
+                disks = stack.enter_context(own_disks(cluster, size))
+            await stack.enter_async_context(cluster)
+            say(f"starting {plan.replicas} replicas in {directory}")
+            cluster.start()
+            await cluster.wait_responsive()
+            await cluster.wait_leader()
+            workload = Workload(plan, cluster, calls)
+            stack.push_async_callback(workload.close)
+            injector = Injector(cluster, disks, links, plan.seed)
+            try:
+                await _Run(plan, injector, workload, report, say).play()
+            except GroupError as error:
+                # The cluster was healthy, so a replica that exits is a finding and not a mishap.
+                report.add([Violation("start", "", 0, str(error)), *calls.violations])
+                return
+        say("checking the history")
+        violations, counts = await asyncio.to_thread(audit.judge, history)
+    report.add([*calls.violations, *violations])
+    report.checks = {**counts, "replicas": plan.replicas}
+
+
+class _Run:
+    def __init__(
+        self,
+        plan: Plan,
+        injector: Injector,
+        workload: Workload,
+        report: Report,
+        say: Callable[[str], None],
+    ) -> None:
+        self._plan, self._report, self._say = plan, report, say
+        self._injector, self._cluster = injector, injector.cluster
+        self._workload, self._calls = workload, workload.calls
+        self._dice = SplitMix64(plan.seed)
+        self._soak = Soak(self._cluster, self._calls, workload.fleet) if plan.soak_seconds else None
+
+    async def play(self) -> None:
+        workload, report = self._workload, self._report
+        copy = LogCopy(self._cluster, self._calls.history)
+        await workload.start()
+        await self._enable_features()
+        if self._soak:
+            for task in (self._soak.offer_load(), self._soak.sample(), copy.follow()):
+                workload.spawn(task)
+        await self._inject_faults()
+        if self._soak:
+            report.soak = soak.summarize(self._soak.samples)
+            report.add(soak.find_violations(report.soak))
+        self._say("stopping the workload and reading each replica's log")
+        await self._supervised(workload.finish())
+        report.operations = dict(self._calls.outcomes)
+        report.scenarios = dict(workload.scenarios.passes)
+        inspection = audit.inspect_replicas(self._plan, self._cluster, workload, copy)
+        report.add(await self._supervised(inspection))
+
+    async def _enable_features(self) -> None:
+        if not (self._cluster.on_release or self._workload.has_features):
+            await self._workload.enable_features()
+            self._say("rules version 2 and access control are on")
+
+    async def _inject_faults(self) -> None:
+        began, report = time.monotonic(), self._report
+        for name in self._plan.schedule():
+            calm = self._dice.randint(*(SOAK_CALM_MS if self._soak else CALM_MS)) / 1000
+            left = began + self._plan.soak_seconds - time.monotonic()
+            is_over = self._soak is not None and left <= calm
+            await self._supervised(asyncio.sleep(left if is_over else calm))
+            if not is_over:
+                self._record(await self._round(name))
+                await self._enable_features()
+            report.seconds = time.monotonic() - began
+            if is_over:
+                return
+
+    async def _round(self, name: str) -> Round:
+        """Inject one fault, from a healthy cluster to a healthy cluster."""
+        fault, injector, calls = FAULTS[name], self._injector, self._calls
+        leader = await self._leader_to_hit(spares_witness=fault.restarts)
+        calls.slowest, stalled = 0.0, calls.stalled()
+        injector.began = time.monotonic()
+        await fault.begin(injector, leader)
+        gap = await self._supervised(until_written(self._workload.agents.probe, injector.began))
+        await asyncio.sleep(self._dice.randint(*fault.hold_ms) / 1000)
+        ended, back = time.monotonic(), None
+        await fault.end(injector)
+        victims, injector.hit = ",".join(injector.hit), []
+        with contextlib.suppress(Unavailable):
+            await self._supervised(self._all_caught_up())
+            back = time.monotonic() - ended
+        downtime = max(gap or 0.0, calls.stalled() - stalled)
+        return Round(
+            name, victims, _ms(gap), _ms(calls.slowest), _ms(back), _ms(downtime), fault.fails_over
+        )
+
+    async def _leader_to_hit(self, *, spares_witness: bool) -> str:
+        leader = await self._cluster.wait_leader()
+        while spares_witness and self._soak and leader == self._soak.witness:
+            with contextlib.suppress(*EXPECTED):
+                request = admin_pb2.TransferLeadershipRequest()
+                await self._workload.admin.admin.transfer_leadership(request)
+            await asyncio.sleep(1)
+            leader = await self._cluster.wait_leader()
+        return leader
+
+    async def _supervised(self, waiting: Coroutine[None, None, T]) -> T:
+        """Await a coroutine. Raises GroupError if a replica that no fault has hit exits meanwhile."""
+        cluster, task = self._cluster, asyncio.ensure_future(waiting)
+        try:
+            while not task.done():
+                for name in cluster.replica_ids:
+                    if name not in self._injector.hit and not cluster.alive(name):
+                        raise GroupError(f"replica {name} exited:\n{cluster.log_tail(name)}")
+                self._workload.check()
+                await asyncio.wait((task,), timeout=_POLL_SECONDS)
+            return task.result()
+        finally:
+            task.cancel()
+
+    async def _all_caught_up(self) -> None:
+        """Wait until all replicas have applied what was acknowledged when the fault ended."""
+        cluster, aim = self._cluster, self._calls.floor
+        give_up = time.monotonic() + CATCH_UP_SECONDS
+        await cluster.wait_leader(seconds=CATCH_UP_SECONDS)
+        while time.monotonic() < give_up:
+            statuses = (await cluster.statuses()).values()
+            if all(
+                not isinstance(each, RaftallocError)
+                and each.leader_id
+                and each.applied_index >= aim
+                for each in statuses
+            ):
+                return
+            await asyncio.sleep(_POLL_SECONDS)
+        raise Unavailable(f"not all replicas reached index {aim}")
+
+    def _record(self, done: Round) -> None:
+        """Safety is judged at the end. Recovery is judged here."""
+        report = self._report
         report.rounds.append(done)
-        report.seconds = loop.time() - began
-        report.operations = dict(load.outcomes)
-        _complain(number, done, report)
-        say(_told(number, plan.rounds, done, load))
-        load.check()
-    await load.end()
-    report.operations = dict(load.outcomes)
-
-
-async def _round(fault: str, hold: float, victims: Victims, load: Load) -> Round:
-    """One fault, from a group that is well to a group that is well."""
-    loop, group = asyncio.get_running_loop(), victims.group
-    leader = await group.wait_leader()
-    load.slowest = 0.0
-    since = loop.time()
-    await FAULTS[fault].begin(victims, leader)
-    gap = await _while_all_run(victims, until_written(load.probe, since))
-    await asyncio.sleep(hold)
-    ended = loop.time()
-    await FAULTS[fault].end(victims)
-    try:
-        await _all_caught_up(group)
-    except Unavailable:
-        return Round(fault, ",".join(victims.hit), _ms(gap), _ms(load.slowest))
-    back = loop.time() - ended
-    return Round(fault, ",".join(victims.hit), _ms(gap), _ms(load.slowest), _ms(back))
-
-
-async def _while_all_run(
-    victims: Victims, waiting: Coroutine[None, None, float | None]
-) -> float | None:
-    """What `waiting` answers. Raises GroupError where a replica that no fault has hit ends by itself."""
-    group = victims.group
-    task = asyncio.ensure_future(waiting)
-    try:
-        while not task.done():
-            for name in group.replica_ids:
-                if name not in victims.hit and not group.alive(name):
-                    raise GroupError(f"replica {name} ended; its log says:\n{group.log_tail(name)}")
-            await asyncio.wait((task,), timeout=_POLL_SECONDS)
-        return task.result()
-    finally:
-        task.cancel()
-
-
-async def _all_caught_up(group: LocalCluster) -> None:
-    """Until all have applied what was committed when the fault ended. Raises Unavailable, GroupError."""
-    await group.wait_responsive(seconds=CATCH_UP_SECONDS)
-    leader = await group.wait_leader(seconds=CATCH_UP_SECONDS)
-    aim = (await group.status(leader)).commit_index
-    loop = asyncio.get_running_loop()
-    give_up = loop.time() + CATCH_UP_SECONDS
-    while loop.time() < give_up:
-        statuses = await group.statuses()
-        if all(
-            not isinstance(each, RaftallocError) and each.applied_index >= aim
-            for each in statuses.values()
-        ):
-            return
-        await asyncio.sleep(_POLL_SECONDS)
-    raise Unavailable(f"not all replicas reached index {aim} in {CATCH_UP_SECONDS:g} s")
-
-
-def _complain(number: int, done: Round, report: Report) -> None:
-    """Safety is judged at the end; that the group comes back is judged here."""
-    where = f"round {number + 1}, {done.fault} of {done.victim or 'all'}"
-    if done.gap_ms is None:
-        report.violations.append(Violation("liveness", "", 0, f"{where}: no write was taken"))
-    if done.back_ms is None:
-        message = f"{where}: it did not catch up in {CATCH_UP_SECONDS:g} s"
-        report.violations.append(Violation("liveness", done.victim, 0, message))
-
-
-def _told(number: int, rounds: int, done: Round, load: Load) -> str:
-    gap = "never" if done.gap_ms is None else f"{done.gap_ms:.0f} ms"
-    back = "not in time" if done.back_ms is None else f"{done.back_ms:.0f} ms"
-    return (
-        f"{number + 1}/{rounds} {done.fault} {done.victim or 'all'}: writes taken after {gap}, "
-        f"slowest call {done.slowest_ms:.0f} ms, all back {back}; {load.told.count()} grants told"
-    )
+        report.operations = dict(self._calls.outcomes)
+        where = f"round {len(report.rounds)}, {done.fault} of {done.victim or 'all'}"
+        if done.gap_ms is None:
+            report.add([Violation("liveness", "", 0, f"{where}: no write was acknowledged")])
+        if done.back_ms is None:
+            message = f"{where}: a replica did not catch up in {CATCH_UP_SECONDS:g} s"
+            report.add([Violation("liveness", done.victim, 0, message)])
+        times = (done.gap_ms, done.downtime_ms, done.slowest_ms, done.back_ms)
+        gap, down, slowest, back = ("never" if each is None else f"{each:.0f} ms" for each in times)
+        self._say(
+            f"{where}: gap {gap}, downtime {down}, slowest write {slowest}, all back {back}; "
+            f"{self._calls.grants} grants"
+        )
 
 
 def _ms(seconds: float | None) -> float | None:

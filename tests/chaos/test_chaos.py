@@ -14,10 +14,12 @@ import pytest
 
 from raftalloc.errors import Unavailable
 from tests.chaos import etcd, runner
+from tests.chaos.injection.planted_bugs import BUGS
+from tests.chaos.plan import Plan
 from tests.chaos.power import NoPowerDisk, why_not
 from tests.chaos.probe import until_written
 from tests.chaos.report import Report, Round, figures, table
-from tests.chaos.runner import Plan
+from tests.chaos.scenarios import PAUSE_SECONDS
 
 ROOT = Path(__file__).resolve().parents[2]
 in_processes = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -35,23 +37,39 @@ async def played(plan: Plan, directory: Path) -> Report:
     return report
 
 
+def chaos(directory: Path, arguments: str) -> tuple[subprocess.CompletedProcess[str], Any]:
+    common = f"--agents 10 --etcd off --json report.json --directory {directory}"
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.chaos", *arguments.split(), *common.split()],
+        cwd=directory, env={**os.environ, "PYTHONPATH": str(ROOT)},
+        timeout=220, capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert (directory / "report.json").exists(), done.stderr
+    return done, json.loads((directory / "report.json").read_text())
+
+
 @marked
 def test_three_rounds_of_the_command_lose_nothing_and_say_so(tmp_path):
-    command = "--faults kill,restart,pause --rounds 3 --agents 10 --etcd off --json report.json"
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.chaos", *command.split(), "--directory", str(tmp_path)],
-        cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)},
-        timeout=200, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+    done, report = chaos(tmp_path, "--faults kill,restart,pause --rounds 3")
     assert done.returncode == 0, done.stderr
-    report = json.loads((tmp_path / "report.json").read_text())
     assert report["violations"] == []
     assert report["faults"] == {"kill": 1, "restart": 1, "pause": 1}
     assert len(report["failovers_ms"]) == 3
     assert report["operations"]["ok"] > 0
-    assert report["checks"]["grants"] > 0
+    assert all(report["checks"].values()), "every check had something to look at"
     assert report["checks"]["replicas"] == 3
+    assert set(report["scenarios"]) == set(PAUSE_SECONDS)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["report.json"], "data is removed"
+
+
+@marked
+def test_bugs_planted_in_the_replicas_fail_their_checks(tmp_path):
+    """One run finds them all. `no-sync` needs a power cut, and `wall-clock` would make the leases expire."""
+    names = [name for name in BUGS if name not in ("no-sync", "wall-clock")]
+    done, report = chaos(tmp_path, f"--faults pause --rounds 1 --bugs {','.join(names)}")
+    assert done.returncode == 1, done.stderr
+    failed = {each["check"] for each in report["violations"]}
+    assert failed == {BUGS[name].check for name in names}, done.stderr
 
 
 @marked
@@ -68,7 +86,7 @@ def test_a_power_cut_of_the_whole_group_takes_nothing_that_was_acknowledged(
 @marked
 def test_without_fdatasync_the_same_power_cut_is_seen(tmp_path, run):
     # What the kernel has written by itself until a cut is a matter of luck: one of three is enough.
-    report = run(power_cut(tmp_path, rounds=3, without_sync=True), timeout=200)
+    report = run(power_cut(tmp_path, rounds=3, bugs=("no-sync",)), timeout=200)
     assert {each.check for each in report.violations} & {"start", "lost"}, "what forgets is noticed"
 
 
@@ -76,7 +94,9 @@ async def power_cut(directory: Path, **options: Any) -> Report:
     if why_not():
         pytest.skip(why_not())
     try:
-        return await played(Plan(("power",), seed=3, agents=10, **options), directory)
+        return await played(
+            Plan(("power",), seed=3, agents=10, scenarios=False, **options), directory
+        )
     except NoPowerDisk as error:
         pytest.skip(str(error))
 

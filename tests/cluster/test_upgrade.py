@@ -19,6 +19,7 @@ from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.errors import Rejected
 from tests.cluster import wheels
 from tests.cluster.test_local_cluster import more_than, register, worker
+from tests.cluster.wheels import RELEASE
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 
-RELEASE = "5423865"
-"""Never move this: every later version must be able to run beside the release."""
 OLD, NEW = "0.0.1", "9.9.9"
 
 

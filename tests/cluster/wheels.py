@@ -14,6 +14,8 @@ from importlib.metadata import distributions
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+RELEASE = "5423865"
+"""Never move this: every later version must be able to run beside the release."""
 
 
 def has_commit(commit: str) -> bool:

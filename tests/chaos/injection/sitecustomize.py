@@ -1,0 +1,46 @@
+"""Runs first in every process of a chaos replica, and applies the `CHAOS_*` variables that cluster.py sets."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import signal
+import sys
+import time
+
+_PR_SET_PDEATHSIG = 1
+
+
+def _follow_clock_offset(path: str) -> None:
+    """Add the nanoseconds in a shared file to the wall clock, as Python code sees it."""
+    with open(path, "rb") as file:
+        offset = memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)).cast("q")
+    true_ns = time.time_ns
+    time.time_ns = lambda: true_ns() + offset[0]
+    time.time = lambda: time.time_ns() / 1e9
+
+
+def _shorten_retention(seconds: float) -> None:
+    """The shortest retention that can be configured is a day."""
+    from raftalloc.service.fsm.retention import Retention
+
+    create = Retention.__init__
+    Retention.__init__ = lambda self, store, **limits: create(
+        self, store, **{**limits, "age_ms_max": int(seconds * 1000)}
+    )
+
+
+# The variable is removed, because a replica's own children already exit with it.
+if os.environ.pop("CHAOS_EXIT_WITH_PARENT", ""):
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+if os.environ.get("CHAOS_WITHOUT_NUMBA"):
+    sys.modules["numba"] = None
+if _path := os.environ.get("CHAOS_CLOCK"):
+    _follow_clock_offset(_path)
+if _seconds := os.environ.pop("CHAOS_RETENTION_SECONDS", ""):
+    _shorten_retention(float(_seconds))
+if _names := os.environ.get("CHAOS_BUGS"):
+    from planted_bugs import plant
+
+    plant(_names.split(","))
