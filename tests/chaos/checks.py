@@ -91,10 +91,12 @@ class Check:
 class Writes(Check):
     """Each acknowledged write is in the log once, between its call and its response. Fencing tokens increase."""
 
+    # A migration or a node's change of state may already be under way, and the call then only confirms it.
     _LOST: Final = """
         SELECT * FROM writes AS w WHERE NOT EXISTS (
             SELECT 1 FROM effects AS e WHERE e.kind = w.kind AND e.subject = w.subject
-            AND w.token IN (0, e.token) AND e.log_index > w.floor AND e.log_index <= w.log_index)
+            AND w.token IN (0, e.token) AND e.log_index <= w.log_index
+            AND (e.log_index > w.floor OR w.kind IN ('Migrating', 'NodeStateChanged')))
         LIMIT 100"""
     _REPEATED: Final = """
         SELECT kind, subject, max(log_index) FROM effects WHERE kind IN ('Command', 'Granted')

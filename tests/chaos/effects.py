@@ -40,7 +40,7 @@ _PROMISES: Final[dict[str, tuple[str, Callable[[Any, Any], int | str]]]] = {
     "DeleteQuotaRequest": ("QuotaDeleted", lambda request, _: request.agent_type),
     "SetPoolRequest": ("PoolSet", lambda request, _: request.spec.name),
 }
-"""By request type. The workload sends these only when they change something."""
+"""By request type."""
 _KINDS: Final = {kind for kind, _ in _PROMISES.values()} | {"Queued"}
 _SUBJECT_FIELDS: Final = (
     "allocation_id", "request_id", "reservation_id", "delegation_id", "token_id", "node_id", "name",

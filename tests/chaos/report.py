@@ -1,4 +1,4 @@
-"""What a run came to. The names are part of the surface: scripts read them (docs/internals/testing.md)."""
+"""What a run came to. The names are part of the surface: scripts read them (docs/internals/chaos.md)."""
 
 from __future__ import annotations
 

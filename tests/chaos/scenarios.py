@@ -130,15 +130,15 @@ class Scenarios:
         await call(admin.analytics.set_prices, analytics_pb2.SetPricesRequest(prices=prices))
         await self._reserve(500, cron="* * * * *", duration_ms=30_000)
 
-    async def repeat(self, name: str) -> None:
-        """Run a scenario again and again until cancelled."""
+    async def repeat(self, name: str, stretch: float) -> None:
+        """Run a scenario again and again until cancelled, with its pause multiplied by `stretch`."""
         while True:
             try:
                 await getattr(self, name)()
                 self.passes[name] += 1
             except (*EXPECTED, Compacted) as error:
                 self.stopped[name] = repr(error)
-            pause = PAUSE_SECONDS[name] if self.passes[name] else 0.5
+            pause = PAUSE_SECONDS[name] * stretch if self.passes[name] else 0.5
             await asyncio.sleep(pause * self._random.uniform(0.5, 1.5))
 
     async def call_provider(self, client: Client, agent_id: str) -> None:

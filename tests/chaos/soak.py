@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
 GRANTS_PER_MINUTE: Final = 100_000
 """Ten times the rate that the service is specified for."""
-BATCH: Final = 25
-BATCHES_IN_FLIGHT_MAX: Final = 400
+BATCH: Final = 50
+BATCHES_IN_FLIGHT_MAX: Final = 200
 HOLD_SECONDS: Final = 0.5
 SAMPLE_SECONDS: Final = 2.0
 JUDGED_FROM_SECONDS: Final = 20 * 60

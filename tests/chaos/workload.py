@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from tests.chaos.plan import Plan
 
 FIRST_GRANTS: Final = 20
+SOAK_STRETCH: Final = 10
+"""Some scenarios turn the fast path off while they run, and two cores cannot sustain a soak without it."""
 _FLEET: Final = "fleet"
 _SCOPES: Final = {_FLEET: "compliance", TENANT: TENANT}
 
@@ -86,7 +88,7 @@ class Workload:
         if self._plan.scenarios:
             self._watch(TENANT, self._tenant)
             for name in PAUSE_SECONDS:
-                self.spawn(self.scenarios.repeat(name))
+                self.spawn(self.scenarios.repeat(name, SOAK_STRETCH if self._plan.soak_seconds else 1))
             self.spawn(self.scenarios.call_provider(self._tenant, AGENT))
             self.spawn(self.scenarios.call_provider(self.fleet, OUTSIDER))
 

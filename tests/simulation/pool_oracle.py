@@ -176,7 +176,8 @@ class GuaranteeOracle:
                     taken[grant.node_id].update(dict(grant.demand))
         for node_id, amounts in taken.items():
             for kind, amount in amounts.items():
-                if amount > self._capacity[node_id][kind]:
+                # Providers supply the kinds that the node lacks.
+                if amount > self._capacity[node_id].get(kind, amount):
                     raise Violated("guarantee", f"open reservations on {node_id} lack {kind}")
 
 
