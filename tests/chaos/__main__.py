@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 ROUNDS: Final = 20
 AGENTS: Final = 40
+SOAK_AGENTS: Final = 10
 SOAK_MINUTES: Final = 45.0
 SOAK_FAULTS: Final = [name for name in FAULTS if name not in RESTART_ALL]
 
@@ -113,7 +114,7 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--rounds", type=int, default=ROUNDS, help=f"number of faults (default {ROUNDS})")
     add("--replicas", type=int, choices=(3, 5), default=3, help="cluster size (default 3)")
     add("--seed", type=int, default=1, help="seed of the load and the faults (default 1)")
-    add("--agents", type=int, default=AGENTS, help=f"number of demo agents (default {AGENTS})")
+    add("--agents", type=int, help=f"demo agents (default {AGENTS}; {SOAK_AGENTS} in a soak)")
     add(
         "--soak",
         type=float,
@@ -134,6 +135,8 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--directory", type=Path, default=Path("local"), help="data directory (default local)")
     arguments = parser.parse_args(argv)
     is_soak = arguments.soak is not None
+    if arguments.agents is None:
+        arguments.agents = SOAK_AGENTS if is_soak else AGENTS
     default = SOAK_FAULTS if is_soak else ["kill"]
     names = default if arguments.faults is None else arguments.faults.split(",")
     arguments.faults = [each for name in names for each in GROUPS.get(name, [name])]

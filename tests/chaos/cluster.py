@@ -17,9 +17,12 @@ from raftalloc.system import SystemClock
 from tests.cluster import wheels
 
 if TYPE_CHECKING:
+    from raftalloc.api.v1.admin_pb2 import StatusResponse
+    from raftalloc.errors import RaftallocError
     from tests.chaos.plan import Plan
     from tests.namespaces import Network
 
+STATUS_SECONDS: Final = 10.0
 INJECTION: Final = Path(__file__).parent / "injection"
 FREQUENT_COMPACTION: Final = """
 [storage]
@@ -63,6 +66,12 @@ class ChaosCluster(LocalCluster):
         directory, now_s = self.config.tls.directory, SystemClock().wall_ms() // 1000
         CertificateAuthority(directory, self.config.cluster_id, now_s).issue_client(principal)
         return TlsFiles.of_client(directory, f"client-{principal}")
+
+    async def statuses(
+        self, *, with_digest: bool = False, seconds: float = STATUS_SECONDS
+    ) -> dict[str, StatusResponse | RaftallocError]:
+        """Wait longer than usual, so that a busy replica does not count as absent."""
+        return await super().statuses(with_digest=with_digest, seconds=seconds)
 
     def data(self, replica_id: str) -> Path:
         """Return a replica's data directory."""

@@ -88,7 +88,9 @@ class Workload:
         if self._plan.scenarios:
             self._watch(TENANT, self._tenant)
             for name in PAUSE_SECONDS:
-                self.spawn(self.scenarios.repeat(name, SOAK_STRETCH if self._plan.soak_seconds else 1))
+                self.spawn(
+                    self.scenarios.repeat(name, SOAK_STRETCH if self._plan.soak_seconds else 1)
+                )
             self.spawn(self.scenarios.call_provider(self._tenant, AGENT))
             self.spawn(self.scenarios.call_provider(self.fleet, OUTSIDER))
 
