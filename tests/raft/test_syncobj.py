@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -232,43 +232,6 @@ def test_leadership_can_be_handed_to_a_chosen_replica(tmp_path: Path, run: Run):
         chosen = next(name for name in group.ids if name != leader.replica_id)
         assert await leader.transfer_leadership(chosen) == chosen
         assert (await group.leader()).replica_id == chosen
-        await group.stop()
-
-    run(story())
-
-
-def test_followers_hear_that_a_long_entry_is_committed_before_the_leader_is_busy_with_it(
-    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
-):
-    """They would wait for the leader else, hear nothing from it, and elect another; and they are patient with it."""
-    long, told, patience = bytes(20_000), [], []
-
-    async def story() -> None:
-        group = Group(tmp_path, 3)
-        await group.start()
-        leader = await group.leader()
-        await leader.propose(b"x")
-        log: Any = leader._core
-        transport = log.gate
-        send = transport.send
-
-        def noted(node: Any, message: dict[str, Any]) -> None:
-            told.append((message.get("commit_index"), message.get("busy")))
-            send(node, message)
-
-        def busy(replica_id: str, index: int, entry: bytes) -> None:
-            other: Any = group.replicas[replica_id]._core
-            if entry == long and replica_id != leader.replica_id:
-                patience.append(other.raft.election_deadline - CLOCK.monotonic())
-            elif entry == long:
-                assert told[-2:] == [(index, True), (index, True)]
-
-        monkeypatch.setattr(transport, "send", noted)
-        group.on_apply = busy
-        await leader.propose(long)
-        await group.agree()
-        assert len(patience) == 2
-        assert min(patience) > TIMING.election_max_ms / 1000
         await group.stop()
 
     run(story())

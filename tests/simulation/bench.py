@@ -131,7 +131,7 @@ class Bench:
             keyring=NO_ENCRYPTION,
             clock=SimpleNamespace(monotonic=now),
             rng=SimpleNamespace(random=lambda: 2 / 3),
-            driver=mock.Mock(next_tick_at=0.0),
+            driver=mock.Mock(seconds_until_tick=0.2),
             machine=NoSnapshotMachine(),
             hooks=NodeHooks(),
             apply_entry=lambda index, entry: index,

@@ -35,7 +35,7 @@ def handle_unchecked(self: Any, node: Any, message: Any) -> None:
 
 def show_any_suffix(self: Any, index: int) -> Any:
     """Let the library see, and so truncate, whatever follows the previous entry."""
-    self.shows_suffix = index < self._journal.last_index
+    self.shows_suffix = index < self.journal.last_index
     return _FROM_PREVIOUS(self, index)
 
 
@@ -81,12 +81,12 @@ def vote_for_any_log(self: Any, node: Any, message: Any) -> None:
 
 
 def read_unsynced(self: Any, index: int) -> Any:
-    journal = self._journal
+    journal = self.journal
     return [journal[index - journal.first_index]]
 
 
 def read_as_current_term(self: Any, index: int) -> Any:
-    term = self._journal.getCurrentTerm()
+    term = self.journal.getCurrentTerm()
     return [(command, index, term) for command, _, _ in _DURABLE_ENTRY(self, index)]
 
 

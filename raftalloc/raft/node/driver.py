@@ -67,9 +67,9 @@ class Driver:
             self._timer = None
 
     @property
-    def next_tick_at(self) -> float:
-        """The latest monotonic time of the next tick, in seconds."""
-        return self._timer_at
+    def seconds_until_tick(self) -> float:
+        """The longest time until the next tick."""
+        return self._timer_at - self._clock.monotonic()
 
     def tick_now(self) -> None:
         """Tick immediately unless a tick is already queued. Do not call from within a tick."""

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final
 
 import pysyncobj.syncobj as library
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf
@@ -73,6 +74,15 @@ class Hooks:
     send_append: Callable[[Peer, Message], None]
     apply_committed: Callable[[], None]
     execute: Callable[[bytes], object]
+
+
+def _variable(name: str) -> Any:
+    """Expose a variable of the library. Reading it runs no Python code, since that is frequent."""
+
+    def assign(adapter: Adapter, value: object) -> None:
+        setattr(adapter._library, name, value)
+
+    return property(attrgetter(f"_library.{name}"), assign)
 
 
 class Adapter:
@@ -149,10 +159,16 @@ class Adapter:
 
     # Variables
 
-    @property
-    def role(self) -> int:
-        """`FOLLOWER`, `CANDIDATE` or `LEADER`."""
-        return self._library._SyncObj__raftState
+    role: int = _variable("_SyncObj__raftState")
+    """`FOLLOWER`, `CANDIDATE` or `LEADER`."""
+    term: int = _variable("_SyncObj__raftCurrentTerm")
+    leader: Peer | None = _variable("_SyncObj__raftLeader")
+    """The last known leader of this term, which may have failed since."""
+    commit_index: int = _variable("_SyncObj__raftCommitIndex")
+    applied_index: int = _variable("_SyncObj__raftLastApplied")
+    election_deadline: float = _variable("_SyncObj__raftElectionDeadline")
+    is_taking_over: bool = _variable("_SyncObj__transferInProgress")
+    """Whether the leader has asked this replica to campaign."""
 
     @property
     def is_leader(self) -> bool:
@@ -166,45 +182,6 @@ class Adapter:
             raft._SyncObj__raftState == LEADER
             and raft._SyncObj__raftLastApplied >= raft._SyncObj__noopIDx
         )
-
-    @property
-    def term(self) -> int:
-        return self._library._SyncObj__raftCurrentTerm
-
-    @property
-    def leader(self) -> Peer | None:
-        """The last known leader of this term, which may have failed since."""
-        return self._library._SyncObj__raftLeader
-
-    @property
-    def commit_index(self) -> int:
-        return self._library._SyncObj__raftCommitIndex
-
-    @commit_index.setter
-    def commit_index(self, index: int) -> None:
-        self._library._SyncObj__raftCommitIndex = index
-        self._journal.setRaftCommitIndex(index)
-
-    @property
-    def applied_index(self) -> int:
-        return self._library._SyncObj__raftLastApplied
-
-    @applied_index.setter
-    def applied_index(self, index: int) -> None:
-        self._library._SyncObj__raftLastApplied = index
-
-    @property
-    def election_deadline(self) -> float:
-        return self._library._SyncObj__raftElectionDeadline
-
-    @election_deadline.setter
-    def election_deadline(self, at: float) -> None:
-        self._library._SyncObj__raftElectionDeadline = at
-
-    @property
-    def is_taking_over(self) -> bool:
-        """Whether the leader has asked this replica to campaign."""
-        return self._library._SyncObj__transferInProgress
 
     @property
     def due_at(self) -> float:
@@ -238,7 +215,7 @@ class Adapter:
 
     def tick(self) -> None:
         """Campaign, commit, check the quorum, apply, send heartbeats and append proposals."""
-        self._library.doTick(0.0)
+        self._library._onTick()
 
     def receive(self, node: Peer, message: Message) -> Message | None:
         """Run the library's handler and return its response, unsent.
@@ -262,21 +239,20 @@ class Adapter:
 
     def decline_election(self) -> None:
         """Wait for another election timeout, even if the leader has asked for a campaign."""
-        self._library._SyncObj__transferInProgress = False
+        self.is_taking_over = False
         self.reset_election_timeout()
 
     def observe_term(self, term: int) -> bool:
         """Step down if `term` is higher than ours, then return whether it is the current term."""
-        raft = self._library
-        if term > raft._SyncObj__raftCurrentTerm:
-            raft._SyncObj__setCurrentTerm(term, None)
+        if term > self.term:
+            self._library._SyncObj__setCurrentTerm(term, None)
             self.step_down()
-        return term == raft._SyncObj__raftCurrentTerm
+        return term == self.term
 
     def step_down(self) -> None:
         """Become a follower that knows no leader."""
         self._library._SyncObj__setState(FOLLOWER)
-        self._library._SyncObj__raftLeader = None
+        self.leader = None
 
     def _on_role_changed(self, old: int, _new: int) -> None:
         if old == LEADER:
@@ -342,6 +318,11 @@ class Adapter:
         if not is_broadcast:
             raft._SyncObj__newAppendEntriesTime = heartbeat_at
 
+    def broadcast_by(self, at: float) -> None:
+        """Bring the heartbeat timer forward."""
+        raft = self._library
+        raft._SyncObj__newAppendEntriesTime = min(raft._SyncObj__newAppendEntriesTime, at)
+
     # Proposals and applying
 
     def propose(self, entry: bytes, subscriber: Subscriber) -> None:
@@ -386,7 +367,7 @@ class LogView:
     """
 
     def __init__(self, journal: Journal) -> None:
-        self._journal = journal
+        self.journal = journal
         self.shows_suffix = False
         self.add = journal.add
         self.setCurrentTerm = journal.setCurrentTerm
@@ -396,15 +377,15 @@ class LogView:
 
     def __getitem__(self, position: int) -> Entry:
         """Return the first (0) or the last (-1) entry."""
-        journal = self._journal
+        journal = self.journal
         return journal[-1] if position else self._without_command(journal.first_index - 1)
 
     def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802
-        self._journal.deleteEntriesFrom(position - 1)
+        self.journal.deleteEntriesFrom(position - 1)
 
     def durable_entry(self, index: int) -> list[Entry]:
         """Return one entry, or none until it is durable: the library never waits for a sync (S5)."""
-        journal = self._journal
+        journal = self.journal
         first = journal.first_index
         return [journal[index - first]] if first <= index <= journal.durable_index else []
 
@@ -415,11 +396,8 @@ class LogView:
             return []
         return [entry, self._without_command(index + 1)] if self.shows_suffix else [entry]
 
-    def term_at(self, index: int) -> int:
-        return self._journal.term_at(index)
-
     def _without_command(self, index: int) -> Entry:
-        return b"", index, self._journal.term_at(index)
+        return b"", index, self.journal.term_at(index)
 
 
 class _Outbox:
@@ -462,14 +440,11 @@ class _HookedSyncObj(SyncObj):
     hooks: Hooks
     log: LogView
     _SyncObj__raftState: int
-    _SyncObj__raftCurrentTerm: int
-    _SyncObj__raftLeader: Peer | None
     _SyncObj__raftCommitIndex: int
     _SyncObj__raftLastApplied: int
     _SyncObj__noopIDx: int
     _SyncObj__raftElectionDeadline: float
     _SyncObj__newAppendEntriesTime: float
-    _SyncObj__transferInProgress: bool
 
     def __init__(self, adapter: Adapter, conf: SyncObjConf, transport: DurabilityGate) -> None:
         self._adapter = adapter
@@ -517,9 +492,13 @@ class _HookedSyncObj(SyncObj):
             return self.hooks.read_batch(first)
         return self.log.from_previous(first)
 
+    def _SyncObj__getCurrentLogIndex(self) -> int:  # noqa: N802
+        """Shorten the library's most frequent call."""
+        return self.log.journal.last_index
+
     def _SyncObj__getPrevLogIndexTerm(self, index: int) -> tuple[int, int]:  # noqa: N802
         """Include entries that are not durable yet, unlike a read with a count."""
-        return index - 1, self.log.term_at(index - 1)
+        return index - 1, self.log.journal.term_at(index - 1)
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
         """Disable the library's pickled snapshots. See `SnapshotSender.compact`."""

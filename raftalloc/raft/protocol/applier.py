@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.errors import DataDirectoryError, OutcomeUnknown, Overloaded
 from raftalloc.raft.membership import MEMBERSHIP
 from raftalloc.raft.protocol.adapter import NO_OP, NOT_LEADER, QUEUE_FULL, REGULAR, SUCCESS
+from raftalloc.raft.protocol.replication import LARGE_ENTRY_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 
 APPLY_SECONDS: Final = 0.02
 """Time spent applying entries in one tick before yielding to the event loop."""
-LARGE_ENTRY_BYTES: Final = 8 << 10
-"""An entry this large (a few hundred requests) may take a heartbeat interval to apply."""
 
 
 class Applier:
@@ -57,6 +56,7 @@ class Applier:
         self._replicator = replicator
         self._unfinished: asyncio.Future[object] | None = None
         self._unfinished_callbacks: list[ResultCallback] = []
+        self._yield_at = 0.0
         self.is_blocked = False
         self.is_installing = False
         self.needed_snapshot_index = 0
@@ -125,7 +125,7 @@ class Applier:
         if self.is_paused or self._unfinished:
             return
         raft, now, may_apply = self._raft, self._host.clock.monotonic, self._host.hooks.may_apply
-        until = now() + APPLY_SECONDS
+        self._yield_at = now() + APPLY_SECONDS
         for index in range(raft.applied_index + 1, self._ready_index() + 1):
             self.is_blocked = not may_apply(index)
             if self.is_blocked:
@@ -135,7 +135,7 @@ class Applier:
             if self._unfinished is not None:
                 raft.applied_index = index - 1  # the library takes the entry for applied
                 return
-            if now() > until:
+            if now() > self._yield_at:
                 return
 
     def _ready_index(self) -> int:
@@ -155,8 +155,6 @@ class Applier:
         return None
 
     def _execute_proposal(self, index: int, entry: bytes) -> object:
-        if len(entry) >= LARGE_ENTRY_BYTES and self._raft.is_leader:
-            self._replicator.announce_busy()
         host = self._host
         result = (host.hooks.skip if index in self._journal.skips else host.apply_entry)(
             index, entry
@@ -164,6 +162,9 @@ class Applier:
         if isinstance(result, asyncio.Future):
             self._unfinished = result
             result.add_done_callback(partial(self._on_finished, index))
+        if len(entry) >= LARGE_ENTRY_BYTES and self._raft.is_leader:
+            self._yield_at = 0.0  # reply before applying the next entry
+            self._replicator.on_large_entry_applied()
         return result
 
     def _on_finished(self, index: int, future: asyncio.Future[object]) -> None:

@@ -2,8 +2,7 @@
 
 Committing one entry wakes each replica several times, so every wake-up does only the work on the
 critical path. A follower starts its disk write before applying anything. A response that completes
-a majority commits, applies and notifies callers in the same callback. The commit index travels with
-the next entries or heartbeat.
+a majority commits, applies and notifies callers in the same callback.
 """
 
 from __future__ import annotations
@@ -303,11 +302,10 @@ class RaftCore:
         has_unapplied = raft.commit_index != raft.applied_index
         if raft.is_leader:
             return has_unapplied or self._may_commit() or bool(self.snapshot_sender.transfers)
-        return (
-            (has_unapplied and not is_writing)
-            or raft.leader is None
-            or raft.election_deadline <= self._host.driver.next_tick_at
-        )
+        if (has_unapplied and not is_writing) or raft.leader is None:
+            return True
+        # Compare durations: the library's clock drifts away from the event loop's.
+        return raft.election_deadline - raft.now() <= self._host.driver.seconds_until_tick
 
     def _may_commit(self) -> bool:
         """Return whether a majority has the first uncommitted entry on disk."""

@@ -8,6 +8,10 @@ probing. A follower that needs compacted entries gets a snapshot (`snapshot_send
 never held back.
 
 Responses from other terms do not reach the library, and a late one undoes no progress (S3).
+
+The commit index travels with the next entries or heartbeat, never ahead of a reply. Until the
+leader has applied a large entry, its messages are marked `busy`. With few cores, replicas finish
+such an entry at very different times, so both sides suspend timeouts for `BUSY_ELECTION_TIMEOUTS`.
 """
 
 from __future__ import annotations
@@ -33,6 +37,10 @@ WINDOW_BYTES: Final = 8 << 20
 """Limit on unacknowledged entry bytes per follower. The last message may exceed it."""
 BATCH_BYTES: Final = 1 << 20
 """Entries are added to a message until it reaches this size."""
+LARGE_ENTRY_BYTES: Final = 8 << 10
+"""An entry this large (a few hundred requests) may take a heartbeat interval to apply."""
+COMMIT_DELAY_SECONDS: Final = 0.005
+"""Time for the reply to a large entry, and for new entries to carry its commit index instead."""
 INITIAL_INDEX: Final = 1
 """All logs have the same entry at this index, so log repair stops here."""
 
@@ -103,6 +111,7 @@ class Replicator:
         self._inflights: dict[Peer, Inflights] = {}
         self._recipients: set[Peer] = set()
         self._batches: dict[int, tuple[list[Entry], int]] = {}
+        self._last_large_entry = (0, 0)  # (term, index)
         configurations.on_peer_reset.append(self._forget)
 
     # Sending
@@ -132,7 +141,7 @@ class Replicator:
             return
         inflights.heartbeat_at = now + self._raft.heartbeat_seconds
         if is_behind and not takes_entries:
-            self._transport.send(node, self._build_heartbeat(node))
+            self._transmit(node, self._build_heartbeat(node))
         else:
             self._recipients.add(node)
 
@@ -144,7 +153,11 @@ class Replicator:
     def read_batch(self, first: int) -> list[Entry]:
         """Return the entries for one message. Followers share the list, and so its encoding."""
         if first not in self._batches:
-            self._batches[first] = self._journal.batch_from(first, BATCH_BYTES)
+            entries, size = self._batches[first] = self._journal.batch_from(first, BATCH_BYTES)
+            if size >= LARGE_ENTRY_BYTES:
+                for command, index, term in entries:
+                    if len(command) > LARGE_ENTRY_BYTES:
+                        self._last_large_entry = max(self._last_large_entry, (term, index))
         return self._batches[first][0]
 
     def send_append(self, node: Peer, message: Message) -> None:
@@ -158,21 +171,22 @@ class Replicator:
                 inflights.add(entries[-1][1], self._batches[first][1])
             if not inflights.is_open:
                 self._recipients.discard(node)
+        self._transmit(node, message)
+
+    def _transmit(self, node: Peer, message: Message) -> None:
+        if self._last_large_entry > (message["term"], self._raft.applied_index):
+            message["busy"] = True
         self._transport.send(node, message)
 
-    def announce_busy(self) -> None:
-        """Send the commit index before applying a large entry, so followers apply in parallel.
-
-        They would otherwise miss heartbeats and start an election. With few cores, replicas finish
-        at very different times, so both sides suspend timeouts for `BUSY_ELECTION_TIMEOUTS`.
-        """
+    def on_large_entry_applied(self) -> None:
+        """Let the followers apply it soon after the reply, and tolerate their silence meanwhile."""
         raft, now = self._raft, self._raft.now()
+        heartbeat_at = now + COMMIT_DELAY_SECONDS
         assumed_response_at = now + (BUSY_ELECTION_TIMEOUTS - 1) * raft.election_max_seconds
-        for node in self._configurations.peers.values():
-            if node in raft.connected:
-                self._get_inflights(node).heartbeat_at = now + raft.heartbeat_seconds
-                self._transport.send(node, self._build_heartbeat(node) | {"busy": True})
-                raft.responded_at[node] = max(raft.responded_at[node], assumed_response_at)
+        raft.broadcast_by(heartbeat_at)
+        for node, inflights in self._inflights.items():
+            inflights.heartbeat_at = min(inflights.heartbeat_at, heartbeat_at)
+            raft.responded_at[node] = max(raft.responded_at[node], assumed_response_at)
 
     def _build_heartbeat(self, node: Peer) -> Message:
         """Build a message without entries, which the library cannot do for a lagging follower."""

@@ -233,6 +233,7 @@ class SnapshotReceiver:
         logger.info("installed the leader's snapshot at index %d", snapshot.index)
         self._raft.applied_index = max(self._raft.applied_index, snapshot.index)
         self._raft.commit_index = max(self._raft.commit_index, snapshot.index)
+        self._journal.setRaftCommitIndex(self._raft.commit_index)
         self._configurations.restore(snapshot.index, snapshot.members)
         self._raft.abandon_subscribers(snapshot.index)
         spool, self._spool = self._spool, None

@@ -41,7 +41,6 @@ FINGERPRINTS: Final[Mapping[str, str]] = {
     "SyncObj._checkCommandsToApply": "a386a8079361d204",
     "SyncObj._doDestroy": "8a6c9f892614a4b9",
     "SyncObj._onTick": "cc9eb08232d005ba",
-    "SyncObj.doTick": "bef78c2ba06d784b",
     "SyncObj.transferLeadership": "c3ac67963962d9aa",
 }
 """Qualified name -> first 16 hex digits of the SHA-256 of the method's source."""

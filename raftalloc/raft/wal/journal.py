@@ -171,7 +171,8 @@ class Journal:
     @property
     def last_index(self) -> int:
         """The index of the last entry, durable or not; `first_index - 1` if the log is empty."""
-        return self._state.next_index - 1
+        state = self._state
+        return state.start + len(state.entries) - 1
 
     @property
     def incarnation(self) -> bytes:

@@ -32,7 +32,6 @@ RELIED_ON = (
     SyncObj._checkCommandsToApply,
     SyncObj._doDestroy,
     SyncObj._onTick,
-    SyncObj.doTick,
     SyncObj.transferLeadership,
 )
 
