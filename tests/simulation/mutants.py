@@ -164,7 +164,7 @@ MUTANTS = {
             "counts-itself",
             "S5",
             "a leader counts its own unsynced entries toward a quorum",
-            ((LogView, "durable_entry", raft.read_unsynced),),
+            ((Journal, "durable_entry", raft.read_unsynced),),
             CUTS_OF_POWER,
         ),
         Mutant(
@@ -202,7 +202,7 @@ MUTANTS = {
             "commits-old-terms",
             "Raft 5.4.2",
             "a leader commits an earlier term's entry by counting replicas",
-            ((LogView, "durable_entry", raft.read_as_current_term),),
+            ((Journal, "durable_entry", raft.read_as_current_term),),
             (*CUTS, faults.KILL, faults.AIM),
         ),
         Mutant(

@@ -9,11 +9,12 @@ from raftalloc.raft.protocol.configurations import Configurations
 from raftalloc.raft.protocol.core import RaftCore
 from raftalloc.raft.protocol.election import Election
 from raftalloc.raft.protocol.follower import Follower
+from raftalloc.raft.wal.journal import Journal
 
 LIBRARY_TYPES = ("append_entries", "next_node_idx", "request_vote", "response_vote", "pre_vote")
 _ACTIVATE = Configurations._activate
 _BUILD_CONF = Adapter._build_conf
-_DURABLE_ENTRY = LogView.durable_entry
+_DURABLE_ENTRY = Journal.durable_entry
 _FROM_PREVIOUS = LogView.from_previous
 _HANDLE = RaftCore.handle
 _ON_APPEND = Follower.on_append
@@ -81,12 +82,11 @@ def vote_for_any_log(self: Any, node: Any, message: Any) -> None:
 
 
 def read_unsynced(self: Any, index: int) -> Any:
-    journal = self.journal
-    return [journal[index - journal.first_index]]
+    return [self[index - self.first_index]]
 
 
 def read_as_current_term(self: Any, index: int) -> Any:
-    term = self.journal.getCurrentTerm()
+    term = self.getCurrentTerm()
     return [(command, index, term) for command, _, _ in _DURABLE_ENTRY(self, index)]
 
 

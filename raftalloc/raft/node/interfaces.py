@@ -1,47 +1,14 @@
-"""Interfaces from the Raft protocol up to `RaftNode`, and from there up to the service."""
+"""Interfaces from `RaftNode` up to the service."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Callable
 
-    from raftalloc.errors import Unavailable
-    from raftalloc.ports import Clock, LogDisk, RaftSnapshot, Rng, SnapshotMachine
-    from raftalloc.raft.config import Timing
-    from raftalloc.raft.membership import Configuration
-    from raftalloc.raft.node.driver import Driver
-    from raftalloc.raft.transport.base import Message
-    from raftalloc.security.keyring import Keyring
-
-
-class Host(Protocol):
-    """The parts of `RaftNode` that the protocol uses. `RaftNode` documents them."""
-
-    peers: dict[str, tuple[str, int]]
-    initial_members: Configuration
-    timing: Timing
-    directory: str
-    log_disk: LogDisk
-    keyring: Keyring
-    clock: Clock
-    rng: Rng
-    driver: Driver
-    machine: SnapshotMachine
-    hooks: NodeHooks
-    apply_entry: Callable[[int, bytes], object]
-    get_cluster_time: Callable[[int], int]
-    on_cluster_time: Callable[[int], None]
-
-    def dispatch_message(self, replica_id: str, message: Message) -> None: ...
-
-    def spawn(self, work: Coroutine[object, object, None]) -> None: ...
-
-    def fail(self, error: Exception) -> None: ...
-
-    def not_leader_error(self) -> Unavailable: ...
+    from raftalloc.ports import RaftSnapshot
 
 
 @dataclass(frozen=True, slots=True)

@@ -383,12 +383,6 @@ class LogView:
     def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802
         self.journal.deleteEntriesFrom(position - 1)
 
-    def durable_entry(self, index: int) -> list[Entry]:
-        """Return one entry, or none until it is durable: the library never waits for a sync (S5)."""
-        journal = self.journal
-        first = journal.first_index
-        return [journal[index - first]] if first <= index <= journal.durable_index else []
-
     def from_previous(self, index: int) -> list[Entry]:
         """Return the entry for a consistency check. The library truncates if another follows (S2)."""
         entry = self._without_command(index)
@@ -486,8 +480,8 @@ class _HookedSyncObj(SyncObj):
         self, first: int, count: int | None = None, bytes_max: int | None = None
     ) -> list[Entry]:
         """Serve the library's three kinds of read, which differ in their arguments."""
-        if count is not None:  # to commit or apply
-            return self.log.durable_entry(first)
+        if count is not None:  # to commit or apply: the library never waits for a sync (S5)
+            return self.log.journal.durable_entry(first)
         if bytes_max is not None:  # to send
             return self.hooks.read_batch(first)
         return self.log.from_previous(first)

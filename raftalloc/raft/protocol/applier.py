@@ -20,9 +20,9 @@ from raftalloc.raft.protocol.replication import LARGE_ENTRY_BYTES
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.raft.node.interfaces import Host
     from raftalloc.raft.protocol.adapter import Adapter
     from raftalloc.raft.protocol.configurations import Configurations
+    from raftalloc.raft.protocol.host import Host
     from raftalloc.raft.protocol.replication import Replicator
     from raftalloc.raft.wal.journal import Journal
 

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 
     from raftalloc.ports import RaftMember
     from raftalloc.raft.membership import Configuration
-    from raftalloc.raft.node.interfaces import Host
     from raftalloc.raft.protocol.adapter import Adapter
     from raftalloc.raft.protocol.durability_gate import DurabilityGate
+    from raftalloc.raft.protocol.host import Host
     from raftalloc.raft.transport.base import Message
     from raftalloc.raft.wal.journal import Journal
     from raftalloc.raft.wal.log_state import Entry

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from raftalloc.raft.membership import Configuration, Peer
-    from raftalloc.raft.node.interfaces import Host
     from raftalloc.raft.protocol.applier import ResultCallback
+    from raftalloc.raft.protocol.host import Host
     from raftalloc.raft.transport.base import Message, Transport
     from raftalloc.raft.wal.journal import Journal
 

@@ -26,12 +26,12 @@ from raftalloc.raft.wal.recovery import REMEDY
 if TYPE_CHECKING:
     from raftalloc.ports import RaftSnapshot
     from raftalloc.raft.membership import Peer
-    from raftalloc.raft.node.interfaces import Host
     from raftalloc.raft.protocol.adapter import Adapter
     from raftalloc.raft.protocol.applier import Applier
     from raftalloc.raft.protocol.configurations import Configurations
     from raftalloc.raft.protocol.durability_gate import DurabilityGate
     from raftalloc.raft.protocol.election import Election
+    from raftalloc.raft.protocol.host import Host
     from raftalloc.raft.transport.base import Message
     from raftalloc.raft.wal.journal import Journal
 

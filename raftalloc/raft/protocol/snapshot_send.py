@@ -22,10 +22,10 @@ from raftalloc.ports import RaftSnapshot
 
 if TYPE_CHECKING:
     from raftalloc.raft.membership import Peer
-    from raftalloc.raft.node.interfaces import Host
     from raftalloc.raft.protocol.adapter import Adapter
     from raftalloc.raft.protocol.configurations import Configurations
     from raftalloc.raft.protocol.durability_gate import DurabilityGate
+    from raftalloc.raft.protocol.host import Host
     from raftalloc.raft.transport.base import Message
     from raftalloc.raft.wal.journal import Journal
 

@@ -212,6 +212,12 @@ class Journal:
             return state.entries[position][2]
         return state.base_term if index == state.base - 1 > 0 else -1
 
+    def durable_entry(self, index: int) -> list[Entry]:
+        """Return a list with the entry at `index` if it is retained and durable, or else empty."""
+        state = self._state
+        is_available = state.start <= index <= self._durable_index
+        return [state.entries[index - state.start]] if is_available else []
+
     def batch_from(self, index: int, bytes_max: int) -> tuple[list[Entry], int]:
         """Return entries from `index` and their size, stopping once it reaches `bytes_max`."""
         position = index - self._state.start

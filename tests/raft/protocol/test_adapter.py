@@ -67,7 +67,7 @@ def test_the_protocol_is_composed_of_objects_without_inheritance():
         node.name
         for path in ADAPTER.parent.glob("*.py")
         for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.ClassDef) and node.bases
+        if isinstance(node, ast.ClassDef) and set(map(ast.unparse, node.bases)) - {"Protocol"}
     ]
     assert subclasses == ["_HookedSyncObj"]
 
