@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import subprocess
 import sys
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from raftalloc import ResourceManager, ResourceRequest
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.cli.commands.demo import collect
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
+from raftalloc.server.restore import restore
 from tests.cluster.test_local_cluster import more_than, register, worker
 
 if TYPE_CHECKING:
@@ -104,5 +107,36 @@ def test_a_new_group_goes_on_from_a_backup_of_a_live_one(tmp_path, run):
             assert found.equal
             assert found.invariant_status == "ok"
             assert first.fencing_token > made["restore_index"] > token
+
+    run(story(), timeout=170)
+
+
+def test_a_connected_client_learns_which_allocations_a_restore_lost(tmp_path, run):
+    async def story() -> None:
+        async with LocalCluster.create(tmp_path, replicas=1, any_ports=True) as cluster:
+            cluster.start()
+            await cluster.wait_leader()
+            async with ResourceManager(
+                config_path=str(cluster.config.path), timeout=120
+            ) as manager:
+                await manager.register_node("box", {"cpu": 4})
+                request = ResourceRequest(agent_id="etl_1", resources={"cpu": 1})
+                kept = await manager.allocate_resources(request)
+                await raftalloc(cluster, "backup", "backup", "-e", cluster.endpoints[0])
+                lost = await manager.allocate_resources(request)
+                loss = asyncio.create_task(lost.wait_lost())
+                await raftalloc(
+                    cluster, "status", "-e", cluster.endpoints[0]
+                )  # Meanwhile, it watches.
+                await cluster.stop()
+                await asyncio.to_thread(shutil.rmtree, cluster.config.data_directory("n1"))
+                await asyncio.to_thread(restore, tmp_path / "backup", cluster.config)
+                cluster.start()
+                await loss
+                assert lost.lost.code == "ALREADY_ENDED"
+                assert (
+                    await manager.allocate_resources(request)
+                ).fencing_token > lost.fencing_token
+                await kept.release()
 
     run(story(), timeout=170)

@@ -76,7 +76,8 @@ def test_the_commands_work(tmp_path):
         machines.run("admin", "test $(stat -c %U:%a /var/lib/raftalloc-backups/*) = raftalloc:600")
 
         (after_backup,) = submit()
-        machines.run("admin", "raftalloc admin transfer n3")  # It then has every write.
+        if ask("status")["leader"] != "n3":
+            ask("admin transfer n3")  # It then has every write.
         machines.run("n1", "systemctl stop raftalloc@n1; rm -r /var/lib/raftalloc/n1")
         machines.run("n2", "systemctl stop raftalloc@n2")
         follow("Recover from a disaster")

@@ -412,7 +412,11 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
             output.print_line(warning, error=True)
         elif response.without_seat:
             warning = f"{response.replica_id} is not a member: the cluster does not recognize its data directory"
-            note = f"if it lost its disk: raftalloc replica replace {response.replica_id}"
+            note = (
+                f"if it lost its disk: raftalloc replica replace {response.replica_id}"
+                if summary.leader
+                else "start the other replicas; if a majority lost their data, see `raftalloc restore --help`"
+            )
             output.print_line(warning, note=note, error=True)
     for warning in certificate_warnings(responses, system_time_s()):
         output.print_line(warning, error=True)
