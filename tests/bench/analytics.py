@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import psutil
 
-from raftalloc.api.v1 import events_pb2, ledger_pb2
-from raftalloc.client.client import Client
+from raftalloc.api.v1 import ledger_pb2
 from raftalloc.service.rollups.pacing import PAGE_BLOCKS
 from raftalloc.service.rollups.worker import RollupWorker
 from raftalloc.storage.key_pipe import KeyedSpawner
@@ -113,9 +112,7 @@ async def _report(worker: RollupWorker, by: str, until_ms: int) -> float:
 async def _measure_load(context: Context) -> None:
     async with ours.started(context.directory / "analytics-load") as group:
         cluster = group.group
-        for endpoint in cluster.endpoints:  # A query starts the replica's worker.
-            async with Client([endpoint], tls=cluster.tls, stale=True) as client:
-                await client.events.history(events_pb2.HistoryRequest())
+        await group.start_rollups()
         workers = [
             child
             for name in cluster.replica_ids

@@ -3,7 +3,8 @@
 `messages` is 1,000 in an AllocateBatch, each request and each answer a message of its own.
 
 `large` is messages of 1,000 with leases, on ten times the nodes, beside 500,000 allocations that stay. As in all cases
-quotas are checked on four levels, and every message is kept for retries.
+quotas are checked on four levels, and every message is kept for retries. The caller has an `agent` binding that is
+confined to a quota subtree, and every replica runs its rollup worker.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from tests.bench.registry import Bench, Context
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from raftalloc.security.files import TlsFiles
     from tests.bench.children import Child
     from tests.bench.figures import Figures
 
@@ -39,9 +41,10 @@ async def measure(context: Context) -> None:
     for run in range(context.runs):
         await floor.measure_once(context)
         async with ours.started(context.directory / f"batch-{run}") as group:
+            tls = await _prepare(group)
             for size in SIZES:
                 context.say(f"run {run + 1} of {context.runs}: {size} requests a message")
-                async with _caller(group, size) as caller:
+                async with _caller(group, size, tls) as caller:
                     await _load(context, group, caller, f"{size}")
                     if size == FILLED:
                         await _load(context, group, caller, "messages", "messages")
@@ -56,7 +59,7 @@ async def _measure_large(context: Context, run: int) -> None:
     """Messages of 1,000 to a group that has many nodes, and many allocations whose leases go on."""
     async with (
         ours.started(context.directory / f"batch-large-{run}", LARGE_NODES) as group,
-        _caller(group, FILLED) as caller,
+        _caller(group, FILLED, await _prepare(group)) as caller,
     ):
         live = 0
         while live < LARGE_LIVE:
@@ -65,10 +68,16 @@ async def _measure_large(context: Context, run: int) -> None:
         await _load(context, group, caller, "large", lease_ms=LEASE_MS)
 
 
+async def _prepare(group: ours.Group) -> TlsFiles | None:
+    """Turn on rollups and access control, and return the caller's TLS files."""
+    await group.start_rollups()
+    return await group.bind_agent()
+
+
 @asynccontextmanager
-async def _caller(group: ours.Group, size: int) -> AsyncIterator[Child]:
+async def _caller(group: ours.Group, size: int, tls: TlsFiles | None) -> AsyncIterator[Child]:
     """Once every replica decides batches by compiled code."""
-    caller = await group.caller(f"batch-{size}", batch=size)
+    caller = await group.caller(f"batch-{size}", batch=size, tls=tls)
     try:
         while not group.decides_batches():
             await caller.ask("load", callers=UNDER_WAY, seconds=WARM_SECONDS)

@@ -13,11 +13,13 @@ from contextlib import asynccontextmanager
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, quotas_pb2, types_pb2
+from raftalloc.api.v1 import access_pb2, allocator_pb2, events_pb2, fleet_pb2, quotas_pb2, types_pb2
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import SecureChannels
+from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.files import TlsFiles
+from raftalloc.system import SystemClock
 from tests.bench import job
 from tests.bench.children import Child, answer_lines
 from tests.bench.job import AGENTS, NODES, QUOTA, drive, drive_batches, sizes
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from tests.bench.job import Job
 
 _SERVICE: Final = "/raftalloc.api.v1.Allocator"
+_PRINCIPAL: Final = "alice"
 _TOGETHER: Final = 100
 _SMALL: Final = (10, 16)
 """A thousand nodes have room for a million."""
@@ -275,6 +278,29 @@ class Group:
         """Until then: compiling takes a processor."""
         while not self.decides_batches():  # noqa: ASYNC110 - in other processes
             await asyncio.sleep(0.1)
+
+    async def bind_agent(self) -> TlsFiles | None:
+        """Bind a new principal to the agents' grandparent quota, and return its TLS files."""
+        config = self.group.config
+        authority = CertificateAuthority(
+            config.tls.directory, config.cluster_id, SystemClock().wall_ms() // 1000
+        )
+        authority.issue_client(_PRINCIPAL, file=_PRINCIPAL)
+        binding = access_pb2.Binding(
+            principal=_PRINCIPAL,
+            role="agent",
+            quota="division",
+            max_priority=types_pb2.PRIORITY_MEDIUM,
+        )
+        async with Client(self.group.endpoints, tls=self.group.tls) as client:
+            await client.access.bind(access_pb2.BindRequest(binding=binding))
+        return config.tls_files(_PRINCIPAL)
+
+    async def start_rollups(self) -> None:
+        """Start the rollup worker of every replica, by sending it a query."""
+        for endpoint in self.group.endpoints:
+            async with Client([endpoint], tls=self.group.tls, stale=True) as client:
+                await client.events.history(events_pb2.HistoryRequest())
 
     async def caller(
         self,

@@ -37,6 +37,7 @@ TABLE: Final = {
     "asyncio.unix_events._UnixWritePipeTransport": "store",
     "raftalloc.server.transport.accept_pool": "gRPC",
     "raftalloc.server.transport.grpc_server": "gRPC",
+    "raftalloc.server.transport.multiplex": "gRPC",
     # Messages to commands, and outcomes to answers.
     "raftalloc.api": "convert",
     "raftalloc.server": "convert",

@@ -12,23 +12,19 @@ import time
 from contextlib import AsyncExitStack, closing
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.v1 import access_pb2, types_pb2
 from raftalloc.cli.local_cluster import LocalCluster
-from raftalloc.client.client import Client
-from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.key_files import create_key_file
 from raftalloc.security.keyring import Key, Keyring
 from raftalloc.server.wiring.components import system_ports
 from raftalloc.server.wiring.rekey import rekey
 from raftalloc.storage.directory import open_directory
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.system import SystemClock, SystemDisk
+from raftalloc.system import SystemDisk
 from tests.bench import ours
 from tests.bench.job import WARM_SECONDS
 from tests.bench.registry import Bench, Context
 
 if TYPE_CHECKING:
-    from raftalloc.security.files import TlsFiles
     from tests.bench.children import Child
     from tests.bench.figures import Figures
 
@@ -41,7 +37,6 @@ CASES: Final = {
 """The job, the batch size and the number of concurrent callers."""
 ROUNDS: Final = 3
 """Rounds per run. They share the run's time."""
-PRINCIPAL: Final = "alice"
 
 
 async def measure(context: Context) -> None:
@@ -58,7 +53,7 @@ async def measure(context: Context) -> None:
                 ("secured", {"encryption": {"key_file": str(keys)}}),
             )
         ]
-        sides = [("baseline", baseline, None), ("secured", secured, await _bind(secured.group))]
+        sides = [("baseline", baseline, None), ("secured", secured, await secured.bind_agent())]
         for case, (job, batch, concurrency) in CASES.items():
             context.say(case)
             callers = []
@@ -73,21 +68,6 @@ async def measure(context: Context) -> None:
                     await _load(context, name, group, caller, concurrency)
                 callers.reverse()
     await _measure_rewrite(context, baseline.group)
-
-
-async def _bind(cluster: LocalCluster) -> TlsFiles | None:
-    """Bind a new principal to the agents' grandparent quota, and return its TLS files."""
-    config = cluster.config
-    authority = CertificateAuthority(
-        config.tls.directory, config.cluster_id, SystemClock().wall_ms() // 1000
-    )
-    authority.issue_client(PRINCIPAL, file=PRINCIPAL)
-    binding = access_pb2.Binding(
-        principal=PRINCIPAL, role="agent", quota="division", max_priority=types_pb2.PRIORITY_MEDIUM
-    )
-    async with Client(cluster.endpoints, tls=cluster.tls) as client:
-        await client.access.bind(access_pb2.BindRequest(binding=binding))
-    return config.tls_files(PRINCIPAL)
 
 
 async def _load(

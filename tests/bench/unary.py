@@ -69,6 +69,9 @@ def relate(figures: Figures) -> None:
                 under = [(f"{NAME}, {other}", f"{callers}_rate", 1.0)]
                 over = (NAME, f"{name}_{callers}_rate")
                 figures.relate(f"{name}_{callers} / {other}", over, under)
+    for other in PEERS:
+        under = [(f"{NAME}, {other}", "1_p50", 1.0)]
+        figures.relate(f"client_1 p50 / {other}", (NAME, "client_1_p50"), under)
     floor.relate_time(figures, "one allocation", (NAME, "client_1_p50"), syncs=3, trips=3)
 
 

@@ -29,11 +29,16 @@ PART_BYTES: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Pacing:
-    """Time-slicing settings. States of up to `inline_rows_max` rows are serialized in one go."""
+    """Time-slicing settings. States of up to `inline_rows_max` rows are serialized in one go.
+
+    While entries are being applied, a pause lasts `busy_pause_ratio` times as long as the slice
+    before it. Every replica snapshots at the same index, so a faster pace would delay all calls.
+    """
 
     inline_rows_max: int = 4096
-    slice_seconds: float = 0.004
-    pause_seconds: float = 0.004
+    slice_seconds: float = 0.002
+    pause_seconds: float = 0.002
+    busy_pause_ratio: float = 5
 
 
 DEFAULT_PACING: Final = Pacing()
@@ -136,9 +141,13 @@ class Snapshotter:
 
     async def _run(self) -> None:
         try:
+            pace, index = self._pace, self._jobs[0].index if self._jobs else 0
             while self._jobs:
+                state, started = self._jobs[0].state, self._clock.monotonic()
                 self._run_slice()
-                await self._clock.sleep(self._pace.pause_seconds)
+                ratio = pace.busy_pause_ratio if state.index != index else 0
+                seconds, index = self._clock.monotonic() - started, state.index
+                await self._clock.sleep(max(pace.pause_seconds, ratio * seconds))
             self._task = None
         except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._on_error(error)

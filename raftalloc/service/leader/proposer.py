@@ -81,11 +81,6 @@ about 50 times faster, and larger entries cost less per command.
 _SLOW_COMMANDS_MAX: Final = 8
 """An entry still counts as fast-path with this many slow-path commands, such as `Tick`."""
 QUEUE_COMMANDS_MAX: Final = 50_000
-OVERLOAD_BATCH_COMMANDS: Final = 5_000
-"""Entry size for `OVERLOAD_MS` after a call is shed. An urgent call waits for the entry in flight
-and then for its own, so smaller entries trade some throughput for its latency.
-"""
-OVERLOAD_MS: Final = 1_000
 EXPRESS_ENTRIES_MAX: Final = 2
 """Express entries in flight. Further calls are batched, which bounds the cost to other work."""
 RETRY_AFTER_MS_MIN: Final = 250
@@ -147,7 +142,6 @@ class Proposer:
         self._initial_rules = initial_rules
         self._on_shed = on_shed
         self._pacer = pacer
-        self._overloaded_until_ms = 0
         self._queue: Backlog[ProposalResult] = Backlog()
         self._pending_commands = 0
         self._members_max = BATCH_MEMBERS_MAX
@@ -245,9 +239,7 @@ class Proposer:
         if not should_shed(rank, count=count, pending=pending, limit=self._queue_commands):
             return
         self._on_shed(RANK_NAMES[rank])
-        now_ms = self._clock.now_ms()
-        self._overloaded_until_ms = now_ms + OVERLOAD_MS
-        delay_ms = self._queue.delay_ms(now_ms)
+        delay_ms = self._queue.delay_ms(self._clock.now_ms())
         delay_ms = min(max(delay_ms, RETRY_AFTER_MS_MIN), RETRY_AFTER_MS_MAX)
         raise Overloaded(
             f"{pending} commands are waiting, so {RANK_NAMES[rank]} work is being shed; "
@@ -306,9 +298,7 @@ class Proposer:
 
         Small entries cost more per command, and a batch is shed by rank only once it is counted.
         """
-        if self._engine.gate.has_bulk_work and not self._queue.has_commands(
-            OVERLOAD_BATCH_COMMANDS
-        ):
+        if self._engine.gate.has_bulk_work and not self._queue.has_commands(self._batch_commands):
             self._is_busy_with_bulk = True
             if self._queue.has_critical:
                 self._wake_express.set()
@@ -427,10 +417,7 @@ class Proposer:
 
     def _build_batch(self) -> tuple[list[_Proposal], bytes]:
         """Dequeue and encode as many proposals as fit one entry, dropping cancelled calls."""
-        commands_max = self._batch_commands
-        if self._clock.now_ms() < self._overloaded_until_ms:
-            commands_max = min(commands_max, OVERLOAD_BATCH_COMMANDS)
-        chosen = self._queue.take(commands_max, self._members_max)
+        chosen = self._queue.take(self._batch_commands, self._members_max)
         count = sum(len(proposal.commands) for proposal in chosen)
         chosen += self._queue.take_urgent(self._batch_commands - count)
         return self._fit_entry(chosen)

@@ -100,3 +100,27 @@ def test_who_waits_for_a_snapshot_hears_that_the_replica_has_failed(run: Run):
         await replica.close()
 
     run(story())
+
+
+@pytest.mark.parametrize(("is_busy", "pause"), [(False, 0.01), (True, 5.0)])
+def test_pauses_grow_with_the_slices_while_entries_are_applied(run: Run, is_busy, pause):
+    async def story() -> None:
+        replica = await Replica().open()
+        snapshotter, started = slow(replica), []
+        run_slice = snapshotter._run_slice
+
+        def take_one_second() -> None:
+            started.append(replica.clock.now)
+            replica.clock.now += 1
+            run_slice()
+
+        snapshotter._run_slice = take_one_second
+        fill(replica, 3, 5)
+        replica.engine.serialize_state(lambda _: None)
+        fill(replica, 8, int(is_busy))
+        await settle()
+        await replica.clock.advance(pause + 0.01)
+        assert started[1] - started[0] == pytest.approx(1 + pause, abs=0.02)
+        await replica.close()
+
+    run(story())
