@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from raftalloc.ports import Clock
 
 PART_BYTES: Final = 1 << 20
+BUSY_SECONDS: Final = 0.2
+"""How long a replica counts as busy after an entry. Large entries are several slices apart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,12 +144,15 @@ class Snapshotter:
     async def _run(self) -> None:
         try:
             pace, index = self._pace, self._jobs[0].index if self._jobs else 0
+            applied_at = self._clock.monotonic()
             while self._jobs:
                 state, started = self._jobs[0].state, self._clock.monotonic()
                 self._run_slice()
-                ratio = pace.busy_pause_ratio if state.index != index else 0
-                seconds, index = self._clock.monotonic() - started, state.index
-                await self._clock.sleep(max(pace.pause_seconds, ratio * seconds))
+                now = self._clock.monotonic()
+                if state.index != index:
+                    index, applied_at = state.index, now
+                ratio = pace.busy_pause_ratio if now - applied_at < BUSY_SECONDS else 0
+                await self._clock.sleep(max(pace.pause_seconds, ratio * (now - started)))
             self._task = None
         except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._on_error(error)
