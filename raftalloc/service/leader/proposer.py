@@ -81,6 +81,11 @@ about 50 times faster, and larger entries cost less per command.
 _SLOW_COMMANDS_MAX: Final = 8
 """An entry still counts as fast-path with this many slow-path commands, such as `Tick`."""
 QUEUE_COMMANDS_MAX: Final = 50_000
+CRITICAL_BATCH_COMMANDS: Final = 4_000
+"""Entry size for `CRITICAL_MS` after a small CRITICAL call. Such a call waits while the leader and
+a follower apply the entries before it, so smaller ones trade some throughput for its latency.
+"""
+CRITICAL_MS: Final = 1_000
 EXPRESS_ENTRIES_MAX: Final = 2
 """Express entries in flight. Further calls are batched, which bounds the cost to other work."""
 RETRY_AFTER_MS_MIN: Final = 250
@@ -144,6 +149,7 @@ class Proposer:
         self._pacer = pacer
         self._queue: Backlog[ProposalResult] = Backlog()
         self._pending_commands = 0
+        self._critical_until_ms = 0
         self._members_max = BATCH_MEMBERS_MAX
         self._established_term = 0
         self._lease_grace = LeaseGrace(engine)
@@ -209,8 +215,10 @@ class Proposer:
         self._queue.add(proposal)
         self._pending_commands += len(commands)
         self._wake.set()
-        if lane == CRITICAL and self._is_busy_with_bulk:
-            self._wake_express.set()
+        if lane == CRITICAL and len(commands) <= URGENT_COMMANDS_MAX:
+            self._critical_until_ms = proposal.queued_ms + CRITICAL_MS
+            if self._is_busy_with_bulk:
+                self._wake_express.set()
         try:
             return await proposal.future
         finally:
@@ -298,7 +306,7 @@ class Proposer:
 
         Small entries cost more per command, and a batch is shed by rank only once it is counted.
         """
-        if self._engine.gate.has_bulk_work and not self._queue.has_commands(self._batch_commands):
+        if self._engine.gate.has_bulk_work and not self._queue.has_commands(self._entry_commands):
             self._is_busy_with_bulk = True
             if self._queue.has_critical:
                 self._wake_express.set()
@@ -415,9 +423,16 @@ class Proposer:
         assert isinstance(applied, AppliedEntry), "the journal is behind the event store"
         return applied
 
+    @property
+    def _entry_commands(self) -> int:
+        """The number of commands at which the next entry is full."""
+        if self._clock.now_ms() < self._critical_until_ms:
+            return min(self._batch_commands, CRITICAL_BATCH_COMMANDS)
+        return self._batch_commands
+
     def _build_batch(self) -> tuple[list[_Proposal], bytes]:
         """Dequeue and encode as many proposals as fit one entry, dropping cancelled calls."""
-        chosen = self._queue.take(self._batch_commands, self._members_max)
+        chosen = self._queue.take(self._entry_commands, self._members_max)
         count = sum(len(proposal.commands) for proposal in chosen)
         chosen += self._queue.take_urgent(self._batch_commands - count)
         return self._fit_entry(chosen)

@@ -8,7 +8,11 @@ from raftalloc.core.codec.entries import decode_entry
 from raftalloc.core.model.commands import CRITICAL, HIGH, CommandEnvelope, Tick
 from raftalloc.errors import NotLeader, OutcomeUnknown
 from raftalloc.service.leader.backlog import URGENT_COMMANDS_MAX
-from raftalloc.service.leader.proposer import EXPRESS_ENTRIES_MAX
+from raftalloc.service.leader.proposer import (
+    CRITICAL_BATCH_COMMANDS,
+    CRITICAL_MS,
+    EXPRESS_ENTRIES_MAX,
+)
 from tests.service.leader.test_backlog import enqueue, finish, stalled
 from tests.service.support.fakes import ask, settle
 
@@ -151,5 +155,18 @@ def test_batches_that_arrive_together_share_an_entry_that_a_critical_call_overta
         await settle()
         await finish(replica, tasks)
         assert proposed_sizes(replica) == [1, 4 * LARGE]
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("seconds", "entries"), [(0, 2), (CRITICAL_MS / 1000 + 1, 1)])
+def test_entries_are_smaller_for_a_while_after_a_critical_call(run, seconds, entries):
+    async def scenario():
+        replica, first = await with_entry_in_flight()
+        urgent = await enqueue(replica, URGENT)
+        await replica.clock.advance(seconds, step=1)
+        bulk = [await submit_many(replica, Tick(), CRITICAL_BATCH_COMMANDS) for _ in range(2)]
+        await finish(replica, [first, urgent, *bulk])
+        assert len({task.result().index for task in bulk}) == entries
 
     run(scenario())
