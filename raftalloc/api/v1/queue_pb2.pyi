@@ -407,21 +407,25 @@ class GetQueueRequest(_message.Message):
 
     AT_INDEX_FIELD_NUMBER: _builtins.int
     AT_TIME_MS_FIELD_NUMBER: _builtins.int
+    WITH_BACKLOG_FIELD_NUMBER: _builtins.int
     at_index: _builtins.int
     """If set, reads the historical state at this log index from the receiving replica. See
     docs/api.md.
     """
     at_time_ms: _builtins.int
     """Like `at_index`, but selects the last log index at or before this time."""
+    with_backlog: _builtins.bool
+    """Whether to include the backlog, which takes one pass over the queue."""
     def __init__(
         self,
         *,
         at_index: _builtins.int = ...,
         at_time_ms: _builtins.int = ...,
+        with_backlog: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_index", b"at_index", "at_time_ms", b"at_time_ms", "with_backlog", b"with_backlog"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -431,9 +435,62 @@ Global___GetQueueRequest: _TypeAlias = GetQueueRequest  # noqa: Y015
 class GetQueueResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class Backlog(_message.Message):
+        """The pending work of one agent type and requested priority."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        @_typing.final
+        class ResourcesEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.int
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.int = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+        AGENT_TYPE_FIELD_NUMBER: _builtins.int
+        PRIORITY_FIELD_NUMBER: _builtins.int
+        MEMBERS_FIELD_NUMBER: _builtins.int
+        RESOURCES_FIELD_NUMBER: _builtins.int
+        agent_type: _builtins.str
+        priority: _types_pb2.Priority.ValueType
+        members: _builtins.int
+        """The number of members that have not started. A request without a `count` has one."""
+        @_builtins.property
+        def resources(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+            """Their total demand by kind, in canonical units, capped at 2^60."""
+
+        def __init__(
+            self,
+            *,
+            agent_type: _builtins.str = ...,
+            priority: _types_pb2.Priority.ValueType = ...,
+            members: _builtins.int = ...,
+            resources: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["agent_type", b"agent_type", "members", b"members", "priority", b"priority", "resources", b"resources"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SETTINGS_FIELD_NUMBER: _builtins.int
     WAITING_COUNT_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    BACKLOG_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     waiting_count: _builtins.int
     """The number of requests with at least one pending member."""
@@ -443,17 +500,22 @@ class GetQueueResponse(_message.Message):
     """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def settings(self) -> Global___QueueSettings: ...
+    @_builtins.property
+    def backlog(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetQueueResponse.Backlog]:
+        """The pending work that the caller may see, ordered by agent type and priority."""
+
     def __init__(
         self,
         *,
         settings: Global___QueueSettings | None = ...,
         waiting_count: _builtins.int = ...,
         index: _builtins.int = ...,
+        backlog: _abc.Iterable[Global___GetQueueResponse.Backlog] | None = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "settings", b"settings", "stale", b"stale", "waiting_count", b"waiting_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog", "index", b"index", "settings", b"settings", "stale", b"stale", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import queue_pb2
 from raftalloc.core.query import views
+from raftalloc.core.query.backlog import sum_backlog
 from raftalloc.server import validation
 from raftalloc.server.convert import requests, responses
 from raftalloc.service.reads.estimates import get_estimate
@@ -28,14 +29,22 @@ class QueueServicer:
     async def GetQueue(
         self, request: queue_pb2.GetQueueRequest, call: Call
     ) -> queue_pb2.GetQueueResponse:
-        """Return the queue settings and length."""
+        """Return the queue settings and length, and optionally the backlog."""
         requests.reject_unknown_fields(request)
         state = self._engine.state
-        return queue_pb2.GetQueueResponse(
+        response = queue_pb2.GetQueueResponse(
             settings=responses.queue_settings_to_proto(state.queue.settings),
             waiting_count=state.pending_count(),
             index=self._engine.index,
         )
+        for total in sum_backlog(state, call.view(state)) if request.with_backlog else ():
+            response.backlog.add(
+                agent_type=total.agent_type,
+                priority=responses.PRIORITIES[total.priority],
+                members=total.members,
+                resources=total.demand,
+            )
+        return response
 
     async def ListQueue(
         self, request: queue_pb2.ListQueueRequest, call: Call

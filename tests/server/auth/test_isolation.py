@@ -169,7 +169,7 @@ async def read_everything(me, them, past):
             ("Fleet/ListNodes", fleet_pb2.ListNodesRequest(**at)),
             ("Pools/ListPools", pools_pb2.ListPoolsRequest(**at)),
             ("Pools/GetPool", pools_pb2.GetPoolRequest(name="both", **at)),
-            ("Queue/GetQueue", queue_pb2.GetQueueRequest(**at)),
+            ("Queue/GetQueue", queue_pb2.GetQueueRequest(with_backlog=True, **at)),
             ("Queue/ListQueue", queue_pb2.ListQueueRequest(**at)),
             ("Quotas/GetQuotaUsage", quotas_pb2.GetQuotaUsageRequest(agent_type=MINE, **at)),
             ("Quotas/ListQuotas", quotas_pb2.ListQuotasRequest(with_agents=True, **at)),
