@@ -45,10 +45,13 @@ class Limits:
 
 
 class Listener:
-    """Serves an aiohttp application within `Limits`."""
+    """Serves an aiohttp application within `Limits`. `tls` supplies each connection's context."""
 
     def __init__(
-        self, application: web.Application, limits: Limits, tls: ssl.SSLContext | None = None
+        self,
+        application: web.Application,
+        limits: Limits,
+        tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
         self.limits = limits
         self.tls = tls
@@ -135,7 +138,7 @@ class _Connection(asyncio.Protocol):
         if listener.tls is not None:
             # Starting TLS here, and not in the server, subjects handshakes to the limits too.
             self._transport.pause_reading()
-            self._handshake = asyncio.create_task(self._start_tls(listener.tls))
+            self._handshake = asyncio.create_task(self._start_tls(listener.tls()))
 
     def data_received(self, data: bytes) -> None:
         limits = self._listener.limits

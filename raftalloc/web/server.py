@@ -92,9 +92,9 @@ async def serve_ui(
             "host", f"{host!r:.80} is not a loopback address", "add --certificate and --key"
         )
     sessions = Sessions(connect)
-    is_own_name = certificate.info.covers if certificate else is_loopback
+    is_own_name = certificate.covers if certificate else is_loopback
     application = _Routes(sessions, is_own_name).build_application()
-    listener = Listener(application, LIMITS, certificate.context if certificate else None)
+    listener = Listener(application, LIMITS, certificate.get_context if certificate else None)
     try:
         port = await listener.start(host, port)
         name = host

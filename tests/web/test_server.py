@@ -17,7 +17,7 @@ from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
 from raftalloc.client.client import Client
 from raftalloc.errors import Compacted, Unauthenticated, Unavailable
-from raftalloc.security.https import load_https_certificate
+from raftalloc.security.https import HttpsCertificate
 from raftalloc.web import cache, sessions
 from raftalloc.web.server import serve_ui
 
@@ -183,7 +183,7 @@ def test_https_accepts_only_tokens_and_the_names_of_its_certificate(run, tmp_pat
     cluster = LocalCluster.create(tmp_path, replicas=1)
     cluster.ensure_certificates()
     files = cluster.config.tls_files("n1")
-    certificate = load_https_certificate(Path(files.certificate), Path(files.key))
+    certificate = HttpsCertificate(Path(files.certificate), Path(files.key))
 
     async def scenario():
         async with served(certificate, ssl.create_default_context(cafile=files.ca)) as ui:

@@ -17,7 +17,7 @@ from raftalloc.cli.signals import shutdown_event
 from raftalloc.client.client import Client
 from raftalloc.config import find_client_tls
 from raftalloc.errors import InvalidRequest
-from raftalloc.security.https import load_https_certificate
+from raftalloc.security.https import HttpsCertificate
 from raftalloc.web.server import serve_ui
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def ui(
     if (certificate is None) != (key is None):
         missing = "key" if key is None else "certificate"
         raise InvalidRequest(missing, "is required for HTTPS", "set both --certificate and --key")
-    https = load_https_certificate(certificate, key) if certificate and key else None
+    https = HttpsCertificate(certificate, key) if certificate and key else None
     if port is None:
         port = DEFAULT_PORT if https else choose_port(host)
     endpoints = connection.endpoints
