@@ -122,7 +122,7 @@ class Host(Namespace):
         self.address = address
         self._hosts_file = hosts_file
         self._processes: list[subprocess.Popen[Any]] = []
-        self._forwards: list[_Forward] = []
+        self._forwards: list[Forward] = []
 
     def command(self, *arguments: str | Path) -> list[str]:
         """Return a command line that runs `arguments` on this host.
@@ -153,7 +153,7 @@ class Host(Namespace):
 
     def forward(self, port: int) -> str:
         """Return a loopback address of the test process that leads to `port`, like `kubectl port-forward`."""
-        self._forwards.append(_Forward(lambda: self.connect(port)))
+        self._forwards.append(Forward(lambda: self.connect(port)))
         return self._forwards[-1].address
 
     def close(self) -> None:
@@ -239,7 +239,7 @@ class Network:
             self.hosts.popitem()[1].close()
 
 
-class _Forward:
+class Forward:
     """A loopback listener that relays each connection to a socket from `connect`."""
 
     def __init__(self, connect: Callable[[], socket.socket]) -> None:

@@ -23,6 +23,7 @@ from raftalloc.security.certificates import (
     CertificateInfo,
     create_ca,
     create_leaf,
+    create_server_leaf,
     find_extra_hosts,
     find_issuers,
     parse_certificates,
@@ -117,6 +118,10 @@ class CertificateAuthority:
         identity = Identity(self._cluster_id, CLIENT, principal)
         return self._issue(file or f"client-{principal}", identity, (), (), days=days, force=force)
 
+    def issue_server(self, file: str, hosts: Sequence[str], *, force: bool = False) -> IssueResult:
+        """Issue an HTTPS certificate for IP addresses and DNS names as `<file>.pem`."""
+        return self._issue(file, None, hosts, (), days=LEAF_DAYS, force=force)
+
     def issue_all(
         self,
         replicas: Mapping[str, Sequence[str]],
@@ -191,7 +196,7 @@ class CertificateAuthority:
     def _issue(
         self,
         file: str,
-        identity: Identity,
+        identity: Identity | None,
         addresses: Sequence[str],
         extra_hosts: Sequence[str],
         *,
@@ -205,14 +210,17 @@ class CertificateAuthority:
             return IssueResult(
                 str(path), "stale" if stale_reason else "kept", info.not_after_s, stale_reason
             )
-        pair = create_leaf(
-            self._load_issuer(),
-            identity,
-            addresses=sorted({*addresses}),
-            now_s=self._now_s,
-            days=days,
-            extra_hosts=extra_hosts,
-        )
+        if identity is None:
+            pair = create_server_leaf(self._load_issuer(), addresses, now_s=self._now_s, days=days)
+        else:
+            pair = create_leaf(
+                self._load_issuer(),
+                identity,
+                addresses=sorted({*addresses}),
+                now_s=self._now_s,
+                days=days,
+                extra_hosts=extra_hosts,
+            )
         # Write the key first, so that readers never find a certificate without its key.
         self._write_atomically(f"{file}-key.pem", pair.key, 0o600)
         self._write_atomically(f"{file}.pem", pair.certificate, 0o644)
@@ -221,7 +229,7 @@ class CertificateAuthority:
         )
 
     def _stale_reason(
-        self, info: CertificateInfo, identity: Identity, addresses: Sequence[str], path: Path
+        self, info: CertificateInfo, identity: Identity | None, addresses: Sequence[str], path: Path
     ) -> str:
         if info.identity != identity:
             return f"issued to {info.identity.uri if info.identity else 'an unrecognized identity'}"

@@ -118,18 +118,38 @@ def create_leaf(
     `ca.certificate` starts with the issuer. `addresses` and `extra_hosts` list a replica's IP
     addresses and DNS names, and are ignored for clients.
     """
-    issuers = x509.load_pem_x509_certificates(ca.certificate)
-    issuer, issuer_key = issuers[0], _load_signing_key(ca.key, "the CA key")
-    key = ec.generate_private_key(ec.SECP256R1())
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     key_usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if identity.role == REPLICA:
         names += map(_host_name, _replica_hosts(identity.name, addresses, extra_hosts))
         key_usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
+    return _sign_leaf(ca, identity.name, names, key_usages, now_s=now_s, days=days)
+
+
+def create_server_leaf(
+    ca: CertificateAndKey, hosts: Sequence[str], *, now_s: int, days: int
+) -> CertificateAndKey:
+    """Issue the certificate of an HTTPS server. It has no identity, so no replica accepts it."""
+    names, key_usages = list(map(_host_name, hosts)), [ExtendedKeyUsageOID.SERVER_AUTH]
+    return _sign_leaf(ca, hosts[0][:_COMMON_NAME_MAX], names, key_usages, now_s=now_s, days=days)
+
+
+def _sign_leaf(
+    ca: CertificateAndKey,
+    common_name: str,
+    names: Sequence[x509.GeneralName],
+    key_usages: Sequence[x509.ObjectIdentifier],
+    *,
+    now_s: int,
+    days: int,
+) -> CertificateAndKey:
+    issuers = x509.load_pem_x509_certificates(ca.certificate)
+    issuer, issuer_key = issuers[0], _load_signing_key(ca.key, "the CA key")
+    key = ec.generate_private_key(ec.SECP256R1())
     not_after = min(_to_datetime(now_s) + datetime.timedelta(days=days), issuer.not_valid_after_utc)
     builder = (
         _new_builder(now_s, not_after)
-        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.name)]))
+        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)]))
         .issuer_name(issuer.subject)
         .public_key(key.public_key())
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -174,6 +194,15 @@ def select_issuer(ca: CertificateAndKey, ca_path: str, key_path: str) -> Certifi
     issuer = max(matching, key=lambda each: each.not_valid_after_utc)
     ordered = [issuer, *(each for each in bundle if each is not issuer)]
     return CertificateAndKey(b"".join(map(_certificate_pem, ordered)), ca.key)
+
+
+def is_matching_key(pair: CertificateAndKey) -> bool:
+    """Return whether both parts are readable and the key belongs to the first certificate."""
+    try:
+        certificate = x509.load_pem_x509_certificate(pair.certificate)
+        return _load_signing_key(pair.key, "the key").public_key() == certificate.public_key()
+    except (*_PARSE_ERRORS, UnsupportedAlgorithm, ConfigError):
+        return False
 
 
 def parse_certificates(pem: bytes, path: str) -> list[CertificateInfo]:

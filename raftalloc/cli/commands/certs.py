@@ -1,7 +1,9 @@
-"""`raftalloc certs`: manage the CA and certificate files without contacting the cluster."""
+"""`raftalloc certs`: manage the CA and certificates without contacting the cluster."""
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import aclosing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -9,6 +11,7 @@ import typer
 
 from raftalloc.cli import output
 from raftalloc.cli.connection import local_command
+from raftalloc.cli.extras import needs_extra
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalCluster
 from raftalloc.config import load_config
 from raftalloc.errors import ConfigError
@@ -132,10 +135,7 @@ def issue(
     for name in replica or ():
         cluster_config.replica(name)
     for name in client or ():
-        if not is_valid_name(name):
-            raise ConfigError(
-                f"--client {name!r}: is not a valid name; use up to 64 letters, digits, '.', '-' and '_'"
-            )
+        _check_principal(name)
     extra_hosts = _parse_extra_hosts(san or [])
     if extra_hosts and client and not replica:
         raise ConfigError("--san: applies to replica certificates; add --replica or omit --client")
@@ -202,15 +202,95 @@ def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) 
     output.console().print(table)
 
 
-def _parse_extra_hosts(hosts: list[str]) -> list[str]:
-    """Validate the values of --san. Raises ConfigError."""
+@app.command("secrets")
+@local_command
+def secrets(
+    as_json: bool,
+    namespace: Annotated[str, typer.Option(help="Namespace of the Secrets.")],
+    ca: Annotated[str, typer.Option(metavar="SECRET", help="Holds the CA, or receives a new one.")],
+    replicas: Annotated[
+        str, typer.Option(metavar="SECRET", help="Receives the replicas' certificates.")
+    ],
+    config: ConfigFile = None,
+    san: Annotated[
+        list[str] | None,
+        typer.Option(metavar="HOST", help="Add a host to the replica certificates; repeatable."),
+    ] = None,
+    client: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SECRET=PRINCIPAL", help="A client certificate; repeatable."),
+    ] = None,
+    server: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SECRET=HOST,...", help="An HTTPS certificate; repeatable."),
+    ] = None,
+    api_service: Annotated[
+        str, typer.Option(metavar="NAME", help="Make this APIService trust the CA.")
+    ] = "",
+) -> None:
+    """Issue and renew certificates in Kubernetes Secrets.
+
+    The Helm chart runs this command. The Secrets must exist. It replaces only
+    certificates that are missing, damaged, stale or about to expire. It uses
+    the pod's service account, or else KUBECONFIG.
+    """
+    with needs_extra("certs secrets", "kubernetes", "lightkube", "httpx2", "msgspec"):
+        from raftalloc.integrations.kubernetes.api import Api
+        from raftalloc.integrations.kubernetes.credentials import SecretPlan, sync_secrets
+
+    cluster_config = _find_config(config)
+    plan = SecretPlan(
+        namespace=namespace,
+        cluster_id=cluster_config.cluster_id,
+        ca_secret=ca,
+        replica_secret=replicas,
+        replicas=cluster_config.tls_addresses(),
+        extra_hosts=_parse_extra_hosts(san or []),
+        clients=[(name, _check_principal(value)) for name, value in _split("--client", client)],
+        servers=[
+            (name, _parse_extra_hosts(value.split(","), "--server"))
+            for name, value in _split("--server", server)
+        ],
+        api_service=api_service,
+    )
+
+    async def sync() -> list[IssueResult]:
+        async with aclosing(Api()) as api:
+            return await sync_secrets(api, plan, system_time_s())
+
+    issued = asyncio.run(sync())
+    if as_json:
+        records = [_issued_to_json(certificate, plan.cluster_id) for certificate in issued]
+        output.show_json({"certificates": list(records)})
+    else:
+        _print_issued(issued, plan.cluster_id)
+
+
+def _split(option: str, values: list[str] | None) -> list[tuple[str, str]]:
+    """Split each SECRET=VALUE. Raises ConfigError."""
+    for text in values or ():
+        if "=" not in text:
+            raise ConfigError(f"{option} {text!r:.80}: names no Secret; use the form SECRET=VALUE")
+    return [text.partition("=")[::2] for text in values or ()]
+
+
+def _check_principal(name: str) -> str:
+    if not is_valid_name(name):
+        raise ConfigError(
+            f"--client {name!r}: is not a valid name; use up to 64 letters, digits, '.', '-' and '_'"
+        )
+    return name
+
+
+def _parse_extra_hosts(hosts: list[str], option: str = "--san") -> list[str]:
+    """Validate the hosts given to an option. Raises ConfigError."""
     if len(hosts) > EXTRA_HOSTS_MAX:
-        raise ConfigError(f"--san: has {len(hosts)} values; use at most {EXTRA_HOSTS_MAX}")
+        raise ConfigError(f"{option}: has {len(hosts)} values; use at most {EXTRA_HOSTS_MAX}")
     for host in hosts:
         name = host.removeprefix("*.") if host.count(".") > 1 else host
         if not (is_host_name(name) or (is_ip_address(host) and "%" not in host)):
             raise ConfigError(
-                f"--san {host!r:.80}: is not a DNS name or IP address; "
+                f"{option} {host!r:.80}: is not a DNS name or IP address; "
                 "use a form such as lb.example.com, *.example.com or 10.0.0.9, without a port"
             )
     return hosts

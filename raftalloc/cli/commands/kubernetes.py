@@ -11,6 +11,7 @@ import typer
 from raftalloc.cli.arguments import seconds_parser
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.extras import needs_extra
+from raftalloc.cli.metrics_options import MetricsOptions
 from raftalloc.cli.signals import run_until_signal
 from raftalloc.config.options import Address
 from raftalloc.errors import InvalidRequest
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 @cluster_command
 def kubernetes(
     connection: Connection,
+    metrics: MetricsOptions,
     kubeconfig: Annotated[
         Path | None,
         typer.Option(
@@ -50,15 +52,19 @@ def kubernetes(
     """Discover Kubernetes nodes and schedule gated pods.
 
     A pod with the scheduling gate raftalloc.io/allocation waits until its resources are granted.
+    The namespace label raftalloc.io/quota-owner keeps ResourceQuotas and quotas in step.
     The controller keeps no state, and several can run side by side. Runs until Ctrl-C or SIGTERM.
     """
     with needs_extra("kubernetes", "kubernetes", "lightkube", "httpx2", "msgspec"):
         from raftalloc.integrations.kubernetes.api import Api
         from raftalloc.integrations.kubernetes.events import Recorder
+        from raftalloc.integrations.kubernetes.metrics_server import MetricsServer
         from raftalloc.integrations.kubernetes.probes import Probes
+        from raftalloc.integrations.kubernetes.quotas import QuotaSync
         from raftalloc.integrations.kubernetes.scheduling import Scheduling, identify_cluster
 
     address = _parse_address(http) if http else None
+    certificate = metrics.load_certificate()
     logs.configure("info", "json" if connection.as_json else "console")
 
     async def run(client: Client) -> None:
@@ -67,9 +73,12 @@ def kubernetes(
             await client.usage.utilization()
             recorder = Recorder(api)
             scheduling = Scheduling(client, api, recorder, cluster, bind_timeout)
-            components: list[Component] = [recorder, scheduling]
+            components: list[Component] = [recorder, scheduling, QuotaSync(api, client, recorder)]
             if address:
                 components.append(Probes(scheduling, address.host, address.port))
+            if certificate:
+                listen = metrics.metrics_host, metrics.metrics_port
+                components.append(MetricsServer(api, client, certificate, *listen))
             await run_until_signal(run_components(components))
 
     connection.call(run)

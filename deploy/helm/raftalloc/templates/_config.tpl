@@ -1,7 +1,16 @@
+{{- define "raftalloc.listenHost" -}}
+{{ ternary "[::]" "0.0.0.0" (eq .Values.listenHost "::") }}
+{{- end }}
+
+{{/* The address of /metrics and the probes, which have no TLS or authentication. */}}
+{{- define "raftalloc.httpAddress" -}}
+{{ ternary (include "raftalloc.listenHost" .) "127.0.0.1" .Values.prometheus.enabled }}:7201
+{{- end }}
+
 {{/* The replicas' configuration file. */}}
 {{- define "raftalloc.config" -}}
 {{- $name := include "raftalloc.name" . -}}
-{{- $listen := ternary "[::]" "0.0.0.0" (eq .Values.listenHost "::") -}}
+{{- $listen := include "raftalloc.listenHost" . -}}
 {{- $replicas := dict -}}
 {{- range $ordinal := until (int .Values.replicas) -}}
   {{- $id := printf "%s-%d" $name $ordinal -}}
@@ -9,7 +18,7 @@
   {{- $_ := set $replicas $id (dict
     "grpc" (print $host ":7001") "grpc_listen" (print $listen ":7001")
     "raft" (print $host ":7101") "raft_listen" (print $listen ":7101")
-    "http" (print (ternary $listen "127.0.0.1" $.Values.prometheus.enabled) ":7201")
+    "http" (include "raftalloc.httpAddress" $)
     "token_grpc" (print $listen ":7301")) -}}
 {{- end -}}
 {{- $fixed := dict

@@ -47,7 +47,7 @@ helm.sh/chart: {{ printf "%s-%s" $.Chart.Name $.Chart.Version | replace "+" "_" 
 {{/* The metadata of a namespaced object. Takes (list $ COMPONENT SUFFIX). */}}
 {{- define "raftalloc.metadata" -}}
 {{- $ := index . 0 -}}
-name: {{ include "raftalloc.name" $ }}{{ index . 2 }}
+name: {{ print (include "raftalloc.name" $) (index . 2) | quote }}
 namespace: {{ $.Release.Namespace | quote }}
 labels:
   {{- include "raftalloc.labels" . | nindent 2 }}

@@ -26,7 +26,11 @@ tolerations: {{ toJson . }}
 {{- define "raftalloc.podMetadata" -}}
 labels:
   {{- include "raftalloc.selector" . | nindent 2 }}
-{{- with merge (index . 2) (index . 0).Values.podAnnotations }}
+{{- $annotations := merge (index . 2) (index . 0).Values.podAnnotations }}
+{{- if and (index . 0).Values.prometheus.enabled (has (index . 1) (list "replica" "controller")) }}
+{{- $annotations = merge $annotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "7201") }}
+{{- end }}
+{{- with $annotations }}
 annotations:
   {{- toYaml . | nindent 2 }}
 {{- end }}

@@ -6,6 +6,7 @@ volumes:
   - name: backups
     persistentVolumeClaim:
       claimName: {{ .Values.backup.existingClaim | default (print (include "raftalloc.name" .) "-backups") | quote }}
+  - {name: config, configMap: {name: {{ include "raftalloc.name" . | quote }}}}
   {{- include "raftalloc.clientVolumes" (list . "-backup") | nindent 2 }}
   {{- include "raftalloc.keysVolume" . | nindent 2 }}
 {{- end -}}
@@ -21,6 +22,7 @@ env:
   {{- end }}
 volumeMounts:
   - {name: backups, mountPath: /backups}
+  - {name: config, mountPath: /etc/raftalloc/config, readOnly: true}
   {{- include "raftalloc.clientMounts" . | nindent 2 }}
   {{- include "raftalloc.keysMount" . | nindent 2 }}
 {{- end -}}
@@ -37,7 +39,7 @@ template:
         command:
           - sh
           - -ec
-          # Old backups go only after a new one is complete, and an interrupted one after a day.
+          # Old backups are deleted only after a new one is complete, and partial files after a day.
           - |
             find . -maxdepth 1 -name '{{ $name }}.*Z.backup?*' -mtime +0 -delete
             raftalloc backup "{{ $name }}.$(date -u +%Y%m%dT%H%M%SZ).backup" --timeout 10m

@@ -48,7 +48,7 @@ template:
           - {name: config, mountPath: /etc/raftalloc/config, readOnly: true}
           - {name: tmp, mountPath: /tmp}
     volumes:
-      - {name: config, configMap: {name: {{ include "raftalloc.name" $ }}}}
+      - {name: config, configMap: {name: {{ include "raftalloc.name" $ | quote }}}}
       - {name: tmp, emptyDir: {medium: Memory}}
 {{- end -}}
 {{- $job := include "raftalloc.certificatesJob" (list . $args) -}}

@@ -6,6 +6,16 @@
 {{- if and .Values.externalMetrics.enabled (not .Values.controller.enabled) -}}
   {{- fail "externalMetrics.enabled: the controller serves these metrics; set controller.enabled=true" -}}
 {{- end -}}
+{{- $secrets := dict -}}
+{{- range .Values.certificates.clients -}}
+  {{- if has . (list "local" "kubernetes" "backup" "ui") -}}
+    {{- fail (printf "certificates.clients: %s is the chart's own principal; use another name" .) -}}
+  {{- end -}}
+  {{- with get $secrets (replace "_" "-" .) -}}
+    {{- fail (printf "certificates.clients: %s would share its Secret with another client; rename it" .) -}}
+  {{- end -}}
+  {{- $_ := set $secrets (replace "_" "-" .) . -}}
+{{- end -}}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
   {{- $majority := add1 (div .spec.replicas 2) -}}
   {{- if and (lt (int $.Values.replicas) $majority) (not $.Values.maintenance) -}}

@@ -21,6 +21,7 @@ spec:
           command:
             - raftalloc
             - kubernetes
+            - "--http={{ include "raftalloc.httpAddress" . }}"
             {{- if .Values.externalMetrics.enabled }}
             - "--metrics-host={{ .Values.listenHost }}"
             - --metrics-certificate=/etc/raftalloc/https/tls.crt
@@ -29,13 +30,26 @@ spec:
           args: {{ toJson .Values.controller.args }}
           env:
             {{- include "raftalloc.clientEnv" . | nindent 12 }}
-          {{- if .Values.externalMetrics.enabled }}
           ports:
+            {{- if .Values.prometheus.enabled }}
+            - {name: metrics, containerPort: 7201}
+            {{- end }}
+            {{- if .Values.externalMetrics.enabled }}
             - {name: https, containerPort: 7443}
+            {{- end }}
+          livenessProbe:
+            {{- include "raftalloc.probe" "/healthz" | nindent 12 }}
+            periodSeconds: 20
+            failureThreshold: 6
           readinessProbe:
+            {{- if .Values.externalMetrics.enabled }}
+            # An APIService without a ready pod stalls namespace deletion, so an outage of the
+            # replicas must not fail this probe.
             tcpSocket: {port: https}
-            periodSeconds: 5
-          {{- end }}
+            {{- else }}
+            {{- include "raftalloc.probe" "/readyz" | nindent 12 }}
+            {{- end }}
+            periodSeconds: 10
           volumeMounts:
             {{- include "raftalloc.clientMounts" . | nindent 12 }}
             {{- if .Values.externalMetrics.enabled }}

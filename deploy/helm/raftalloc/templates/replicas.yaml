@@ -66,9 +66,6 @@ spec:
   template:
     metadata:
       {{- $annotations := dict "checksum/config" (sha256sum $config) }}
-      {{- if .Values.prometheus.enabled }}
-      {{- $annotations = merge $annotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "7201") }}
-      {{- end }}
       {{- include "raftalloc.podMetadata" (list . "replica" $annotations) | nindent 6 }}
     spec:
       {{- include "raftalloc.pod" . | nindent 6 }}
@@ -129,7 +126,7 @@ spec:
             {{- include "raftalloc.clientMounts" . | nindent 12 }}
             {{- include "raftalloc.keysMount" . | nindent 12 }}
       volumes:
-        - {name: config, configMap: {name: {{ $name }}}}
+        - {name: config, configMap: {name: {{ quote $name }}}}
         - {name: tmp, emptyDir: {}}
         - name: certs
           projected:

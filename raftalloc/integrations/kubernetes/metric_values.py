@@ -1,0 +1,188 @@
+"""The external metrics: their names, labels and values.
+
+A query returns one value, which is 0 for an empty queue. A query that cannot be answered fails, so
+that an HPA reports it and keeps its scale.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from dataclasses import dataclass
+from fractions import Fraction
+from math import ceil
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import queue_pb2, quotas_pb2, types_pb2
+from raftalloc.core.model import quantities
+from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftalloc.client.client import Client
+
+QUEUE_DEPTH: Final = "raftalloc_queue_depth"
+PENDING_DEMAND: Final = "raftalloc_pending_demand"
+UTILIZATION: Final = "raftalloc_utilization"
+LABELS: Final[Mapping[str, tuple[str, ...]]] = {
+    QUEUE_DEPTH: ("quota", "priority"),
+    PENDING_DEMAND: ("kind", "quota", "priority"),
+    UTILIZATION: ("kind", "quota"),
+}
+BACKLOG_SECONDS: Final = 1.0
+"""Queries share one pass over the queue for this long."""
+_PRIORITIES: Final = ("low", "medium", "high", "critical")
+_BYTE_KINDS: Final = ("memory", "disk")
+_MILLI_MAX: Final = (1 << 63) - 1
+"""An HPA computes in thousandths, as int64."""
+_WORD: Final = r"[A-Za-z0-9_./-]+"
+_REQUIREMENT: Final = re.compile(
+    rf"\s*(?P<label>{_WORD})(?:\s*(?P<sign>==?|!=)\s*(?P<value>{_WORD})"
+    rf"|\s+(?P<set>in|notin)\s*\(\s*(?P<values>{_WORD}(?:\s*,\s*{_WORD})*)\s*\))\s*(?:,|\Z)"
+)
+
+
+class UnknownSeries(RaftallocError):
+    """The metric, quota or kind of a query does not exist."""
+
+
+@dataclass(frozen=True, slots=True)
+class Query:
+    """A metric and its labels. An empty quota means the whole cluster."""
+
+    metric: str
+    kind: str = ""
+    quota: str = ""
+    priorities: tuple[str, ...] = _PRIORITIES
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The labels that have one value."""
+        priority = self.priorities[0] if len(self.priorities) == 1 else ""
+        labels = {"kind": self.kind, "quota": self.quota, "priority": priority}
+        return {label: value for label, value in labels.items() if value}
+
+
+def parse_query(metric: str, selector: str) -> Query:
+    """Parse a Kubernetes label selector. Raises `UnknownSeries` or `InvalidRequest`."""
+    if metric not in LABELS:
+        raise UnknownSeries(f"no metric {metric!r:.80}; use one of {', '.join(LABELS)}")
+    single: dict[str, str] = {}
+    priorities: tuple[str, ...] = _PRIORITIES
+    for label, is_negated, values in _split_requirements(selector.strip()):
+        if label not in LABELS[metric]:
+            remedy = f"use {', '.join(LABELS[metric])}"
+            raise InvalidRequest("labelSelector", f"{metric} has no label {label!r:.80}", remedy)
+        if label == "priority":
+            named = set(map(_parse_priority, values))
+            priorities = tuple(each for each in priorities if (each in named) != is_negated)
+        elif is_negated or len(values) > 1 or single.setdefault(label, values[0]) != values[0]:
+            raise InvalidRequest(label, "needs exactly one value", f"use {label}=NAME")
+    if "kind" in LABELS[metric] and not quantities.is_valid_kind(single.get("kind", "")):
+        problem = f"{single['kind']!r:.80} is not a kind" if "kind" in single else "is required"
+        raise InvalidRequest("kind", problem, "select one such as cpu, gpu or api_quota.openai")
+    if not priorities:
+        raise InvalidRequest("priority", "excludes every priority", "remove a requirement")
+    return Query(metric, single.get("kind", ""), single.get("quota", ""), priorities)
+
+
+def _split_requirements(selector: str) -> list[tuple[str, bool, list[str]]]:
+    """Return the label, negation and values of each requirement."""
+    requirements, position = [], 0
+    while position < len(selector):
+        if not (match := _REQUIREMENT.match(selector, position)):
+            remedy = "use the forms quota=team and priority in (high,critical)"
+            raise InvalidRequest(
+                "labelSelector", f"cannot parse {selector[position:]!r:.80}", remedy
+            )
+        values = re.findall(_WORD, match["value"] or match["values"])
+        is_negated = match["sign"] == "!=" or match["set"] == "notin"
+        requirements.append((match["label"], is_negated, values))
+        position = match.end()
+    return requirements
+
+
+def _parse_priority(text: str) -> str:
+    if text.lower() not in _PRIORITIES:
+        raise InvalidRequest(
+            "priority", f"{text!r:.80} is unknown", f"use {', '.join(_PRIORITIES)}"
+        )
+    return text.lower()
+
+
+def format_value(value: Fraction) -> str:
+    """Format a Kubernetes quantity, rounding up to a thousandth."""
+    milli = min(ceil(value * 1000), _MILLI_MAX)
+    return f"{milli}m" if milli % 1000 else str(milli // 1000)
+
+
+class MetricReader:
+    """Answers queries from the cluster."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._lock = asyncio.Lock()
+        self._backlog: Sequence[queue_pb2.GetQueueResponse.Backlog] = ()
+        self._backlog_expires = 0.0
+
+    async def read(self, query: Query) -> Fraction:
+        """Return the current value. Raises `UnknownSeries`, or the client's errors."""
+        subtree = await self._fetch_subtree(query.quota) if query.quota else {}
+        if query.metric == UTILIZATION:
+            return await self._read_utilization(query.kind, subtree.get(query.quota))
+        backlog = await self._fetch_backlog()
+        priorities = [types_pb2.Priority.Value(f"PRIORITY_{p.upper()}") for p in query.priorities]
+        selected = [
+            total
+            for total in backlog
+            if total.priority in priorities and (not query.quota or total.agent_type in subtree)
+        ]
+        if query.metric == QUEUE_DEPTH:
+            return Fraction(sum(total.members for total in selected))
+        kind, base = query.kind, quantities.base_kind(query.kind)
+        if kind != base and not any(kind in total.resources for total in backlog):
+            await self._fetch_fleet_use(kind)  # A misspelled subtype must not read as no demand.
+        amount = sum(total.resources.get(kind, 0) for total in selected)
+        return Fraction(
+            amount << 30 if base in _BYTE_KINDS else amount, quantities.unit_scale(kind)
+        )
+
+    async def _read_utilization(self, kind: str, quota: quotas_pb2.QuotaUsage | None) -> Fraction:
+        use = next((each for each in quota.kinds if each.kind == kind), None) if quota else None
+        if use is not None and use.limited:
+            limit = use.limit_now if use.HasField("limit_now") else use.limit
+            if not limit:
+                raise UnknownSeries(f"the quota's limit on {kind} is 0; raise it")
+            return Fraction(use.used, limit)
+        used, capacity = await self._fetch_fleet_use(kind)
+        if quota is not None:
+            used = use.used if use else 0
+        return Fraction(used, capacity)
+
+    async def _fetch_fleet_use(self, kind: str) -> tuple[int, int]:
+        offered = [each for each in (await self._client.usage.utilization()).kinds if each.capacity]
+        for each in offered:
+            if each.kind == kind:
+                return each.used, each.capacity
+        names = ", ".join(each.kind for each in offered) or "nothing"
+        raise UnknownSeries(f"the fleet has no {kind}; it has {names}")
+
+    async def _fetch_subtree(self, name: str) -> dict[str, quotas_pb2.QuotaUsage]:
+        request = quotas_pb2.ListQuotasRequest(under=name, with_implicit=True)
+        try:
+            response = await self._client.quotas.list_quotas(request)
+        except Rejected as error:
+            if error.code != "UNKNOWN_QUOTA":
+                raise
+            raise UnknownSeries(f"no quota {name}; create it with `raftalloc quota set`") from None
+        return {quota.agent_type: quota for quota in response.quotas}
+
+    async def _fetch_backlog(self) -> Sequence[queue_pb2.GetQueueResponse.Backlog]:
+        clock = asyncio.get_running_loop().time
+        async with self._lock:
+            if clock() >= self._backlog_expires:
+                request = queue_pb2.GetQueueRequest(with_backlog=True)
+                self._backlog = (await self._client.queue.get_queue(request)).backlog
+                self._backlog_expires = clock() + BACKLOG_SECONDS
+            return self._backlog

@@ -1,0 +1,226 @@
+"""Keep a namespace's ResourceQuotas and its raftalloc quota in step, in one direction.
+
+The namespace's label `raftalloc.io/quota-owner` names the side whose limits count. The other side is
+overwritten. A ResourceQuota that this module published is never read as a source.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import quotas_pb2
+from raftalloc.client.stubs.quotas import prepare_update
+from raftalloc.core.model.quantities import format_quantity
+from raftalloc.errors import Forbidden, InvalidRequest, Rejected
+from raftalloc.integrations.kubernetes import quota_mapping
+from raftalloc.integrations.kubernetes.api import Resource
+from raftalloc.integrations.kubernetes.cache import Cache
+from raftalloc.integrations.kubernetes.controller import run_components
+from raftalloc.integrations.kubernetes.workqueue import WorkQueue
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from raftalloc.client.client import Client
+    from raftalloc.integrations.kubernetes.api import Api, Object
+    from raftalloc.integrations.kubernetes.events import Recorder
+
+NAMESPACES: Final = Resource("api/v1", "namespaces")
+RESOURCE_QUOTAS: Final = Resource("api/v1", "resourcequotas")
+OWNER: Final = "raftalloc.io/quota-owner"
+KUBERNETES: Final = "kubernetes"
+RAFTALLOC: Final = "raftalloc"
+PUBLISHED_NAME: Final = "raftalloc"
+"""The chart's role allows changes only to a ResourceQuota of this name."""
+PUBLISHED_LABELS: Final = {"app.kubernetes.io/managed-by": "raftalloc"}
+POLL_SECONDS: Final = 3.0
+_ROOT: Final = "root"
+_DEFAULT: Final = "default"
+
+
+@dataclass(frozen=True, slots=True)
+class _Namespace:
+    uid: str
+    owner: str
+    is_terminating: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _ResourceQuota:
+    uid: str
+    hard: Mapping[str, str]
+    is_scoped: bool
+    is_published: bool
+
+
+def _project_namespace(body: Object) -> _Namespace:
+    metadata = body["metadata"]
+    owner = {**metadata.get("annotations", {}), **metadata.get("labels", {})}.get(OWNER, "")
+    return _Namespace(metadata["uid"], owner, "deletionTimestamp" in metadata)
+
+
+def _project_resource_quota(body: Object) -> _ResourceQuota:
+    metadata, spec = body["metadata"], body.get("spec", {})
+    is_labelled = PUBLISHED_LABELS.items() <= metadata.get("labels", {}).items()
+    return _ResourceQuota(
+        uid=metadata["uid"],
+        hard=spec.get("hard", {}),
+        is_scoped=bool(spec.get("scopes") or spec.get("scopeSelector", {}).get("matchExpressions")),
+        is_published=is_labelled and metadata["name"] == PUBLISHED_NAME,
+    )
+
+
+class QuotaSync:
+    """A controller component. A namespace's quota has the namespace's name."""
+
+    def __init__(self, api: Api, client: Client, recorder: Recorder) -> None:
+        self._api, self._client, self._recorder = api, client, recorder
+        self._namespaces = Cache(api, NAMESPACES, _project_namespace)
+        self._resource_quotas = Cache(api, RESOURCE_QUOTAS, _project_resource_quota)
+        self._queue = WorkQueue("quotas", self._reconcile, workers=4)
+        self._poller = WorkQueue("quota tree", self._poll)
+        self._by_namespace: dict[str, dict[str, _ResourceQuota]] = {}
+        self._tree: dict[str, quotas_pb2.QuotaUsage] = {}
+        """The configured quotas. Empty unless the last poll succeeded."""
+        self._namespaces.subscribe(lambda name, _old, _new: self._queue.add(name))
+        self._resource_quotas.subscribe(self._on_resource_quota)
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        self._poller.add(_ROOT)
+        await run_components([self._namespaces, self._resource_quotas, self._queue, self._poller])
+
+    def _on_resource_quota(
+        self, key: str, _old: _ResourceQuota | None, new: _ResourceQuota | None
+    ) -> None:
+        namespace, _, name = key.partition("/")
+        siblings = self._by_namespace.setdefault(namespace, {})
+        if new is not None:
+            siblings[name] = new
+        else:
+            del siblings[name]
+            if not siblings:
+                del self._by_namespace[namespace]
+        self._queue.add(namespace)
+
+    async def _poll(self, key: str) -> None:
+        """Read the quota tree, if any namespace needs it, and check those namespaces again."""
+        await self._namespaces.synced.wait()
+        tree = {}
+        try:
+            if any(namespace.owner for namespace in self._namespaces.items.values()):
+                response = await self._client.quotas.list_quotas()
+                tree = {quota.agent_type: quota for quota in response.quotas}
+        finally:
+            self._tree = tree
+        for name, namespace in self._namespaces.items.items():
+            if namespace.owner:
+                self._queue.add(name)
+        self._poller.add_after(key, POLL_SECONDS)
+
+    async def _reconcile(self, name: str) -> None:
+        await self._namespaces.synced.wait()
+        await self._resource_quotas.synced.wait()
+        namespace = self._namespaces.items.get(name)
+        # Deleting a namespace deletes its ResourceQuotas, which must not lift the quota's limits.
+        if namespace is None or namespace.is_terminating:
+            return
+        if namespace.owner not in ("", KUBERNETES, RAFTALLOC):
+            problem = f"{OWNER} is {namespace.owner!r:.70}; use {KUBERNETES} or {RAFTALLOC}"
+            self._record(name, "InvalidQuotaOwner", problem)
+            return
+        if namespace.owner != RAFTALLOC:
+            await self._publish(name, {})
+        if not (namespace.owner and self._tree):
+            return  # The next successful poll adds a namespace with an owner again.
+        if namespace.owner == KUBERNETES:
+            await self._import(name)
+        else:
+            await self._export(name)
+
+    async def _import(self, name: str) -> None:
+        if name in (_ROOT, _DEFAULT):
+            problem = f"the quota {name} also limits other namespaces and agents"
+            self._record(name, "QuotaConflict", f"{problem}; use another namespace or owner")
+            return
+        sources = {
+            source: quota
+            for source, quota in self._by_namespace.get(name, {}).items()
+            if not quota.is_published
+        }
+        if scoped := sorted(source for source, quota in sources.items() if quota.is_scoped):
+            message = f"only Kubernetes enforces ResourceQuotas with scopes: {', '.join(scoped)}"
+            self._record(name, "QuotaScopeIgnored", message)
+        limits = quota_mapping.import_limits(q.hard for q in sources.values() if not q.is_scoped)
+        if limits == quota_mapping.configured_limits(self._tree.get(name)):
+            return
+        try:
+            node, known = await prepare_update(self._client.quotas, name, {})
+            if known is None or known.implicit:
+                node.parent = _DEFAULT  # Its pods stay under the limits that they had before.
+            quota_mapping.replace_limits(node, limits)
+            await self._client.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
+            request = quotas_pb2.GetQuotaUsageRequest(agent_type=name)
+            applied = (await self._client.quotas.get_quota_usage(request)).quota
+        except (Rejected, InvalidRequest, Forbidden) as error:
+            if not (isinstance(error, Rejected) and error.code == "QUOTA_CHANGED"):
+                self._record(name, "QuotaRejected", f"cannot set the quota {name}: {error}")
+            raise
+        if self._tree:
+            self._tree[name] = applied
+        message = f"the quota {name} now limits {_describe(limits)}"
+        self._record(name, "QuotaImported", message, warning=False)
+
+    async def _export(self, name: str) -> None:
+        if name not in self._tree:
+            remedy = f"run `raftalloc quota set {name} cpu=...`"
+            self._record(name, "QuotaMissing", f"no quota {name} is configured; {remedy}")
+        await self._publish(name, quota_mapping.effective_limits(self._ancestry(name)))
+
+    def _ancestry(self, name: str) -> Iterator[quotas_pb2.QuotaUsage]:
+        quota = self._tree.get(name) or self._tree.get(_DEFAULT)
+        while quota is not None:
+            yield quota
+            quota = self._tree.get(quota.parent)
+
+    async def _publish(self, name: str, limits: quota_mapping.Limits) -> None:
+        """Make the published ResourceQuota hold `limits`, or delete it if there are none."""
+        path = RESOURCE_QUOTAS.path(name, PUBLISHED_NAME)
+        current = self._by_namespace.get(name, {}).get(PUBLISHED_NAME)
+        hard = quota_mapping.export_limits(limits)
+        if current is not None and not current.is_published:
+            if hard:
+                problem = f"the ResourceQuota {PUBLISHED_NAME} belongs to another manager"
+                self._record(name, "QuotaConflict", f"{problem}; delete it or give it another name")
+            return
+        if not hard:
+            if current is not None:
+                await self._api.delete(path, uid=current.uid)
+            return
+        if current is None:
+            metadata = {"name": PUBLISHED_NAME, "labels": PUBLISHED_LABELS}
+            body = {"apiVersion": "v1", "kind": "ResourceQuota", "metadata": metadata}
+            await self._api.apply(path, {**body, "spec": {"hard": hard}})
+        elif quota_mapping.is_same_hard(current.hard, hard):
+            return
+        else:
+            await self._api.patch(path, {"spec": {"hard": {"$patch": "replace", **hard}}})
+        message = f"the ResourceQuota {PUBLISHED_NAME} now limits {_describe(limits)}"
+        self._record(name, "QuotaPublished", message, warning=False)
+
+    def _record(self, name: str, reason: str, message: str, *, warning: bool = True) -> None:
+        if namespace := self._namespaces.items.get(name):
+            # With `namespace`, the event shows in `kubectl events -n NAME`.
+            reference = {"apiVersion": "v1", "kind": "Namespace", "name": name, "namespace": name}
+            self._recorder.record(
+                {**reference, "uid": namespace.uid}, reason, message, warning=warning
+            )
+
+
+def _describe(limits: quota_mapping.Limits) -> str:
+    amounts = (
+        f"{kind}={limit if kind == quota_mapping.ALLOCATIONS else format_quantity(kind, limit)}"
+        for kind, limit in sorted(limits.items())
+    )
+    return ", ".join(amounts) or "nothing"

@@ -1,0 +1,112 @@
+"""The rendered chart: its validity, security settings and handling of values."""
+
+import pytest
+import yaml
+
+from raftalloc.config import load_config
+from tests.integrations.kubernetes.chart import CHART, helm_template, render
+
+EVERYTHING = {
+    "image": {"repository": "registry.example.com/raftalloc", "tag": "1", "pullSecrets": ["pull"]},
+    "listenHost": "::",
+    "replicas": 5,
+    "storage": {"className": "fast"},
+    "config": {"raft": {"tail_bytes": 1 << 30}, "providers": {"llm": {"api_quota": "600/min"}}},
+    "env": [{"name": "OTEL_SERVICE_NAME", "value": "a: b"}],
+    "nodeSelector": {"pool": "system"},
+    "tolerations": [{"operator": "Exists"}],
+    "priorityClassName": "system-cluster-critical",
+    "affinity": {"nodeAffinity": {}},
+    "podAnnotations": {"note": "{{ a }}\n---"},
+    "podSecurityContext": {"runAsUser": None},
+    "service": {"annotations": {"a": "1"}},
+    "certificates": {"caSecret": "ca", "hosts": ["*.example.com", "::2"], "clients": ["a_b", "1"]},
+    "encryption": {"secret": "keys"},
+    "prometheus": {"enabled": True},
+    "externalMetrics": {"enabled": True},
+    "ui": {"tlsSecret": "123"},
+    "backup": {"existingClaim": "nfs"},
+}
+OFF = {"enabled": False}
+VARIANTS = {
+    "raftalloc": {},
+    "1234.with-a-dot": {"fullnameOverride": "on", "maintenance": True},
+    "x" * 53: EVERYTHING,
+    "least": {"replicas": 1, "controller": OFF, "ui": OFF, "backup": OFF, "config": None},
+}
+
+
+@pytest.fixture(autouse=True)
+def _helm(program):
+    program("helm")
+
+
+def pod_specs(objects):
+    for each in objects:
+        spec = each.get("spec", {})
+        spec = spec.get("jobTemplate", {"spec": spec})["spec"]
+        spec = spec.get("template", {"spec": spec})["spec"]
+        if "containers" in spec:
+            yield spec
+
+
+@pytest.mark.slow
+def test_the_api_server_accepts_every_variant_under_the_restricted_policy(plane, namespace):
+    policy = {"pod-security.kubernetes.io/warn": "restricted"}
+    plane.patch(f"api/v1/namespaces/{namespace}", {"metadata": {"labels": policy}})
+    manifests = [helm_template("-n", namespace, name=n, values=v) for n, v in VARIANTS.items()]
+    assert [each.stderr for each in manifests if each.returncode] == []
+    arguments = ("apply", "--dry-run=server", "--warnings-as-errors", "-f", "-")
+    output = plane.run("kubectl", *arguments, stdin="".join(each.stdout for each in manifests))
+    assert output.count("statefulset.apps/") == len(VARIANTS)
+
+
+@pytest.mark.parametrize("name", VARIANTS)
+def test_every_variant_is_locked_down_and_has_a_valid_configuration(name, tmp_path):
+    objects = render(name=name, values=VARIANTS[name])
+    for spec in pod_specs(objects):
+        assert spec["securityContext"]["runAsNonRoot"]
+        assert spec["enableServiceLinks"] is False
+        assert "serviceAccountName" in spec or spec["automountServiceAccountToken"] is False
+        assert all(each["securityContext"]["readOnlyRootFilesystem"] for each in spec["containers"])
+    for rule in (rule for each in objects for rule in each.get("rules", ())):
+        assert "*" not in rule["verbs"] + rule["resources"]
+        if {"secrets", "configmaps", "apiservices"} & set(rule["resources"]):
+            assert rule["resourceNames"]
+    (data,) = (each["data"] for each in objects if each["kind"] == "ConfigMap")
+    (tmp_path / "cluster.yaml").write_text(data["cluster.yaml"])
+    config = load_config(tmp_path / "cluster.yaml")
+    assert (config.tls.mode, config.roles.default) == ("mutual", "none")
+    assert (config.replicas[0].http.host == "127.0.0.1") == ("prometheus" not in VARIANTS[name])
+
+
+@pytest.mark.parametrize(
+    ("setting", "complaint"),
+    [
+        ("replicas=0", "replicas"),
+        ("replica=3", "replica"),
+        ("backup.keep=0", "keep"),
+        ("backup.schedule=daily", "schedule"),
+        ("storage.size=30", "size"),
+        ("config.tls.mode=off", "tls"),
+        ("config.storage.data_dir=/tmp", "data_dir"),
+        ("certificates.hosts={a.example.com:443}", "hosts"),
+        ("certificates.clients={a b}", "clients"),
+        ("certificates.clients={a_b,a-b}", "would share"),
+        ("certificates.clients={backup}", "is the chart's own"),
+        ("fullnameOverride=client", "fullnameOverride"),
+        ("externalMetrics.enabled=true,controller.enabled=false", "controller.enabled=true"),
+    ],
+)
+def test_a_bad_value_is_named(setting, complaint):
+    done = helm_template("--set", setting)
+    assert (done.returncode, complaint in done.stderr) == (1, True), done.stderr
+
+
+def test_the_chart_has_the_version_of_the_package_and_documents_its_values():
+    project = CHART.parents[2]
+    version = yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"]
+    assert f'\nversion = "{version}"' in (project / "pyproject.toml").read_text()
+    guide = (project / "docs/guides/helm.md").read_text()
+    values = yaml.safe_load((CHART / "values.yaml").read_text())
+    assert [key for key in values if f"`{key}" not in guide] == []
