@@ -7,6 +7,7 @@ only resolution.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final
 
@@ -21,21 +22,20 @@ class Series:
         self.origin_ms = origin_ms
         self.step_ms = 1
         self.end_ms = origin_ms
-        self._columns: dict[str, list[int]] = {}
+        self._columns: dict[str, list[int]] = defaultdict(lambda: [0] * STEPS_MAX)
 
     def add(self, end_ms: int, amounts: Mapping[str, int]) -> None:
         """Extend the series to `end_ms` with constant amounts. Omitted names count as 0."""
         assert end_ms >= self.end_ms
         while end_ms - self.origin_ms > self.step_ms * STEPS_MAX:
             self._downsample()
-        columns = [(self._column(name), amount) for name, amount in amounts.items() if amount]
-        at_ms = self.end_ms
+        at_ms, columns = self.end_ms, self._columns
         while at_ms < end_ms:
-            step = (at_ms - self.origin_ms) // self.step_ms
-            until_ms = min(end_ms, self.origin_ms + (step + 1) * self.step_ms)
-            for column, amount in columns:
-                column[step] += amount * (until_ms - at_ms)
-            at_ms = until_ms
+            step, elapsed_ms = divmod(at_ms - self.origin_ms, self.step_ms)
+            span_ms = min(end_ms - at_ms, self.step_ms - elapsed_ms)
+            for name, amount in amounts.items():
+                columns[name][step] += amount * span_ms
+            at_ms += span_ms
         self.end_ms = end_ms
 
     def length(self) -> int:
@@ -45,12 +45,6 @@ class Series:
     def integrals(self, name: str) -> list[int]:
         """Return amount x milliseconds for each step."""
         return self._columns.get(name, [0] * STEPS_MAX)[: self.length()]
-
-    def _column(self, name: str) -> list[int]:
-        column = self._columns.get(name)
-        if column is None:
-            column = self._columns[name] = [0] * STEPS_MAX
-        return column
 
     def _downsample(self) -> None:
         self.step_ms *= 2

@@ -246,6 +246,8 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return allocations.renew(state, command, origin)
         case Release():
             return allocations.release(state, command, origin)
+        case Tick():
+            return _tick()
         case Resize():
             return resize(state, command, origin)
         case Migrate():
@@ -322,8 +324,6 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return record_call(command, origin)
         case TakeLead():
             return _take_lead(command)
-        case Tick():
-            return _tick()
         case _:
             assert_never(command)
 

@@ -81,11 +81,6 @@ class Case:
     imposed: bool = False
     in_pools: bool = False
 
-    @property
-    def entry_sizes(self) -> tuple[int, ...]:
-        """Requests for GPUs or pools, and those of a dedicated pool's tenant, are never batched."""
-        return (1,) if self.gpus or self.in_pools else tuple(ROUND_SIZES)
-
 
 CASES: Final = (
     Case("with durations", 70, timed=True),
@@ -221,7 +216,7 @@ def measure(context: Context) -> None:
     for case in CASES:
         context.say(case.name)
         loads = {fleet: Load(snapshot, case) for fleet, snapshot in snapshots.items()}
-        for size, _, fleet in product(case.entry_sizes, range(5 * context.runs), loads):
+        for size, _, fleet in product(ROUND_SIZES, range(5 * context.runs), loads):
             cost = loads[fleet].run_round(size) * 1e6
             context.figures.add(NAME, f"{_name(case, size)}, {fleet}", cost, "us")
     relate(context.figures)
@@ -234,7 +229,7 @@ def measure(context: Context) -> None:
 def relate(figures: Figures) -> None:
     """Relate each case to the same requests on the fleet without reservations."""
     for case in CASES:
-        for name in (_name(case, size) for size in case.entry_sizes):
+        for name in (_name(case, size) for size in ROUND_SIZES):
             plain = [(NAME, f"{name}, plain", 1.0)]
             figures.relate(f"{NAME} {name}, booked / plain", (NAME, f"{name}, booked"), plain)
 

@@ -77,6 +77,12 @@ def pack_numbers(numbers: Numbers) -> Any:
     return _pack_array(np.asarray(numbers, np.int64))
 
 
+@lru_cache(maxsize=1024, typed=True)
+def pack_short(*numbers: int) -> Any:
+    """Return a cached `pack_numbers`, for the lists of a single record. Do not modify it."""
+    return pack_numbers(numbers)
+
+
 def _pack_list(numbers: Any) -> Any:
     low, high = min(numbers), max(numbers)
     if low < INT64_MIN or high > INT64_MAX:

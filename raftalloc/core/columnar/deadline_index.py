@@ -10,17 +10,21 @@ subset of Python.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import reduce
 from typing import Any, Final
 
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.jit import JitLoop, OutputColumn
 
 BLOCK_ROWS: Final = 1024
 SCAN_BLOCKS_MAX: Final = 16
 """Maximum number of blocks that one `rows_due` call scans."""
 NEVER: Final = (1 << 63) - 1
+Times = tuple[Column, Column, Column, Column]
+"""Contiguous columns of times in ms. A row's deadline is the earliest that is not 0."""
+_NO_TIMES: Final[Times] = (np.zeros(0, np.int64),) * 4
 
 
 class DeadlineIndex:
@@ -32,23 +36,21 @@ class DeadlineIndex:
         earliest_ms: Lower bound over all blocks, shape (1,).
     """
 
-    __slots__ = ("_get_deadlines", "_views", "bounds_ms", "earliest_ms", "first_ids", "ids")
+    __slots__ = ("_times", "_views", "bounds_ms", "earliest_ms", "first_ids", "ids")
 
-    def __init__(self, get_deadlines: Callable[[Column], Column]) -> None:
-        """Create an index. `get_deadlines` maps rows to deadlines in ms, 0 for none."""
-        self._get_deadlines = get_deadlines
+    def __init__(self) -> None:
         self.earliest_ms: Column = np.full(1, NEVER, np.int64)
         self.bounds_ms, self.first_ids, self.ids = np.zeros((3, 0), np.int64)
-        self.rebind(self.ids)
+        self.rebind(self.ids, _NO_TIMES)
 
     def clear(self) -> None:
         """Remove all deadlines."""
         self.earliest_ms[:], self.bounds_ms[:], self.first_ids[:] = NEVER, NEVER, 0
 
-    def rebind(self, ids: Column) -> None:
-        """Switch to a reallocated, possibly longer, id column."""
+    def rebind(self, ids: Column, times: Times) -> None:
+        """Switch to reallocated, possibly longer, columns."""
         new_blocks = -(-len(ids) // BLOCK_ROWS) - len(self.bounds_ms)
-        self.ids = ids
+        self.ids, self._times = ids, times
         self.bounds_ms = np.append(self.bounds_ms, np.full(new_blocks, NEVER, np.int64))
         self.first_ids = np.append(self.first_ids, np.zeros(new_blocks, np.int64))
         self._views = self.bounds_ms.data, self.first_ids.data, self.earliest_ms.data
@@ -71,21 +73,19 @@ class DeadlineIndex:
     def refresh(self, rows: Column) -> None:
         """Rescan the blocks of rows whose deadlines may have changed in either direction."""
         if len(rows):
-            self._rescan(np.unique(rows // BLOCK_ROWS))
+            blocks = np.unique(rows // BLOCK_ROWS)
+            _rescan(blocks, self.ids, self._times, self.bounds_ms, self.first_ids)
             self.earliest_ms[0] = self.bounds_ms.min()
 
     def earliest(self, now_ms: int = 0) -> tuple[int, int] | None:
         """Return the smallest (deadline, id), also rescanning stale blocks due by `now_ms`."""
-        while True:
-            first_ms = self.earliest_ms[0] = self.bounds_ms.min(initial=NEVER)
-            if first_ms == NEVER:
-                return None
-            stale = np.flatnonzero(
-                (self.bounds_ms <= max(first_ms, now_ms)) & (self.first_ids == 0)
-            )
-            if not len(stale):
-                return int(first_ms), int(self.first_ids[self.bounds_ms == first_ms].min())
-            self._rescan(stale)
+        first = find_earliest.run(now_ms, self.ids, self._times, self.bounds_ms, self.first_ids)
+        self.earliest_ms[0] = first[0]
+        return first if first[0] < NEVER else None
+
+    def has_due(self, by_ms: int, count: int) -> bool:
+        """Return whether at least `count` rows are due. This is much cheaper than `rows_due`."""
+        return count_due.run(by_ms, count, self._times, self.bounds_ms) == count
 
     def rows_due(self, by_ms: int) -> Column:
         """Return the rows due by `by_ms`, ordered by deadline and id.
@@ -97,25 +97,87 @@ class DeadlineIndex:
         blocks = blocks[np.lexsort((self.first_ids[blocks], self.bounds_ms[blocks]))]
         rows = (blocks[:SCAN_BLOCKS_MAX, None] * BLOCK_ROWS + np.arange(BLOCK_ROWS)).reshape(-1)
         rows = rows[rows < len(self.ids)]
-        times_ms, ids, id_limit = self._get_deadlines(rows), self.ids[rows], NEVER
+        times_ms, ids, id_limit = _deadlines(rows, self._times), self.ids[rows], NEVER
         if len(blocks) > SCAN_BLOCKS_MAX:  # Stop at the first deadline of the unscanned blocks.
             by_ms, id_limit = (
                 self.bounds_ms[blocks[SCAN_BLOCKS_MAX]],
                 self.first_ids[blocks[SCAN_BLOCKS_MAX]],
             )
-        due = (times_ms > 0) & ((times_ms < by_ms) | ((times_ms == by_ms) & (ids < id_limit)))
+        due = (times_ms < by_ms) | ((times_ms == by_ms) & (ids < id_limit))
         found: Column = rows[due][np.lexsort((ids[due], times_ms[due]))]
         return found
 
-    def _rescan(self, blocks: Column) -> None:
-        """Recompute the earliest deadline and id of each block."""
-        rows = blocks[:, None] * BLOCK_ROWS + np.arange(BLOCK_ROWS)
-        rows = np.minimum(rows, len(self.ids) - 1)  # Pad a partial block with its last row.
-        times_ms = self._get_deadlines(rows)
-        times_ms[times_ms == 0] = NEVER
-        first_ms = times_ms.min(axis=1)
-        ids = np.where(times_ms == first_ms[:, None], self.ids[rows], NEVER).min(axis=1)
-        self.bounds_ms[blocks], self.first_ids[blocks] = first_ms, ids
+
+def _deadlines(rows: Column, times: Times) -> Column:
+    """Return each row's deadline, or `NEVER`."""
+    found = (column[rows] for column in times)
+    earliest: Column = reduce(np.minimum, (np.where(each > 0, each, NEVER) for each in found))
+    return earliest
+
+
+def _rescan(
+    blocks: Column, ids: Column, times: Times, bounds_ms: Column, first_ids: Column
+) -> None:
+    """Recompute the earliest deadline and id of each block."""
+    rows = blocks[:, None] * BLOCK_ROWS + np.arange(BLOCK_ROWS)
+    rows = np.minimum(rows, len(ids) - 1)  # Pad a partial block with its last row.
+    times_ms = _deadlines(rows, times)
+    bounds_ms[blocks] = first_ms = times_ms.min(axis=1)
+    first_ids[blocks] = np.where(times_ms == first_ms[:, None], ids[rows], NEVER).min(axis=1)
+
+
+def _find_earliest(
+    now_ms: int, ids: Column, times: Times, bounds_ms: OutputColumn, first_ids: OutputColumn
+) -> tuple[int, int]:
+    is_exact, first = False, (NEVER, NEVER)
+    while not is_exact:
+        is_exact, first = True, (NEVER, NEVER)
+        for block in range(len(bounds_ms)):
+            if bounds_ms[block] < NEVER and (bounds_ms[block], first_ids[block]) < first:
+                first = bounds_ms[block], first_ids[block]
+        for block in range(len(bounds_ms) if first[1] == 0 or first[0] <= now_ms else 0):
+            if bounds_ms[block] <= max(first[0], now_ms) and first_ids[block] == 0:
+                is_exact, least = False, (NEVER, NEVER)
+                for row in range(block * BLOCK_ROWS, min((block + 1) * BLOCK_ROWS, len(ids))):
+                    for at_ms in (times[0][row], times[1][row], times[2][row], times[3][row]):
+                        if at_ms > 0 and (at_ms, ids[row]) < least:
+                            least = at_ms, ids[row]
+                bounds_ms[block], first_ids[block] = least
+    return first
+
+
+def _find_earliest_numpy(
+    now_ms: int, ids: Column, times: Times, bounds_ms: OutputColumn, first_ids: OutputColumn
+) -> tuple[int, int]:
+    while (first_ms := int(bounds_ms.min(initial=NEVER))) < NEVER:
+        (stale,) = ((bounds_ms <= max(first_ms, now_ms)) & (first_ids == 0)).nonzero()
+        if not len(stale):
+            return first_ms, int(first_ids[bounds_ms == first_ms].min())
+        _rescan(stale, ids, times, bounds_ms, first_ids)
+    return NEVER, NEVER
+
+
+find_earliest = JitLoop(_find_earliest, _find_earliest_numpy, {"Times": _NO_TIMES})
+"""Return the smallest (deadline, id), or `NEVER` twice. See `DeadlineIndex.earliest`."""
+
+
+def _count_due(by_ms: int, limit: int, times: Times, bounds_ms: Column) -> int:
+    count = 0
+    for block in range(len(bounds_ms)):
+        if bounds_ms[block] > by_ms:
+            continue
+        for row in range(block * BLOCK_ROWS, min((block + 1) * BLOCK_ROWS, len(times[0]))):
+            is_due = False
+            for at_ms in (times[0][row], times[1][row], times[2][row], times[3][row]):
+                is_due |= 0 < at_ms <= by_ms
+            count += is_due
+            if count == limit:
+                return count
+    return count
+
+
+count_due = JitLoop(_count_due, samples={"Times": _NO_TIMES})
+"""Count the rows that are due, up to `limit`."""
 
 
 def add_deadline(row: int, at_ms: int, bounds_ms: Any, first_ids: Any, earliest_ms: Any) -> None:

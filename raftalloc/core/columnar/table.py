@@ -43,12 +43,16 @@ class Table:
     Do not hold a column across `add`, which may reallocate it.
 
     Attributes:
+        cells: A memoryview of each column, through which single values are faster to reach.
         high_water: First row that was never used. Stop scans here: millions may follow.
         free_stack: Free rows, valid up to `free_count`. The last is reused first.
     """
 
     __slots__ = (
+        "_plain",
         "_snapshots",
+        "_wide",
+        "cells",
         "columns",
         "free_count",
         "free_stack",
@@ -97,12 +101,19 @@ class Table:
         return self.high_water - 1
 
     def remove(self, row: int, used_width: int) -> None:
-        """Free a row, zeroing it with `clear` so that equal states encode to equal bytes."""
-        self.clear(row, self.columns, used_width)
+        """Free a row, zeroing it as `clear` does, so that equal states encode to equal bytes."""
+        if self._snapshots:
+            self.before_write(row)
+        for cells in self._plain:
+            if cells[row]:
+                cells[row] = 0
+        for cells in self._wide:
+            for lane in range(used_width):
+                cells[row, lane] = 0
         self.free_stack[self.free_count] = row
         self.free_count += 1
 
-    def clear(self, row: int, names: Sequence[str] | Mapping[str, Any], used_width: int) -> None:
+    def clear(self, row: int, names: Sequence[str], used_width: int) -> None:
         """Zero a row in the named columns; in wide columns, only the first `used_width` values."""
         self.before_write(row)
         for name in names:
@@ -137,6 +148,9 @@ class Table:
         for position, (name, column) in enumerate(self.columns.items(), 1):
             self.columns[name] = grow_column(column, rows, position * _STAGGER_BYTES)
         self.free_stack = grow_column(self.free_stack, rows)
+        self.cells: dict[str, Any] = {name: column.data for name, column in self.columns.items()}
+        self._plain = [cells for cells in self.cells.values() if cells.ndim == 1]
+        self._wide = [cells for cells in self.cells.values() if cells.ndim > 1]
 
     def snapshot(self, *, frozen: bool = False) -> TableSnapshot:
         """Take a snapshot that stays valid until `release_snapshot`.

@@ -16,7 +16,14 @@ from typing import Any
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column, Numbers, all_in_range, broadcast, is_broadcast
+from raftalloc.core.columnar.columns import (
+    Column,
+    Numbers,
+    all_in_range,
+    broadcast,
+    is_broadcast,
+    pack_short,
+)
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.model.adjustments import Reason
 from raftalloc.core.model.commands import OPERATOR_NAMES, Constraint
@@ -27,6 +34,8 @@ from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.saved_request import RequeueSpec, SavedRequest
 from raftalloc.core.model.throttle import Caller, Feedback, LimitSpec
+
+Intern = Callable[[str], int]
 
 
 class _StringIndices(dict[str, int]):
@@ -105,6 +114,7 @@ class FieldType:
             IndexError for an invalid string index.
         widths: Integers per list item, for each stream after the first.
         is_parsed: Whether the strings are serialized values, which may fail to parse.
+        pack_one: A shortcut for the packed streams of a single value, if there is one.
     """
 
     is_string: tuple[bool, ...]
@@ -112,6 +122,7 @@ class FieldType:
     join: Callable[[Sequence[list[int]], Sequence[str]], list[Any]]
     widths: tuple[int, ...] = ()
     is_parsed: bool = False
+    pack_one: Callable[[Any, Intern], Any] | None = None
 
 
 def _lookup_strings(numbers: Sequence[int], string_table: Sequence[str]) -> list[str]:
@@ -153,6 +164,11 @@ def _split_vectors(values: Sequence[Vector], strings: StringTableBuilder) -> lis
     return [list(map(len, values)), kinds, [amount for _, amount in items]]
 
 
+def _pack_vector(vector: Vector, intern: Intern) -> list[Any]:
+    kinds, amounts = zip(*vector) if vector else ((), ())  # noqa: B905 - all items are pairs
+    return [len(vector), pack_short(*map(intern, kinds)), pack_short(*amounts)]
+
+
 def _join_vectors(
     streams: Sequence[list[int]], string_table: Sequence[str]
 ) -> list[tuple[Any, ...]]:
@@ -166,6 +182,10 @@ def _split_string_tuples(
     values: Sequence[tuple[str, ...]], strings: StringTableBuilder
 ) -> list[Numbers]:
     return [list(map(len, values)), list(map(strings.intern, chain.from_iterable(values)))]
+
+
+def _pack_strings(texts: tuple[str, ...], intern: Intern) -> list[Any]:
+    return [len(texts), pack_short(*map(intern, texts))]
 
 
 def _join_string_tuples(
@@ -234,7 +254,7 @@ def _serialized_type(serialize: Callable[[Any], str], parse: Callable[[str], Any
     def join(streams: Sequence[list[int]], string_table: Sequence[str]) -> list[Any]:
         return [parse(text) for text in _lookup_strings(streams[0], string_table)]
 
-    return FieldType((True,), split, join, is_parsed=True)
+    return FieldType((True,), split, join, (), True, lambda value, intern: intern(serialize(value)))
 
 
 def _nested_type(hint: Any) -> FieldType:
@@ -243,10 +263,14 @@ def _nested_type(hint: Any) -> FieldType:
 
 FIELD_TYPES: dict[Any, FieldType] = {
     int: FieldType((False,), _split_ints, _join_ints),
-    bool: FieldType((False,), _split_ints, _join_bools),
+    bool: FieldType((False,), _split_ints, _join_bools, pack_one=lambda value, _: int(value)),
     str: FieldType((True,), _split_strings, _join_strings),
-    Vector: FieldType((False, True, False), _split_vectors, _join_vectors, (1, 1)),
-    tuple[str, ...]: FieldType((False, True), _split_string_tuples, _join_string_tuples, (1,)),
+    Vector: FieldType(
+        (False, True, False), _split_vectors, _join_vectors, (1, 1), pack_one=_pack_vector
+    ),
+    tuple[str, ...]: FieldType(
+        (False, True), _split_string_tuples, _join_string_tuples, (1,), pack_one=_pack_strings
+    ),
     tuple[tuple[str, str], ...]: FieldType(
         (False, True), _split_string_pairs, _join_string_pairs, (2,)
     ),

@@ -11,8 +11,8 @@ import dataclasses
 import typing
 from collections import deque
 from collections.abc import Callable, Sequence
-from itertools import compress, repeat, starmap
-from operator import attrgetter, ne
+from itertools import repeat, starmap
+from operator import attrgetter
 from typing import Any
 
 import msgpack
@@ -74,6 +74,18 @@ class Field:
         ]
         return self.type.join([lengths, *rest], strings)
 
+    def unpack_one(self, packed: Any, strings: Sequence[str]) -> Any:
+        """Decode a single value, skipping the general steps for the most frequent ones."""
+        if not self.type.widths and type(packed) is int and INT64_MIN <= packed <= INT64_MAX:
+            return self.type.join([[packed]], strings)[0]
+        if (
+            self.type.widths
+            and packed == [0, *[b""] * len(self.type.widths)]
+            and type(packed[0]) is int
+        ):
+            return ()
+        return self.unpack(packed, strings, 1)[0]
+
     def is_default(self, values: Sequence[Any]) -> bool:
         """Return whether all values equal the default."""
         return self.default is not dataclasses.MISSING and values.count(self.default) == len(values)
@@ -102,7 +114,6 @@ class Layout:
         self._required_count = sum(field.default is dataclasses.MISSING for field in self.fields)
         self._hints = tuple(hints[field.name] for field in self.fields)
         self.defaults = tuple(field.default for field in self.fields)
-        self._reversed_defaults = self.defaults[::-1]
         can_bypass_init = hasattr(record_type, "__slots__") and not hasattr(
             record_type, "__post_init__"
         )
@@ -127,15 +138,23 @@ class Layout:
     def _pack_one(self, record: Record, strings: StringTableBuilder) -> list[Any]:
         """Encode a single record, the common case, in which an integer is its own column."""
         values, intern = self.row(record), strings.intern
-        non_default = map(ne, reversed(values), self._reversed_defaults)
-        used = next(compress(range(len(values), 0, -1), non_default), 0)
+        if values == self.defaults:
+            return []
+        used, defaults = len(values), self.defaults
+        # Comparing nested records is slow, so test identity first.
+        while used and (
+            values[used - 1] is defaults[used - 1] or values[used - 1] == defaults[used - 1]
+        ):
+            used -= 1
         return [
             value
             if type(value) is int and INT64_MIN <= value <= INT64_MAX
             else intern(value)
             if type(value) is str
+            else field.type.pack_one(value, intern)
+            if field.type.pack_one
             else field.pack((value,), strings)
-            for field, value in zip(self.fields[:used], values, strict=False)
+            for value, field in zip(values[:used], self.fields)  # noqa: B905 - `strict` is slow
         ]
 
     def values(self, records: Sequence[Record]) -> list[Sequence[Any]]:
@@ -146,11 +165,11 @@ class Layout:
     def unpack(self, columns: Sequence[Any], strings: Sequence[str], count: int) -> list[Record]:
         """Decode `count` records. Raise ValueError if the block has unknown columns."""
         self.check(len(columns), count)
+        if count == 1:
+            return [self._unpack_one(columns, strings)]
         excess = count - UNIFORM_RECORDS_MAX - len(strings)
         if excess > 0 and excess > len(pack(columns)):
             raise ValueError(f"the block is too short for {count} records")
-        if count == 1 and columns:
-            return [self._unpack_one(columns, strings)]
         values: list[list[Any]] = []
         for field, column in zip(self.fields, columns, strict=False):
             values.append(field.unpack(column, strings, count))
@@ -158,15 +177,17 @@ class Layout:
         return self.build(values, count)
 
     def _unpack_one(self, columns: Sequence[Any], strings: Sequence[str]) -> Record:
+        if not columns:
+            return self.record_type()
         values = [
             column
             if hint is int and type(column) is int and INT64_MIN <= column <= INT64_MAX
             else strings[column]
             if hint is str and type(column) is int and column >= 0
-            else field.unpack(column, strings, 1)[0]
+            else field.unpack_one(column, strings)
             for field, hint, column in zip(self.fields, self._hints, columns, strict=False)
         ]
-        return self.record_type(*values, *self.defaults[len(columns) :])
+        return self.record_type(*values)
 
     def check(self, columns: int, count: int) -> None:
         """Raise ValueError if the number of columns or records is invalid."""
@@ -204,6 +225,12 @@ class UnionLayout:
 
     def pack(self, records: Sequence[Record], strings: StringTableBuilder) -> list[Any]:
         """Encode records for msgpack as `[type ids, {type id: [count, *columns]}]`."""
+        if len(records) == 1:
+            type_id = self.type_ids[type(records[0])]
+            return [
+                bytes((type_id,)),
+                {type_id: [1, *self.layouts[type_id].pack(records, strings)]},
+            ]
         type_ids = [self.type_ids[type(record)] for record in records]
         grouped: dict[int, list[Record]] = {}
         for type_id, record in zip(type_ids, records, strict=True):
@@ -218,6 +245,9 @@ class UnionLayout:
         """Decode records in their original order. Raise ValueError if they are unreadable."""
         type_ids, tables = packed
         self.check(type_ids, tables)
+        if len(type_ids) == len(tables) == 1:
+            count, *columns = tables[type_ids[0]]
+            return self.layouts[type_ids[0]].unpack(columns, strings, count)
         queues = {
             type_id: iter(self.layouts[type_id].unpack(table[1:], strings, table[0]))
             for type_id, table in tables.items()

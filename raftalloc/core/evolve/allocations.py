@@ -37,7 +37,8 @@ def apply_granted(state: State, event: Granted) -> None:
     parts = _resolve_parts(state, event)
     row = _insert_allocation(state, event, parts)
     state.allocations.link(row, parts)
-    state.label_index.add(row, event.labels)
+    if event.labels:
+        state.label_index.add(row, event.labels)
     if state.queue.buckets.topology_request_count:
         state.freed.granted = True
     _charge(state, row, parts, +1)
@@ -69,31 +70,31 @@ def _insert_allocation(state: State, event: Granted, parts: Sequence[Part]) -> i
     allocations, strings, fleet = state.allocations, state.strings, state.fleet
     row = allocations.add(event.allocation_id)
     _write_parts(state, row, parts, event)
-    columns = allocations.table.columns
+    cells = allocations.table.cells
+    cells["request_id"][row] = event.request_id
+    cells["agent"][row] = strings.acquire(event.agent_id)
+    cells["agent_type"][row] = strings.acquire(event.agent_type)
+    cells["workflow"][row] = strings.acquire(event.workflow_id)
+    cells["principal"][row] = strings.acquire(event.principal)
+    cells["quota"][row] = _quota_row(state, event.agent_type, event.reservation_id)
+    cells["priority"][row] = event.priority
+    cells["node"][row] = fleet.row(event.node_id) if event.node_id else -1
+    cells["token"][row] = event.token
+    cells["granted_ms"][row] = state.now_ms
+    cells["index"][row] = state.index
     for column, value in (
-        ("request_id", event.request_id),
-        ("agent", strings.acquire(event.agent_id)),
-        ("agent_type", strings.acquire(event.agent_type)),
-        ("workflow", strings.acquire(event.workflow_id)),
-        ("principal", strings.acquire(event.principal)),
-        ("quota", _quota_row(state, event.agent_type, event.reservation_id)),
-        ("priority", event.priority),
-        ("node", fleet.row(event.node_id) if event.node_id else -1),
-        ("token", event.token),
-        ("granted_ms", state.now_ms),
         ("expires_ms", event.expires_ms),
         ("ends_ms", event.ends_ms),
         ("lease_ttl_ms", event.lease_ttl_ms),
         ("reservation_id", event.reservation_id),
-        ("index", state.index),
         ("protected", event.protected),
         ("labels", strings.acquire(encode_nested(event.labels)) if event.labels else 0),
         ("again", strings.acquire(encode_nested(event.again)) if event.again.wait_ms else 0),
         ("wish", _intern_saved_request(strings, event.wish)),
         ("replaces", event.replaces),
     ):
-        if value:  # New rows are zeroed.
-            columns[column][row] = value
+        if value:  # New rows are zeroed, and an unused column takes no memory.
+            cells[column][row] = value
     return row
 
 
@@ -106,15 +107,14 @@ def _intern_saved_request(strings: StringPool, saved_request: SavedRequest) -> i
 
 def _write_parts(state: State, row: int, parts: Sequence[Part], event: Granted | Resized) -> None:
     """Write an allocation's resources into zeroed columns."""
-    columns = state.allocations.table.columns
-    for position, (kind, amount, supplier) in enumerate(parts):
-        columns["kinds"][row, position] = kind
-        columns["amounts"][row, position] = amount
-        columns["suppliers"][row, position] = supplier
-    columns["kind_count"][row] = len(parts)
+    cells = state.allocations.table.cells
+    kinds, amounts, suppliers = cells["kinds"], cells["amounts"], cells["suppliers"]
+    for position, part in enumerate(parts):
+        kinds[row, position], amounts[row, position], suppliers[row, position] = part
+    cells["kind_count"][row] = len(parts)
     if event.devices:
-        columns["devices"][row] = pack_devices(int(device) for device, _ in event.devices)
-        columns["device_amount"][row] = event.devices[0][1]
+        cells["devices"][row] = pack_devices([int(device) for device, _ in event.devices])
+        cells["device_amount"][row] = event.devices[0][1]
 
 
 def _quota_row(state: State, agent_type: str, reservation_id: int) -> int:
@@ -129,10 +129,10 @@ def _charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
 
     An allocation from a reservation moves capacity between held and used.
     """
-    allocations = state.allocations
-    reservation = state.reservations.by_id.get(allocations.get(row, "reservation_id"))
-    rows = dict.fromkeys(supplier for _, _, supplier in parts)
-    if state.is_uncharged(row):
+    cells = state.allocations.table.cells
+    reservation = state.reservations.by_id.get(cells["reservation_id"][row])
+    rows = {supplier: None for _, _, supplier in parts}
+    if cells["replaces"][row] and state.is_uncharged(row):
         parts = state.supplied_parts(row)
     else:
         _charge_quotas(state, row, parts, sign, reservation)
@@ -145,7 +145,8 @@ def _charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
             held = -sign * amount
             reservation.held[state.kinds.names[kind]] += held
         state.fleet.matrix.change(supplier, kind, used=sign * amount, held=held)
-    _charge_devices(state, row, sign, reservation)
+    if cells["devices"][row]:
+        _charge_devices(state, row, sign, reservation)
     for supplier in rows:
         state.fleet.allocations[supplier] += sign
         if sign < 0:
@@ -175,9 +176,10 @@ def _charge_quotas(
         quotas.charge_commitments(state, row, sign)
     if state.delegations.by_id:
         quotas.charge_delegation(state, row, sign)
-    invalidate_shares(state, quota)
+    chain = list(state.quotas.chain(quota))
+    state.shares.invalidate(chain)
     if sign < 0:
-        state.freed.quotas.update(dict.fromkeys(state.quotas.chain(quota)))
+        state.freed.quotas.update(dict.fromkeys(chain))
 
 
 @contextmanager
@@ -190,11 +192,6 @@ def recharging_replacements(state: State) -> Iterator[None]:
     yield
     for row in work.counted(rows):
         _charge(state, row, allocations.parts(row), +1)
-
-
-def invalidate_shares(state: State, quota: int) -> None:
-    """Drop the cached shares of a quota and its ancestors."""
-    state.shares.invalidate(list(state.quotas.chain(quota)))
 
 
 def _charge_devices(state: State, row: int, sign: int, reservation: Reservation | None) -> None:
@@ -218,17 +215,14 @@ def apply_ended(state: State, event: Ended) -> None:
     _charge(state, row, state.allocations.parts(row), -1)
     if state.delegations.by_id and successor < 0:
         quotas.prune_delegation(state, row)
-    labels = state.allocations.get(row, "labels")
-    if labels:
+    cells = state.allocations.table.cells
+    if labels := cells["labels"][row]:
         state.label_index.remove(row, decode_labels(state.strings.text(labels)))
-        state.strings.release(labels)
-    if state.allocations.get(row, "again"):
-        state.strings.release(state.allocations.get(row, "again"))
-    saved_request = state.allocations.get(row, "wish")
-    if saved_request:
-        state.strings.release(saved_request)
+    for column in ("labels", "again", "wish"):
+        if cells[column][row]:
+            state.strings.release(cells[column][row])
     for column in ("agent", "agent_type", "workflow", "principal"):
-        state.strings.release(state.allocations.get(row, column))
+        state.strings.release(cells[column][row])
     state.allocations.remove(row, event.reason, state.now_ms)
     if successor >= 0:  # It no longer replaces anything, so it now bears the whole charge.
         _charge(state, successor, state.allocations.parts(successor), +1)

@@ -7,7 +7,6 @@ from collections.abc import Hashable, Iterable
 from typing import Final, assert_never
 
 from raftalloc.core import work
-from raftalloc.core.evolve.allocations import invalidate_shares
 from raftalloc.core.evolve.queue import on_order_changed
 from raftalloc.core.evolve.quotas import charge_reservation_agent
 from raftalloc.core.evolve.reservation_templates import on_booked, on_booking_ended
@@ -158,7 +157,7 @@ def _hold(state: State, reservation: Reservation, sign: int) -> None:
         state.quotas.change(quota, column, held=sign * reservation.remaining[kind])
     if state.quotas.agent_usage.active:
         charge_reservation_agent(state, reservation, sign)
-    invalidate_shares(state, quota)
+    state.shares.invalidate(list(state.quotas.chain(quota)))
     on_order_changed(state)
     for device, units in reservation.devices.items():
         state.fleet.change_device(state.fleet.row(event.node_id), device, held=sign * units)

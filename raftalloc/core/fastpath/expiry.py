@@ -34,7 +34,11 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
 
     Return the number ended. 0 means that the next one needs the slow path.
     """
-    if KERNEL.run is None or not can_batch_releases(state):
+    if KERNEL.run is None or not state.allocations.deadline_index.has_due(
+        state.now_ms, runner.RUN_MIN
+    ):
+        return 0
+    if not can_batch_releases(state):
         return 0
     rows, columns = (
         state.deadlines.allocations_due(state.now_ms)[:limit],

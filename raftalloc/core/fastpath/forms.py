@@ -12,7 +12,7 @@ from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, broadcast
 from raftalloc.core.columnar.unique import distinct, distinct_rows
 from raftalloc.core.encoding.blocks import RecordColumns
-from raftalloc.core.model.commands import CRITICAL
+from raftalloc.core.model.commands import BEST_FIT, CRITICAL
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.model.saved_request import NO_SAVED_REQUEST, SavedRequest
 from raftalloc.core.placement.best_fit import filter_key, filter_number
@@ -32,10 +32,15 @@ class Forms(NamedTuple):
     indices: Column
 
     def supported(self) -> Mask:
-        """Return a mask of the requests whose spec has only a pool and tolerations."""
-        rest = (replace(each.terms, pool="", tolerations=()) for each in self.saved)
-        found: Mask = np.array([each == NO_PLACEMENT_SPEC for each in rest])[self.indices]
+        """Return a mask of the requests that the kernel may be able to place."""
+        found: Mask = np.array(list(map(_is_supported, self.saved)))[self.indices]
         return found
+
+
+def _is_supported(saved: SavedRequest) -> bool:
+    """A pool may override the policy, so `assign_filters` has the last word on that."""
+    rest = replace(saved.terms, pool="", tolerations=())
+    return rest == NO_PLACEMENT_SPEC and (saved.policy == BEST_FIT or bool(saved.terms.pool))
 
 
 def find_forms(allocates: RecordColumns) -> Forms | None:

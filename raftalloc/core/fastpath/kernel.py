@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 
-from raftalloc.core.columnar import columns, hash_index, unique, varints
+from raftalloc.core.columnar import columns, deadline_index, hash_index, unique, varints
 from raftalloc.core.columnar.deadline_index import add_deadline, remove_deadline
 from raftalloc.core.columnar.hash_index import find_row, home_slot, insert_row, rehash, remove_row
 from raftalloc.core.columnar.jit import JitLoop
@@ -64,6 +64,8 @@ LOOPS: Final[Sequence[JitLoop[..., Any]]] = (
     columns.extent,
     unique.factorize_into,
     hash_index.find_all,
+    deadline_index.find_earliest,
+    deadline_index.count_due,
     eligibility.find_runs,
     eligibility.count_in_sequence,
     node_search.best_node,

@@ -44,8 +44,8 @@ def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: 
         _ALL_KINDS,
         fleet.filters.tiers,
         fleet.filters.excluded,
-        capacity.free,
-        capacity.device_free,
+        np.asfortranarray(capacity.free),  # The search is compiled for one layout.
+        np.ascontiguousarray(capacity.device_free),
         capacity.score,
         fleet.serial,
     )

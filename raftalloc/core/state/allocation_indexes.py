@@ -61,14 +61,15 @@ class SupplierIndex:
 
     def add(self, row: int, suppliers: Sequence[int]) -> None:
         """Index an allocation, given the supplier of each part."""
-        for position, supplier in _first_positions(suppliers):
-            self.ensure_size(0, supplier + 1)
-            link_part(row, position, supplier, *self._views)
+        for supplier in dict.fromkeys(suppliers):
+            if supplier >= len(self.heads):
+                self.ensure_size(0, supplier + 1)
+            link_part(row, suppliers.index(supplier), supplier, *self._views)
 
     def remove(self, row: int, suppliers: Sequence[int]) -> None:
         """Undo `add`."""
-        for position, supplier in _first_positions(suppliers):
-            unlink_part(row, position, supplier, *self._views)
+        for supplier in dict.fromkeys(suppliers):
+            unlink_part(row, suppliers.index(supplier), supplier, *self._views)
 
     def rebuild(self, rows: Column, positions: Column, suppliers: Column) -> None:
         """Rebuild the lists from parallel arrays with one part per allocation and supplier."""
@@ -89,15 +90,6 @@ class SupplierIndex:
 
     def _rebind_views(self) -> None:
         self._views = self.heads.data, self.next_links.data, self.prev_links.data
-
-
-def _first_positions(suppliers: Sequence[int]) -> list[tuple[int, int]]:
-    """Return (position, supplier) for the first occurrence of each supplier."""
-    return [
-        (position, supplier)
-        for position, supplier in enumerate(suppliers)
-        if not position or supplier not in suppliers[:position]
-    ]
 
 
 def link_part(

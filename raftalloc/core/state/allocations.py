@@ -10,6 +10,7 @@ Its deadline is the earliest nonzero value of `ends_ms` (duration), `expires_ms`
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,7 +20,6 @@ from raftalloc.core.columnar.deadline_index import DeadlineIndex
 from raftalloc.core.columnar.hash_index import HashIndex
 from raftalloc.core.columnar.table import Table
 from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
-from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.state.allocation_indexes import SupplierIndex
 from raftalloc.core.state.tombstones import Tombstones
 
@@ -62,6 +62,8 @@ _WIDTHS = {
 }
 _APPENDED = ("labels", "again", "wish", "replacement", "migrate_ms", "replaces")
 """Optional columns, omitted from snapshots when all zero."""
+_DEADLINES = itemgetter("expires_ms", "ends_ms", "preempt_ms", "migrate_ms")
+_PARTS = itemgetter("kind_count", "kinds", "amounts", "suppliers")
 _NARROW = (
     "agent",
     "workflow",
@@ -85,7 +87,7 @@ class AllocationTable:
         self.table = Table(_WIDTHS, optional=_APPENDED, narrow=_NARROW)
         self.id_index = HashIndex(self.table.columns["id"])
         self.supplier_index = SupplierIndex()
-        self.deadline_index = DeadlineIndex(self.deadlines_ms)
+        self.deadline_index = DeadlineIndex()
         self.by_reservation: dict[int, dict[int, None]] = {}
         self.victims: dict[int, dict[int, None]] = {}
         self.tombstones = Tombstones()
@@ -111,7 +113,8 @@ class AllocationTable:
         return self.id_index.rows(allocation_ids)
 
     def get(self, row: int, column: str) -> int:
-        return self.table.columns[column].item(row)
+        value: int = self.table.cells[column][row]
+        return value
 
     def set(self, row: int, column: str, value: int) -> None:
         """Write one cell, preserving the old row for any snapshot in progress."""
@@ -120,16 +123,8 @@ class AllocationTable:
 
     def parts(self, row: int) -> list[Part]:
         """Return (kind column, amount, supplier row) for each resource of an allocation."""
-        columns = self.table.columns
-        count = columns["kind_count"].item(row)
-        return list(
-            zip(
-                columns["kinds"][row, :count].tolist(),
-                columns["amounts"][row, :count].tolist(),
-                columns["suppliers"][row, :count].tolist(),
-                strict=True,
-            )
-        )
+        counts, kinds, amounts, suppliers = _PARTS(self.table.cells)
+        return [(kinds[row, at], amounts[row, at], suppliers[row, at]) for at in range(counts[row])]
 
     def devices(self, row: int) -> list[int]:
         """Return an allocation's GPU numbers."""
@@ -137,8 +132,11 @@ class AllocationTable:
 
     def deadline_ms(self, row: int) -> int:
         """Return the earliest lease, duration, preemption or migration deadline, or 0."""
-        end_ms = earlier_deadline(self.get(row, "expires_ms"), self.known_end_ms(row))
-        return earlier_deadline(end_ms, self.get(row, "migrate_ms"))
+        earliest_ms = 0
+        for cells in _DEADLINES(self.table.cells):
+            if cells[row]:
+                earliest_ms = earlier_deadline(earliest_ms, cells[row])
+        return earliest_ms
 
     def known_end_ms(self, row: int) -> int:
         """Return the earlier of the duration and preemption deadlines, or 0."""
@@ -150,16 +148,6 @@ class AllocationTable:
             self.table.columns[name][: self.table.high_water] for name in ("ends_ms", "preempt_ms")
         )
         return _earlier_deadlines(ends, preempt)
-
-    def deadlines_ms(self, rows: Column) -> Column:
-        """Return `deadline_ms` for each of `rows`."""
-        expires, ends, preempt, migrate = (
-            self.table.columns[name][rows]
-            for name in ("expires_ms", "ends_ms", "preempt_ms", "migrate_ms")
-        )
-        return _earlier_deadlines(
-            _earlier_deadlines(expires, ends), _earlier_deadlines(preempt, migrate)
-        )
 
     def renew_batch(self, rows: Column, expires_ms: Column) -> None:
         """Set lease expiry times, which must not be earlier than the current ones."""
@@ -205,10 +193,10 @@ class AllocationTable:
 
     def add(self, allocation_id: int) -> int:
         """Add a row. The caller must fill its columns and then call `link`."""
-        assert self.row(allocation_id) < 0, "duplicate allocation ID"
+        assert self.id_index.row(allocation_id) < 0, "duplicate allocation ID"
         row = self.table.add()
         self._rebind_indexes()
-        self.table.columns["id"][row] = allocation_id
+        self.table.cells["id"][row] = allocation_id
         self.id_index.insert(row)
         return row
 
@@ -239,24 +227,25 @@ class AllocationTable:
             self.supplier_index.next_links
         ):
             self.id_index.rebind(self.table.columns["id"])
-            self.deadline_index.rebind(self.table.columns["id"])
+            self.deadline_index.rebind(self.table.columns["id"], _DEADLINES(self.table.columns))
             self.supplier_index.ensure_size(self.table.rows_allocated(), 0)
 
     def link(self, row: int, parts: Sequence[Part]) -> None:
         """Index a filled row by supplier, reservation and preemptor."""
+        cells = self.table.cells
         self.supplier_index.add(row, [supplier for _, _, supplier in parts])
-        reservation_id = self.get(row, "reservation_id")
-        if reservation_id:
+        if reservation_id := cells["reservation_id"][row]:
             self.by_reservation.setdefault(reservation_id, {})[row] = None
-        preemptor = self.get(row, "preemptor")
-        if preemptor:
+        if preemptor := cells["preemptor"][row]:
             self.victims.setdefault(preemptor, {})[row] = None
-        self.timed_count += self.get(row, "ends_ms") > 0
+        self.timed_count += cells["ends_ms"][row] > 0
 
     def unlink(self, row: int) -> None:
         """Remove a row from the supplier index and from `timed_count`."""
-        self.supplier_index.remove(row, [supplier for _, _, supplier in self.parts(row)])
-        self.timed_count -= self.get(row, "ends_ms") > 0
+        cells = self.table.cells
+        suppliers, count = cells["suppliers"], cells["kind_count"][row]
+        self.supplier_index.remove(row, [suppliers[row, at] for at in range(count)])
+        self.timed_count -= cells["ends_ms"][row] > 0
 
     def clear_parts(self, row: int) -> None:
         """Zero an allocation's resources before a resize writes the new ones."""
@@ -265,21 +254,23 @@ class AllocationTable:
 
     def remove(self, row: int, reason: str, at_ms: int) -> None:
         """Remove an allocation and leave a tombstone."""
-        allocation_id, replacement = self.get(row, "id"), self.get(row, "replacement")
+        cells = self.table.cells
+        self.tombstones.add_ended(cells["id"][row], reason, at_ms, cells["replacement"][row])
         self.unlink(row)
-        reservation_id = self.get(row, "reservation_id")
-        if reservation_id:
+        if reservation_id := cells["reservation_id"][row]:
             reservation_rows = self.by_reservation[reservation_id]
             del reservation_rows[row]
             if not reservation_rows:
                 del self.by_reservation[reservation_id]
-        if self.get(row, "preemptor"):
+        if cells["preemptor"][row]:
             self.set_victim(row, 0, 0)
-        self._unlink_migration(row)
+        if cells["replacement"][row]:  # The original is ending, which completes its migration.
+            self.set_migration(row, 0, 0)
+        if original_id := cells["replaces"][row]:
+            self.orphaned_migrations[original_id] = None
         self.id_index.remove(row)
         self.deadline_index.remove(row)
-        self.table.remove(row, self.get(row, "kind_count"))
-        self.tombstones.add(EndedRecord(allocation_id, reason, at_ms, replacement))
+        self.table.remove(row, cells["kind_count"][row])
 
     def set_victim(self, row: int, preemptor: int, preempt_ms: int) -> None:
         """Schedule an allocation's preemption, or cancel it with (0, 0)."""
@@ -302,14 +293,6 @@ class AllocationTable:
         self.set(row, "replacement", replacement)
         self.set(row, "migrate_ms", migrate_ms)
         self.orphaned_migrations.pop(self.get(row, "id"), None)
-
-    def _unlink_migration(self, row: int) -> None:
-        """Complete a migration if the original is ending, or orphan it if the replacement is."""
-        if self.get(row, "replacement"):
-            self.set_migration(row, 0, 0)
-        replaces = self.get(row, "replaces")
-        if replaces:
-            self.orphaned_migrations[replaces] = None
 
     def victim_ids(self, preemptor: int) -> list[int]:
         """Return the sorted IDs of a preemptor's victims."""
@@ -361,7 +344,7 @@ def pack_devices(devices: Iterable[int]) -> int:
 def unpack_devices(bits: int) -> list[int]:
     """Return the device numbers in a mask."""
     count = 64 if bits < 0 else bits.bit_length()
-    return [device for device in range(count) if bits >> device & 1]
+    return [device for device in range(count) if bits >> device & 1] if bits else []
 
 
 def earlier_deadline(a_ms: int, b_ms: int) -> int:

@@ -77,7 +77,7 @@ class Deadlines:
     def first(self, now_ms: int = 0) -> Timer | None:
         """Return the earliest timer, or None. `now_ms` is a lower bound on the current time."""
         allocation = self._allocations.earliest(now_ms) if self._allocations is not None else None
-        timer = self._peek_heap()
+        timer = self._peek_heap() if self._heap else None
         if allocation is None or (timer is not None and timer[0] < allocation[0]):
             return timer
         return allocation[0], ALLOCATION, allocation[1]

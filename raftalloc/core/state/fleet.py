@@ -320,11 +320,13 @@ class Fleet:
 
     def change_device(self, row: int, device: int, *, used: int = 0, held: int = 0) -> None:
         """Add signed deltas to a GPU's used and held units."""
-        self.device_used[row, device] += used
-        self.device_held[row, device] += held
-        assert self.device_used[row, device] >= 0, "negative device usage"
-        assert self.device_held[row, device] >= 0, "negative held device capacity"
-        self._update_device_free(row)
+        cell = row, device
+        self.device_free[cell] -= used + held
+        self.device_used[cell] += used
+        assert self.device_used[cell] >= 0, "negative device usage"
+        if held:
+            self.device_held[cell] += held
+            assert self.device_held[cell] >= 0, "negative held device capacity"
 
     def restore(
         self,

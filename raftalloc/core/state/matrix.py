@@ -74,15 +74,17 @@ class Matrix:
 
         This is a hot path. Scalar Python arithmetic is faster here than NumPy row operations.
         """
-        new_used, new_held = self.used.item(row, kind) + used, self.held.item(row, kind) + held
+        cell = row, kind
+        self.used[cell] = new_used = self.used.item(cell) + used
         assert new_used >= 0, "negative usage"
-        assert new_held >= 0, "negative held capacity"
-        before = self.free.item(row, kind)
-        after = before - used - held
-        score_delta = (max(after, 0) - max(before, 0)) * self.weights.item(kind)
-        self.used[row, kind], self.held[row, kind], self.free[row, kind] = new_used, new_held, after
-        self.score[row] = self.score.item(row) + score_delta
-        self._mark_changed(row)
+        if held:
+            self.held[cell] = new_held = self.held.item(cell) + held
+            assert new_held >= 0, "negative held capacity"
+        before = self.free.item(cell)
+        self.free[cell] = after = before - used - held
+        gained = (after if after > 0 else 0) - (before if before > 0 else 0)
+        self.score[row] = self.score.item(row) + gained * self.weights.item(kind)
+        self.row_versions[row] = self.version = self.version + 1
 
     def set_weights(self, weights: Mapping[int, int]) -> None:
         """Replace the weights and recompute every score."""
@@ -99,11 +101,7 @@ class Matrix:
     def _recompute_row(self, row: int) -> None:
         self.free[row] = self.capacity[row] - self.used[row] - self.held[row]
         self.score[row] = weighted_score(self.free[row], self.weights)
-        self._mark_changed(row)
-
-    def _mark_changed(self, row: int) -> None:
-        self.version += 1
-        self.row_versions[row] = self.version
+        self.row_versions[row] = self.version = self.version + 1
 
 
 def weighted_score(free: Column, weights: Column) -> Column:

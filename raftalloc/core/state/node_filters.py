@@ -42,10 +42,12 @@ class NodeFilters:
     def add(self, key: Hashable, tiers: Octets, tier_count: int, excluded: Column) -> int:
         """Store a filter and return its number. The table must not be full."""
         if not self.numbers:
-            self._allocate(len(tiers))
+            self.epoch += 1
+            if self.tiers.shape[1] != len(tiers):
+                self._allocate(len(tiers))
         number = self.numbers[key] = len(self.numbers)
         self.tiers[number], self.tier_counts[number] = tiers, tier_count
-        (rows,) = excluded.nonzero()
+        (rows,) = (excluded != self.excluded[number]).nonzero()
         self.excluded[number, rows] = excluded[rows]
         return number
 
@@ -53,4 +55,3 @@ class NodeFilters:
         self.tiers = np.zeros((FILTERS_MAX, rows), np.uint8)
         self.tier_counts = np.zeros(FILTERS_MAX, np.int64)
         self.excluded = np.zeros((FILTERS_MAX, rows), np.int64)
-        self.epoch += 1

@@ -293,6 +293,8 @@ class Sessions:
         A tombstone counts as used `TOMBSTONE_MS` after its key, which delays its expiry by that
         much.
         """
+        if not (self.sessions or self.keys or self.tombstones):
+            return 0
         times = []
         if self.sessions:
             times.append(next(iter(self.sessions.values())).used_ms)
@@ -300,7 +302,7 @@ class Sessions:
             times.append(next(iter(self.keys.values()))[2])
         if self.tombstones:
             times.append(next(iter(self.tombstones.values())) + TOMBSTONE_MS)
-        return min(times, default=0)
+        return min(times)
 
     def keys_count(self) -> int:
         """Return the number of idempotency keys, including tombstones."""

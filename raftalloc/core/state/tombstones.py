@@ -36,7 +36,9 @@ class Tombstones:
         return min(self._count, TOMBSTONES_MAX)
 
     def add(self, record: EndedRecord) -> None:
-        ended_id, reason, at_ms, replacement = _LAYOUT.row(record)
+        self.add_ended(*_LAYOUT.row(record))
+
+    def add_ended(self, ended_id: int, reason: str, at_ms: int, replacement: int) -> None:
         self._ring[:, self._count % TOMBSTONES_MAX] = (
             ended_id,
             self.intern_reason(reason),
