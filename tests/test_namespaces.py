@@ -69,6 +69,17 @@ def test_closing_kills_processes_that_a_command_left_behind():
     assert parent.communicate(timeout=60)[0] == b"", "the pipe closes when sleep has exited"
 
 
+@needs_namespaces
+def test_a_disk_that_a_host_has_seen_can_be_restored_after_a_power_cut(power_disk):
+    with Network("a") as network:
+        serve(network["a"])
+        power_disk.cut()
+        power_disk.unmount()
+        power_disk.restore()
+        (power_disk.mount / "file").write_text("written")
+        assert (power_disk.mount / "file").read_text() == "written"
+
+
 @pytest.mark.parametrize(
     ("ci", "outcome"), [("", pytest.skip.Exception), ("true", pytest.fail.Exception)]
 )

@@ -88,10 +88,14 @@ class Injector:
 
         The replicas are stopped first, because a sync that races with the shutdown of ext4 may still succeed.
         """
-        for name in self.cluster.running():
-            self.cluster.signal(name, signal.SIGSTOP)
+        # Each replica leads a process group with its store and workers.
+        groups = [self.cluster.pid(name) for name in self.cluster.running()]
+        for group in groups:
+            os.killpg(group, signal.SIGSTOP)
         for disk in self._disks.values():
             disk.cut()
+        for group in groups:
+            os.killpg(group, signal.SIGKILL)
         await self._kill_all()
         for disk in self._disks.values():
             disk.unmount()

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 PROBE_AGENT: Final = "auditor_00"
 PROBE_SECONDS: Final = 0.05
+PROBES_IN_FLIGHT_MAX: Final = 40
 
 
 async def register(calls: Calls, admin: Client, nodes: int) -> None:
@@ -69,9 +70,11 @@ class Agents:
 
     async def probe_steadily(self) -> None:
         """Probe until cancelled, without waiting for responses, so that silence means an outage."""
+        room = asyncio.Semaphore(PROBES_IN_FLIGHT_MAX)
         async with asyncio.TaskGroup() as probes:
             while True:
-                probes.create_task(self.probe())
+                await room.acquire()
+                probes.create_task(self.probe()).add_done_callback(lambda _: room.release())
                 await asyncio.sleep(PROBE_SECONDS)
 
     async def _allocate(self, request: allocator_pb2.AllocateRequest) -> list[dict[str, Any]]:

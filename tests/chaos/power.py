@@ -17,7 +17,7 @@ EXT4_IOC_SHUTDOWN: Final = 0x8004587D
 NO_LOG_FLUSH: Final = 2
 """Neither the journal of the file system nor what it has not written yet reaches the disk."""
 DISK_MEGABYTES: Final = 64
-UNMOUNT_SECONDS: Final = 10.0
+UNMOUNT_SECONDS: Final = 60.0
 _UNMOUNT_PAUSE_SECONDS: Final = 0.05
 
 
@@ -77,8 +77,14 @@ class PowerDisk:
         # A mount namespace that was created meanwhile still holds the file system. Removing the mount point frees it.
         self.mount.rmdir()
         self.mount.mkdir()
+        # Processes in such a namespace may still have files open, and mounting again would reuse the dead file system.
+        for _ in range(tries):
+            if not run("losetup", "--associated", str(self.image)):
+                return
+            time.sleep(_UNMOUNT_PAUSE_SECONDS)
+        raise NoPowerDisk(f"{self.image} is still in use {seconds:g} s after it was unmounted")
 
 
-def run(*command: str) -> None:
-    """A command of the system. Raises CalledProcessError."""
-    subprocess.run(command, check=True, capture_output=True, timeout=30)
+def run(*command: str) -> bytes:
+    """Run a system command and return its output. Raises CalledProcessError."""
+    return subprocess.run(command, check=True, capture_output=True, timeout=30).stdout

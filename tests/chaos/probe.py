@@ -10,6 +10,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
 EVERY_SECONDS: Final = 0.01
+RESOLUTION: Final = 0.03
+"""In a long outage, probes are this share of its length apart, so that their backlog does not prolong it."""
 GIVE_UP_SECONDS: Final = 60.0
 
 
@@ -28,13 +30,14 @@ async def until_written(
         if await write(number) and not answered.done():
             answered.set_result(loop.time())
 
-    give_up = loop.time() + seconds
+    began = loop.time()
     probes: list[asyncio.Task[None]] = []
     try:
-        while not answered.done() and loop.time() < give_up:
+        while not answered.done() and loop.time() < began + seconds:
             probes.append(asyncio.create_task(one(len(probes))))
+            pause = max(EVERY_SECONDS, RESOLUTION * (loop.time() - began))
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(asyncio.shield(answered), EVERY_SECONDS)
+                await asyncio.wait_for(asyncio.shield(answered), pause)
         await asyncio.gather(*probes)
     finally:
         for probe in probes:

@@ -66,9 +66,10 @@ async def run(
             injector = Injector(cluster, disks, links, plan.seed)
             try:
                 await _Run(plan, injector, workload, report, say).play()
-            except GroupError as error:
-                # The cluster was healthy, so a replica that exits is a finding and not a mishap.
-                report.add([Violation("start", "", 0, str(error)), *calls.violations])
+            except RaftallocError as error:
+                # The cluster was healthy, so this is a finding and not a mishap.
+                check = "start" if isinstance(error, GroupError) else "error"
+                report.add([Violation(check, "", 0, str(error)), *calls.violations])
                 return
         say("checking the history")
         violations, counts = await asyncio.to_thread(audit.judge, history)

@@ -333,7 +333,7 @@ class Scenarios:
     async def use_token(self) -> None:
         """Allocate with a bearer token, which must fail outside its scope and once it is revoked."""
         service, token = self._admin.access, generate_token()
-        issue = access.IssueTokenRequest(principal=TENANT, token=token, ttl_ms=600_000)
+        issue = access.IssueTokenRequest(principal=TENANT, token=token, ttl_ms=86_400_000)
         issued = await self._call(service.issue_token, issue)
         async with Client(self._cluster.endpoints, tls=self._cluster.tls, token=token) as client:
             allocate = client.allocator.allocate
