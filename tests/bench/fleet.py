@@ -7,15 +7,18 @@ for planned starts and victims.
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.cli.local_cluster import LocalCluster
 from tests.bench import fleet_workload as workload
 from tests.bench.ours import Group
+from tests.bench.peers.kube_scheduler_fleet import bindings_per_cpu_second
 from tests.bench.registry import Bench, Context
 from tests.bench.stalls import Caller
 from tests.core.support.choices import SeededDice
+from tests.integrations.kubernetes.plane import missing_programs
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
     from tests.bench.fleet_workload import Stage, Task
 
 NAME: Final = "fleet"
+PEER: Final = "kube-scheduler"
 SIZES: Final = (1_000, 10_000)
 QUICK_SIZES: Final = (200,)
 _HOUR_MS: Final = 3_600_000
@@ -120,10 +124,19 @@ class _Driver:
 
 
 async def measure(context: Context) -> None:
-    for nodes in QUICK_SIZES if context.quick else SIZES:
+    sizes = QUICK_SIZES if context.quick else SIZES
+    for nodes in sizes:
         for run in range(context.runs):
             context.say(f"{nodes:,} nodes, run {run + 1}")
             await _measure_replica(context, nodes, run)
+    if context.peers and (missing := missing_programs()):
+        context.say(f"{PEER} is left out: {', '.join(missing)} not on PATH")
+    elif context.peers:
+        # Kubernetes supports at most 5,000 nodes, so it gets only the smaller fleet.
+        for run in range(context.runs):
+            context.say(f"{PEER}, {sizes[0]:,} nodes, run {run + 1}")
+            rate = await asyncio.to_thread(bindings_per_cpu_second, sizes[0])
+            context.figures.add(NAME, f"{sizes[0]} nodes, {PEER}", rate, "grants/CPU s")
 
 
 async def _measure_replica(context: Context, nodes: int, run: int) -> None:
@@ -152,6 +165,11 @@ def relate(figures: Figures) -> None:
                 (NAME, f"{nodes} nodes, {simple.name}"),
                 [(NAME, f"{nodes} nodes, {stage.name}", 1.0)],
             )
+        figures.relate(
+            f"{nodes} nodes: grants per CPU second, {others[-1].name} / {PEER}",
+            (NAME, f"{nodes} nodes, {others[-1].name}"),
+            [(NAME, f"{nodes} nodes, {PEER}", 1.0)],
+        )
 
 
 BENCH: Final = Bench(
