@@ -44,7 +44,7 @@ def test_a_quick_run_measures_the_engine_beside_the_floor(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["queue", "preemption", "quota", "scale", "telemetry"])
+@pytest.mark.parametrize("name", ["queue", "preemption", "quota", "scale", "telemetry", "fleet"])
 def test_a_bench_of_the_core_runs(name, tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "tests.bench", name, "--quick", "--json", "figures.json"],
