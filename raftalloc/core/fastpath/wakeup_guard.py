@@ -179,10 +179,11 @@ def awaited_providers(state: State) -> list[int]:
     providers = list(state.fleet.providers())
     if not providers:
         return []
-    kinds = buckets.provider_needs(np.flatnonzero(_may_lack_capacity(state))).any(axis=0)
+    needs = buckets.provider_needs(np.flatnonzero(_may_lack_capacity(state)))
+    kinds: list[int] = np.flatnonzero(needs.any(axis=0)).tolist()
     for _, demand in _alternatives(state):
-        kinds[[column for column, _ in demand.provider_parts]] = True
-    return [row for row in providers if capacity[row, kinds.nonzero()[0]].any()]
+        kinds += [column for column, _ in demand.provider_parts]
+    return [row for row in providers if capacity[row].take(kinds).any()]
 
 
 def build_needs(state: State, is_committed: Mask) -> Needs:
@@ -200,7 +201,7 @@ def build_needs(state: State, is_committed: Mask) -> Needs:
             for column, amount in demand.node_parts:
                 extra[index, column] = amount
         amounts = np.concatenate([amounts, extra])
-    kinds, on_node = amounts.any(axis=0).nonzero()[0], amounts.any(axis=1)
+    kinds, on_node = np.flatnonzero(amounts.any(axis=0)), amounts.any(axis=1)
     if not len(kinds):
         return NO_NEEDS
     amounts = np.ascontiguousarray(amounts[:, kinds][on_node])
@@ -239,7 +240,8 @@ def _has_gpu(queued: Queued) -> bool:
 def _node_filters(state: State, requests: list[Queued]) -> tuple[Column, Mask]:
     """Return each request's filter number, and the `(filters, rows)` nodes that each allows."""
     numbers: dict[Hashable, int] = {}
-    indices, masks = [], []
+    indices: list[int] = []
+    masks: list[Mask] = []
     for queued in requests:
         terms, admitted = queued.terms, state.admitted_pools(queued.agent_type)
         key = queued.constraints, queued.gpu_models, terms.pool, terms.tolerations, admitted
