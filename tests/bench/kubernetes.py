@@ -8,6 +8,7 @@ import re
 import time
 from pathlib import Path
 
+from raftalloc.core.fastpath.kernel import KERNEL
 from tests.bench.machine import cpu_seconds
 from tests.bench.peers.kube_scheduler import (
     PODS,
@@ -34,6 +35,7 @@ def build_pods(count, **spec):
 
 def measure(context):
     assert not missing_programs(), f"no control plane on PATH; install with `{INSTALL}`"
+    KERNEL.load()  # Otherwise the replicas might compile it during the measurement.
     scale = 20 if context.quick else 1
     nodes = [node_body(f"node-{n}", cpu=16, memory="64Gi") for n in range(NODES // scale)]
     for run in range(context.runs):

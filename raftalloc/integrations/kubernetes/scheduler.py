@@ -199,8 +199,11 @@ class PodScheduler:
             self._reject(agent, demand, f"{rejection.message}; {rejection.remedy}", rejection.code)
         else:
             self.actions["requested"] += 1
-            for allocation in response.granted.allocations or [_to_pending(request, response)]:
+            held = list(response.granted.allocations) or [_to_pending(request, response)]
+            for allocation in held:
                 self._allocations.add(allocation, response.index)
+            # Go on at once, or a granted pod would wait behind the whole backlog.
+            await self._serve(agent, demand.pods, held, held, together=True)
 
     def _reject(self, agent: str, demand: Demand, message: str, code: str) -> None:
         self.actions["rejected"] += 1

@@ -2,12 +2,16 @@
 
 import pytest
 
+from raftalloc.cli.request_options import parse_terms
+from raftalloc.client.model.placement import Terms
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Ended, Refused, Spared
 from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.quota_spec import PREEMPT, Budget
 from raftalloc.core.model.rules import RULES_2, required_rules
+from raftalloc.server.convert.placement import parse_placement_spec
 from tests.core.preemption.harness import GRACE, HOUR, Cluster, low, quotas, team, urgent
-from tests.core.support.commands import node
+from tests.core.support.commands import node, reserve
 
 SLOW = PlacementSpec(await_release=True)
 EXCLUSIVE = PlacementSpec(exclusive=True)
@@ -76,3 +80,29 @@ def test_an_exclusive_request_is_rejected_while_its_agent_is_busy():
 @pytest.mark.parametrize("name", ["exclusive", "await_release", "non_preempting"])
 def test_the_terms_need_rules_2(name):
     assert required_rules(low(cpu=1, terms=PlacementSpec(**{name: True}))) == RULES_2
+
+
+def test_a_victim_of_a_reservation_awaits_release():
+    cluster = Cluster(node("a", cpu=4), low(cpu=4, terms=SLOW))
+    cluster.send(reserve("web", cpu=4, start_ms=20_000, duration_ms=HOUR, priority=commands.HIGH))
+    for _ in range(6):
+        cluster.advance(10_000)
+    assert (set(cluster.notified()), cluster.of(Ended)) == ({1}, [])
+    cluster.release(1)
+    assert cluster.started(cluster.send(urgent(cpu=4, wait_ms=0, reservation_id=2))) == 1
+
+
+def test_a_victim_of_an_exhausted_budget_awaits_release():
+    tree = quotas(team("batch", budgets=(Budget("cpu", 10_000, at_zero=PREEMPT),), grace_ms=0))
+    cluster = Cluster(node("a", cpu=1000), tree, low(cpu=1000, terms=SLOW))
+    for _ in range(6):
+        cluster.advance(10_000)
+    assert (set(cluster.notified()), cluster.of(Ended)) == ({1}, [])
+
+
+def test_the_terms_are_the_same_in_python_and_on_the_command_line():
+    message = Terms(exclusive=True, await_release=True, non_preempting=True).to_message()
+    assert message == parse_terms("", ["exclusive", "await-release", "NON_PREEMPTING"])
+    assert parse_placement_spec(message, None, count=1, gang=False) == PlacementSpec(
+        exclusive=True, await_release=True, non_preempting=True
+    )
