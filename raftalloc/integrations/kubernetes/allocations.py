@@ -75,7 +75,7 @@ class AllocationCache:
         return identity.index
 
     async def _apply(self, response: events_pb2.WatchResponse) -> None:
-        ids = list({event.subject: None for event in response.events})
+        ids = list({each.subject: None for each in response.events if not self._has_seen(each)})
         forgotten, found = set(self._forgotten), []
         for start in range(0, len(ids), _IDS_MAX):
             found += await self._client.allocator.get_many(ids[start : start + _IDS_MAX])
@@ -83,6 +83,11 @@ class AllocationCache:
             self._store(allocation_id, each if each and self._is_ours(each) else None)
         self._forgotten -= forgotten  # Every later read begins after they ended.
         self._index = response.index
+
+    def _has_seen(self, event: events_pb2.Event) -> bool:
+        """Return whether this is a grant that is already in the copy."""
+        known = self._by_id.get(event.subject)
+        return event.type == "Granted" and known is not None and known.fencing_token > 0
 
     def _is_ours(self, allocation: Allocation) -> bool:
         return allocation.principal == self._principal and bool(parse_agent(allocation.agent_id))

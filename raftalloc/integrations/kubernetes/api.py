@@ -7,6 +7,7 @@ which any user can put in an annotation.
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -29,6 +30,8 @@ Object = dict[str, Any]
 FIELD_MANAGER: Final = "raftalloc"
 PAGE_SIZE: Final = 500
 REQUEST_SECONDS: Final = 30.0
+REQUESTS_MAX: Final = 8
+"""Requests in flight, besides watches. Each open connection makes every request cost more CPU."""
 WATCH_SECONDS: Final = 120
 """The server ends a watch after this long, so a longer silence means that the connection is dead."""
 
@@ -64,6 +67,7 @@ class Api:
 
     def __init__(self, kubeconfig: Path | None = None) -> None:
         """Use `kubeconfig`, else the pod's service account, else ~/.kube/config."""
+        self._slots = asyncio.Semaphore(REQUESTS_MAX)
         try:
             config = KubeConfig.from_file(kubeconfig) if kubeconfig else KubeConfig.from_env()
             parameters = ConnectionParams(timeout=httpx2.Timeout(REQUEST_SECONDS))
@@ -151,7 +155,8 @@ class Api:
 
     async def _call(self, request: BasicRequest) -> Object:
         with self._translate_errors():
-            response = await self._send(request, stream=False)
+            async with self._slots:
+                response = await self._send(request, stream=False)
             self._client.raise_for_status(response)  # type: ignore[no-untyped-call]
             return msgspec.json.decode(response.content, type=Object)
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.pods import Pod
     from raftalloc.integrations.kubernetes.view import View
 
-_WORKERS: Final = 16
+_WORKERS: Final = 64
 _RECHECK_SECONDS: Final = 2.0
 """Delay before a node's registration is compared again after it changed in raftalloc. It lets
 another instance's cache catch up, so that the two do not keep undoing each other's writes.
@@ -48,6 +48,7 @@ class NodeDiscovery:
         self._selected: Counter[str] = Counter()
         self._crowded: set[str] = set()
         self._unsettled: set[str] = set()
+        self._registered_at: dict[str, int] = {}
         self.settled = asyncio.Event()
         self.queue = WorkQueue("nodes", self._reconcile, _WORKERS)
         events = events_pb2.EventFilter(types=_EVENT_TYPES)
@@ -73,7 +74,8 @@ class NodeDiscovery:
 
     async def _apply(self, response: events_pb2.WatchResponse) -> None:
         for event in response.events:
-            self.queue.add_after(event.node_id, _RECHECK_SECONDS)
+            if event.index != self._registered_at.get(event.node_id):
+                self.queue.add_after(event.node_id, _RECHECK_SECONDS)
 
     def _add_all(self) -> None:
         for name in self._view.nodes.items:
@@ -159,6 +161,7 @@ class NodeDiscovery:
             return  # The cache is behind.
         await self._fleet.remove_node(fleet_pb2.RemoveNodeRequest(node_id=name, force=True))
         self._crowded.discard(name)
+        self._registered_at.pop(name, None)
         _log.info("node removed", node=name)
 
     async def _update(self, node: Node, current: fleet_pb2.Node | None) -> None:
@@ -172,7 +175,7 @@ class NodeDiscovery:
         elif is_marked and state == fleet_pb2.Node.STATE_CORDONED:
             await self._fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node.name))
         if current is None or wanted != _to_registration(current):
-            await self._fleet.register_node(wanted)
+            self._registered_at[node.name] = (await self._fleet.register_node(wanted)).index
         if node.cordon_reason and is_open:
             await self._fleet.cordon(fleet_pb2.CordonRequest(node_id=node.name))
 

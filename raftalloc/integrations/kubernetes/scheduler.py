@@ -38,7 +38,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-WORKERS: Final = 16
+WORKERS: Final = 256
+LINGER_SECONDS: Final = 0.5
+"""During a backlog, requests are collected for this long, so that they share a log entry."""
 RETRY_MAX_SECONDS: Final = 30.0
 """Longest delay before a rejected request is submitted again."""
 REMIND_SECONDS: Final = 600.0
@@ -65,6 +67,7 @@ class PodScheduler:
         self.waits = WaitReporter(view, recorder)
         self._members = Members(view, self.queue.add)
         self._supervisor = Supervisor(view, recorder, self.actions, bind_timeout)
+        self._batch: asyncio.Event | None = None
         self._retries: dict[str, tuple[int, float]] = {}
         self._is_group_running: dict[str, bool] = {}
 
@@ -187,6 +190,7 @@ class PodScheduler:
         taints = (taint for node in self._view.nodes.items.values() for taint in node.taints)
         avoided = self._supervisor.avoided_nodes(demand.pods)
         request = demand.to_request(agent, self._view.cluster, taints, avoided)
+        await self._await_batch()
         try:
             response = await self._allocator.allocate(request)
         except (InvalidRequest, Forbidden, Rejected) as error:
@@ -204,6 +208,14 @@ class PodScheduler:
                 self._allocations.add(allocation, response.index)
             # Go on at once, or a granted pod would wait behind the whole backlog.
             await self._serve(agent, demand.pods, held, held, together=True)
+
+    async def _await_batch(self) -> None:
+        if self._batch is None or self._batch.is_set():
+            if len(self.queue) <= WORKERS:
+                return
+            self._batch = asyncio.Event()
+            asyncio.get_running_loop().call_later(LINGER_SECONDS, self._batch.set)
+        await self._batch.wait()
 
     def _reject(self, agent: str, demand: Demand, message: str, code: str) -> None:
         self.actions["rejected"] += 1

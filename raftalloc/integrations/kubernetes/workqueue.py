@@ -40,8 +40,8 @@ class WorkQueue:
         self.errors = 0
 
     def __len__(self) -> int:
-        """Return the number of keys that are waiting or in progress."""
-        return len(self._dirty | self._active)
+        """Return the number of calls that are waiting or in progress."""
+        return len(self._dirty) + len(self._active)
 
     def add(self, key: str) -> None:
         if key not in self._dirty:
