@@ -244,13 +244,14 @@ def _node_filters(state: State, requests: list[Queued]) -> tuple[Column, Mask]:
     masks: list[Mask] = []
     for queued in requests:
         terms, admitted = queued.terms, state.admitted_pools(queued.agent_type)
-        key = queued.constraints, queued.gpu_models, terms.pool, terms.tolerations, admitted
+        models = queued.gpu_models if _has_gpu(queued) else ()
+        key = queued.constraints, models, terms.pool, terms.tolerations, admitted
         if key not in numbers:
             work.spend(50 + len(state.fleet.is_node) // 64)
             numbers[key] = len(masks)
             _, demand = next(known_options(state, queued))
             masks.append(eligible_nodes(state, demand))
-            if demand.gpu and demand.models:
-                masks[-1] = masks[-1] & state.fleet.model_mask(demand.models).any(axis=1)
+            if models:
+                masks[-1] = masks[-1] & state.fleet.model_mask(models).any(axis=1)
         indices.append(numbers[key])
     return np.array(indices, np.int64), np.array(masks)
