@@ -81,6 +81,7 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
     async def term() -> int:
         return (await group.group.status(await group.group.wait_leader())).term
 
+    await group.start_rollups()  # Starting them later would lower the peak.
     async with AsyncExitStack() as stack:
         load = await group.caller("load", module="tests.bench.overload")
         stack.push_async_callback(load.stop)
