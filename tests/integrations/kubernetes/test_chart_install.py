@@ -147,6 +147,7 @@ def follow_the_notes(release, notes):
     commands = re.findall(r"kubectl -n \S+ exec raftalloc-0 -- raftalloc (.*)", notes)
     outputs = {command: release.cli(command) for command in commands}
     assert "llm" in outputs["node list"]
+    release.cli("admin apply-config /etc/raftalloc/config/cluster.yaml")
     return outputs["auth token create alice"].strip()
 
 
