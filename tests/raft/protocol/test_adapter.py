@@ -25,9 +25,7 @@ pytestmark = pytest.mark.usefixtures("bench_clock")
 PACKAGE = Path(raftalloc.__file__).parent
 ADAPTER = Path(adapter.__file__)
 PRIVATE_NAME = re.compile(r"\b(?:_SyncObj__\w{2,}|_RAFT_STATE|_COMMAND_TYPE)\b")
-SEMI_PRIVATE = {name for name in vars(SyncObj) if re.fullmatch(r"_[a-z]+[A-Z]\w*", name)} | {
-    "_poller"
-}
+SEMI_PRIVATE = {name for name in vars(SyncObj) if re.fullmatch(r"_[a-z]+[A-Z]\w*", name)}
 
 
 def private_names(text: str) -> set[str]:
