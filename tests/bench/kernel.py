@@ -29,6 +29,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.state.root import State
+from tests.bench import placement_batches
 from tests.bench.figures import Figures
 from tests.bench.registry import Bench, Context
 from tests.core.support.choices import SeededDice
@@ -78,6 +79,9 @@ def measure(context: Context) -> None:
             compiled, KERNEL.run = KERNEL.run, None
             _round(state, session, context.figures, nodes, " one by one")
             KERNEL.run = compiled
+    for name in placement_batches.CASES:
+        cost = placement_batches.measure_case(name, 2 if context.quick else 5)
+        context.figures.add(NAME, name, cost, "us")
 
 
 def made(nodes: int) -> tuple[State, int]:
@@ -164,6 +168,10 @@ def relate(figures: Figures) -> None:
         ]
         alone = (NAME, f"{what} one by one, {nodes} nodes, fold")
         figures.relate(f"{what} one by one, of one in a batch", alone, parts)
+    simple = placement_batches.SIMPLE
+    for name in placement_batches.CASES:
+        if name != simple:
+            figures.relate(f"{name} / {simple}", (NAME, name), [(NAME, simple, 1.0)])
 
 
 BENCH: Final = Bench(
