@@ -259,9 +259,10 @@ def run_history(seed: int, rules: int = 2, steps: int = 30) -> Counter[str]:
     return counts
 
 
-@pytest.mark.parametrize("first_seed", slow_after_first([0, 2, 4]))
-def test_random_histories_agree_on_both_paths_and_after_a_restore(first_seed, monkeypatch):
+# Some histories never enable preemption, so each case has seeds that do.
+@pytest.mark.parametrize("seeds", slow_after_first([(0, 1), (2, 9), (7, 11)]))
+def test_random_histories_agree_on_both_paths_and_after_a_restore(seeds, monkeypatch):
     monkeypatch.setattr(eligibility, "BACKOFF_MAX", 0)  # Offer every command to the guards.
-    counts = sum(map(run_history, range(first_seed, first_seed + 2)), Counter())
+    counts = sum(map(run_history, seeds), Counter())
     assert counts["plans"] > 20
     assert counts["claims"] > 20
