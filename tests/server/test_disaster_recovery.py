@@ -176,7 +176,7 @@ def test_a_clock_behind_an_earlier_restore_is_reported(run, tmp_path, survivor):
     assert run(allocate_in(restored)).fencing_token > ahead.restore_index + BLIND_JUMP
 
 
-def test_lost_allocations_and_cursors_are_reported(run, tmp_path, survivor):
+def test_lost_allocations_and_cursors_are_reported(run, tmp_path, history, survivor):
     result, restored = restore_embedded(survivor, tmp_path / "new")
     lost = run(allocate_in(survivor))
 
@@ -189,8 +189,13 @@ def test_lost_allocations_and_cursors_are_reported(run, tmp_path, survivor):
         async with replica(restored) as client:
             for _ in range(10):
                 await allocate(client)
-            with pytest.raises(Rejected, match="already ended"):
-                await release(client, lost)
+            for allocation, code in (
+                (lost, "UNKNOWN_ALLOCATION"),
+                (history[1][0], "ALREADY_ENDED"),
+            ):
+                with pytest.raises(Rejected) as rejected:
+                    await release(client, allocation)
+                assert rejected.value.code == code
             for from_index in (result.index + 1, result.restore_index):
                 assert (await first_event(client, from_index)).index == result.restore_index
             for from_index in (result.index + 2, lost.index + 1, lost.index + JUMP_MIN):

@@ -21,6 +21,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, Outcome
 from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.restores import was_issued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.timeline import capacity_profile
 from raftalloc.core.quota import checks
@@ -236,7 +237,7 @@ def not_live_rejection(state: State, allocation_id: int) -> Rejection:
         return Rejection(
             rejections.LEASE_EXPIRED, "allocation_id", subject, (("ended_ms", tombstone.ended_ms),)
         )
-    if tombstone is not None or 0 < allocation_id < state.next_id:
+    if tombstone is not None or was_issued(allocation_id, state.next_id):
         numbers = (("ended_ms", tombstone.ended_ms),) if tombstone else ()
         return Rejection(rejections.ALREADY_ENDED, "allocation_id", subject, numbers)
     return Rejection(rejections.UNKNOWN_ALLOCATION, "allocation_id", subject)
@@ -388,7 +389,7 @@ def cancel(state: State, command: Cancel, origin: Origin) -> Decision:
     pending = state.queue.requests.get(command.request_id)
     subject = str(command.request_id)
     if pending is None:
-        known = 0 < command.request_id < state.next_id
+        known = was_issued(command.request_id, state.next_id)
         code = rejections.NOT_WAITING if known else rejections.UNKNOWN_ALLOCATION
         return Rejection(code, "request_id", subject)
     queued = pending.queued

@@ -26,6 +26,11 @@ BLIND_JUMP: Final = 10**12
 """The jump if the clock is unusable: about three days at `ISSUED_PER_MS_MAX`."""
 
 
+def was_issued(subject_id: int, next_id: int) -> bool:
+    """Return whether an ID is known to have been issued. A restore may have skipped a far lower one."""
+    return max(0, next_id - BLIND_JUMP) < subject_id < next_id
+
+
 def is_clock_behind(highest: int, wall_ms: int) -> bool:
     """Return whether the time is before the restore that led to the number `highest`."""
     return (wall_ms - EPOCH_MS) * JUMP_PER_MS < highest
