@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 GRANTS_PER_MINUTE: Final = 100_000
 """Ten times the rate that the service is specified for."""
 BATCH: Final = 50
-BATCHES_IN_FLIGHT_MAX: Final = 200
+BATCHES_IN_FLIGHT_MAX: Final = 40
+"""Over twice what the rate needs. A slow machine then lowers the rate and does not build a long queue."""
 HOLD_SECONDS: Final = 0.5
 SAMPLE_SECONDS: Final = 2.0
 JUDGED_FROM_SECONDS: Final = 20 * 60

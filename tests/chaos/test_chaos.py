@@ -64,7 +64,7 @@ def test_three_rounds_of_the_command_lose_nothing_and_say_so(tmp_path):
 
 @marked
 def test_bugs_planted_in_the_replicas_fail_their_checks(tmp_path):
-    """One run finds them all. `no-sync` needs a power cut, and `wall-clock` would make the leases expire."""
+    """One run finds them all. `no-sync` needs a power cut, and `wall-clock` a clock step."""
     names = [name for name in BUGS if name not in ("no-sync", "wall-clock")]
     done, report = chaos(tmp_path, f"--faults pause --rounds 1 --bugs {','.join(names)}")
     assert done.returncode == 1, done.stderr

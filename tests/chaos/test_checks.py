@@ -7,8 +7,11 @@ from dataclasses import replace
 
 import pytest
 
+from raftalloc.api.v1.allocator_pb2 import AllocateRequest, AllocateResponse
 from raftalloc.core.model import events as ev
 from raftalloc.core.model.pools import PoolSet
+from raftalloc.system import SystemClock
+from tests.chaos.calls import Calls
 from tests.chaos.checks import Entry, judge
 from tests.chaos.history import PROGRESS, History
 
@@ -149,3 +152,12 @@ def test_work_that_ended_without_a_leader_is_charged_until_its_end():
 def test_one_wrong_fact_fails_exactly_its_check(case):
     check, changes = CASES[case]
     assert failed_checks(changes) == {check}
+
+
+@pytest.mark.parametrize(("minutes", "expected"), [(0, []), (10, ["time"]), (-10, ["time"])])
+def test_a_grant_stamped_by_a_stepped_clock_is_reported(minutes, expected):
+    calls = Calls(History(":memory:"))
+    allocation = {"id": 1, "granted_ms": SystemClock().wall_ms() + minutes * 60_000}
+    calls.record(AllocateRequest(), AllocateResponse(granted={"allocations": [allocation]}), 0, 0)
+    calls.history.close()
+    assert [each.check for each in calls.violations] == expected
