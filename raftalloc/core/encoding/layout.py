@@ -247,7 +247,8 @@ class UnionLayout:
         self.check(type_ids, tables)
         if len(type_ids) == len(tables) == 1:
             count, *columns = tables[type_ids[0]]
-            return self.layouts[type_ids[0]].unpack(columns, strings, count)
+            layout: Layout = self.layouts[type_ids[0]]
+            return layout.unpack(columns, strings, count)
         queues = {
             type_id: iter(self.layouts[type_id].unpack(table[1:], strings, table[0]))
             for type_id, table in tables.items()
