@@ -9,10 +9,10 @@ Record = TypeVar("Record", bound=Any)
 
 
 def checked(record: Record) -> Record:
-    """Return the record, or raise TypeError. Its annotations must be built-in types or unions."""
+    """Return the record, or raise TypeError. Annotations must be postponed and name built-in types."""
     for field in fields(record):
         value = getattr(record, field.name)
         found = "None" if value is None else type(value).__name__
-        if found not in field.type.split(" | "):  # type: ignore[union-attr]  # Postponed, so text.
+        if found not in field.type.split(" | "):
             raise TypeError(f"{field.name}: expected {field.type}, got {found}")
     return record

@@ -64,12 +64,12 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "backup": CommandSpec(
             "backup",
             "backup",
-            "Back up the state, events and usage rollups of a running cluster to a file.",
+            "Back up the state, events and usage rollups of a cluster to a file.",
         ),
         "restore": CommandSpec(
             "backup",
             "restore",
-            "Create a new cluster's data directories from a backup.",
+            "Create a new cluster's data directories from a backup or a surviving replica.",
         ),
     },
     "Requests": {

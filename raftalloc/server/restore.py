@@ -224,7 +224,11 @@ def _verify_backup(path: Path, keyring: Keyring) -> _VerifiedBackup:
         raise DataDirectoryError(
             f"{path}: the events do not match the snapshot; use another backup"
         )
-    if entries.decode_state(state).index != head.index:
+    try:
+        index = entries.decode_state(state).index
+    except ValueError as error:
+        raise DataDirectoryError(f"{path}: {error}; use another backup or version") from error
+    if index != head.index:
         raise DataDirectoryError(
             f"{path}: the snapshot index does not match the header; use another backup"
         )

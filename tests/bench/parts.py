@@ -76,6 +76,7 @@ TABLE: Final = {
     "raftalloc.listener": "other",
     "raftalloc.tracing": CALLER,
     "raftalloc.telemetry": "other",
+    "raftalloc.decoded": CALLER,
     "raftalloc.errors": CALLER,
     "raftalloc.memory": CALLER,
     "raftalloc.ports": CALLER,

@@ -78,3 +78,10 @@ def test_an_error_does_not_quote_the_decoded_data():
     with pytest.raises(ValueError, match="extra data") as caught:
         TARGETS["entry"].decode(TARGETS["entry"].seeds()[0] + b"\0")
     assert "agent" not in str(caught.value)
+
+
+def test_a_backup_with_an_unreadable_state_is_rejected():
+    target = TARGETS["backup_frames"]
+    state = msgpack.unpackb(target.seeds()[0])[1][1]
+    with pytest.raises(DataDirectoryError, match="invalid state snapshot"):
+        target.decode(changed("backup_frames", (1, 1), bytes(len(state))))

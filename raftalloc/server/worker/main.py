@@ -70,8 +70,8 @@ class QueryWorker:
                 self._received.append(*arguments)
                 return None
             case "load":
-                state, self._received = b"".join(self._received), []
-                return self._replayer.replace(state, *arguments)
+                data, self._received = b"".join(self._received), []
+                return self._replayer.replace(data, *arguments)
             case "read":
                 self._reads.view.state = self._replayer.state
                 self._reads.view.chain = self._replayer.chain
