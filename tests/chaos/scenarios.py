@@ -49,6 +49,8 @@ if TYPE_CHECKING:
     from tests.chaos.observers import Observers
 
 AGENT: Final = f"{TENANT}_01"
+PROVIDER_CALLERS: Final = 8
+"""Concurrent callers per limiter. On a slow machine, one alone could never exceed the limit."""
 BUDGETED: Final = f"{TENANT}-budget"
 OUTSIDER: Final = "auditor_99"
 NODE: Final = {"cpu": 8000, "memory": 32 * 1024}
@@ -145,13 +147,19 @@ class Scenarios:
         """Take every permit that a rate limiter admits, until cancelled."""
         registry = LimiterRegistry(client.throttle, outage_timeout=CALL_SECONDS)
         limiter = registry.limiter(rate_limit.NAME, agent_id, "", Priority.MEDIUM)
-        try:
+
+        async def take_permits() -> None:
             while True:
                 began = time.monotonic()
                 with contextlib.suppress(*EXPECTED):
                     async with limiter.acquire(timeout=CALL_SECONDS):
                         self._calls.history.add("permits", began, time.monotonic())
                 await asyncio.sleep(0.005)
+
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for _ in range(PROVIDER_CALLERS):
+                    tasks.create_task(take_permits())
         finally:
             await registry.close()
 

@@ -102,7 +102,7 @@ class PostgresExporter:
             # The tables may be the only record of the lost entries, so they are not rewritten.
             raise self._refuse(
                 f"holds a log up to index {status.head_index} that differs from the cluster's, "
-                f"so {cluster_id!r} was recreated"
+                f"so {cluster_id!r} was recreated or rolled back"
             ) from None
         if batch.usage and not batch.usage.has_more:
             self._usage_due = _now() + USAGE_INTERVAL_SECONDS

@@ -66,8 +66,11 @@ def _drop_events(watch):
     return patched
 
 
-def _refill_twice(carry_over):
-    return lambda bucket, limit, now_ms: carry_over(bucket, limit, 2 * now_ms - limit.updated_ms)
+def _refill_too_fast(carry_over):
+    def patched(bucket, limit, now_ms):
+        return carry_over(bucket, limit, now_ms + 9 * (now_ms - limit.updated_ms))
+
+    return patched
 
 
 def _break_on_opening(open_reservation):
@@ -119,8 +122,8 @@ BUGS: Final = {
             "raftalloc.server.servicers.events.EventsServicer:WatchMany": _drop_events,
         },
     ),
-    "double-refill": Bug(
-        "over_rate_limit", {"raftalloc.core.throttle.buckets:_carry_over": _refill_twice}
+    "fast-refill": Bug(
+        "over_rate_limit", {"raftalloc.core.throttle.buckets:_carry_over": _refill_too_fast}
     ),
     "reservation-broken": Bug(
         "guarantee", {"raftalloc.core.settle:open_reservation": _break_on_opening}

@@ -290,7 +290,7 @@ def test_a_log_that_went_back_is_refused(run, tmp_path, postgres, entries_since,
         async with replica(tmp_path / "restored", hours_later) as client:
             if hours_later:
                 await prune(client)
-            with pytest.raises(InvalidRequest, match="restored or recreated"):
+            with pytest.raises(InvalidRequest, match="recreated or rolled back"):
                 await export(postgres_exporter(client, postgres))
             assert dump(postgres) == before
             await export(postgres_exporter(client, postgres, schema="other"))
