@@ -135,6 +135,7 @@ def request_options(world, rng):
         {"terms": Terms(alternatives=[Alternative({"cpu": 0.25})])},
         {"terms": Terms(pool=rng.choice(POOLS))},
         {"terms": Terms(tolerations=[Toleration("spot")])},
+        {"terms": Terms(**{rng.choice(["exclusive", "await_release", "non_preempting"]): True})},
         *({"terms": Terms(budget_token=each.token)} for each in recent(rng, world.delegations)),
     ]
 
@@ -148,6 +149,8 @@ def request(world, rng, **overrides):
     }
     for options in rng.sample(request_options(world, rng), 2):
         fields |= options
+    if fields.get("terms", Terms()).await_release:
+        fields.pop("on_preempt", None)  # The two are incompatible.
     return ResourceRequest(**fields | overrides)
 
 

@@ -414,7 +414,7 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
             warning = f"{response.replica_id} is not a member: the cluster does not recognize its data directory"
             note = (
                 f"if it lost its disk: raftalloc replica replace {response.replica_id}"
-                if summary.leader
+                if summary.leader or response.leader_id
                 else "start the other replicas; if a majority lost their data, see `raftalloc restore --help`"
             )
             output.print_line(warning, note=note, error=True)

@@ -73,13 +73,16 @@ def test_of_an_id_whose_events_are_gone_it_is_not_said_that_there_never_was_one(
         assert (
             await queries.reject_unknown_id("id", 1)
         ).numbers == ()  # a session: all events are there
+        await replica.engine.wait_stored(later.index)
         await store.prune(later.index)
         assert await queries.find(over.allocation_id) is None
         gone = await queries.reject_unknown_id("id", over.allocation_id)
         assert gone.numbers == (("lowest_index", later.index),)
         assert f"history before index {later.index}" in describe(gone)
         assert (await queries.reject_unknown_id("id", 999)).numbers == ()
-        await store.prune((await granted(replica, "last")).index)
+        last = await granted(replica, "last")
+        await replica.engine.wait_stored(last.index)
+        await store.prune(last.index)
         live = describe(await queries.reject_unknown_id("id", later.allocation_id))
         assert f"is live, but its grant at index {later.index} cannot be explained" in live
         await replica.close()
