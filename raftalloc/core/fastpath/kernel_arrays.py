@@ -231,7 +231,7 @@ class PlannedNodes(NamedTuple):
 
 
 class Needs(NamedTuple):
-    """What the pending requests that may lack capacity need of a node.
+    """The per-node demands of pending requests that may be waiting for capacity.
 
     Attributes:
         amounts: One member's demand, shape (needs, len(kinds)).

@@ -14,7 +14,7 @@ from raftalloc.core.state.root import State
 
 
 class Holdings:
-    """What the allocations in `rows` hold of a demand's node kinds. Results are by fleet row.
+    """Amounts of a demand's node kinds held by the allocations in `rows`, by fleet row.
 
     Attributes:
         hosts: Each allocation's node, or -1.
