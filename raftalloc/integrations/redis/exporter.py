@@ -36,7 +36,7 @@ REFILL_EVENTS_MAX: Final = 10_000
 """Limits the transaction that rebuilds the stream, which blocks Redis while it runs."""
 _REASONS: Final = {
     "EMPTY": "Redis held no export",
-    "DIVERGED": "the cluster was recreated or rolled back",
+    "DIVERGED": "the cluster was restored, recreated or rolled back",
     "COMPACTED": "retention has passed the cursor, so events were missed",
 }
 
