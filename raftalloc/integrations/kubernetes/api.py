@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Any, Final
 import httpx2
 import msgspec
 from lightkube import KubeConfig, exceptions
-from lightkube.config.client_adapter import ConnectionParams
+from lightkube.config.client_adapter import ConnectionParams, verify_cluster
 from lightkube.core.generic_client import BasicRequest, GenericAsyncClient
 
 from raftalloc.errors import ConfigError, RaftallocError
+from raftalloc.integrations.kubernetes.transport import AiohttpTransport
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
@@ -30,10 +31,13 @@ Object = dict[str, Any]
 FIELD_MANAGER: Final = "raftalloc"
 PAGE_SIZE: Final = 500
 REQUEST_SECONDS: Final = 30.0
-REQUESTS_MAX: Final = 8
-"""Requests in flight, besides watches. Each open connection makes every request cost more CPU."""
+REQUESTS_MAX: Final = 32
+"""Requests in flight, besides watches. etcd commits concurrent writes together."""
 WATCH_SECONDS: Final = 120
 """The server ends a watch after this long, so a longer silence means that the connection is dead."""
+_METADATA_ONLY: Final = (
+    "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json"
+)
 
 
 class ApiError(RaftallocError):
@@ -69,10 +73,13 @@ class Api:
         """Use `kubeconfig`, else the pod's service account, else ~/.kube/config."""
         self._slots = asyncio.Semaphore(REQUESTS_MAX)
         try:
-            config = KubeConfig.from_file(kubeconfig) if kubeconfig else KubeConfig.from_env()
-            parameters = ConnectionParams(timeout=httpx2.Timeout(REQUEST_SECONDS))
+            file = KubeConfig.from_file(kubeconfig) if kubeconfig else KubeConfig.from_env()
+            config: Any = file.get()
+            self.server: str = config.cluster.server
+            tls = verify_cluster(config.cluster, config.user, config.abs_file)
+            transport: Any = AiohttpTransport(self.server, tls)
+            parameters = ConnectionParams(httpx2.Timeout(REQUEST_SECONDS), transport=transport)
             self._client = GenericAsyncClient(parameters, config)
-            self.server: str = config.get().cluster.server  # type: ignore[union-attr]
         except Exception as error:  # noqa: BLE001 - lightkube does not validate the file
             is_safe = isinstance(error, exceptions.ConfigError | OSError)  # Others may quote a key.
             problem = error if is_safe else "not a valid kubeconfig"
@@ -96,9 +103,13 @@ class Api:
     async def create(self, path: str, body: Object) -> Object:
         return await self._write("POST", path, body, "application/json")
 
-    async def patch(self, path: str, body: Object) -> Object:
+    async def patch(self, path: str, body: Object) -> None:
         """Apply a strategic merge patch. `metadata.resourceVersion` in it is a precondition."""
-        return await self._write("PATCH", path, body, "application/strategic-merge-patch+json")
+        # Every pod is patched, so spare the server a second decoding and most of the response.
+        params = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Ignore"}
+        media = "application/strategic-merge-patch+json"
+        headers = {"Content-Type": media, "Accept": _METADATA_ONLY}
+        await self._call(BasicRequest("PATCH", path, None, params, body, headers))
 
     async def apply(self, path: str, body: Object) -> Object:
         """Create or update an object by server-side apply, taking over conflicting fields."""

@@ -1,0 +1,78 @@
+"""An httpx transport on aiohttp, which needs a fraction of the CPU of httpx's own per request."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+import aiohttp
+import httpx2
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import AsyncIterator, Iterator
+
+
+class AiohttpTransport(httpx2.AsyncBaseTransport):
+    """Sends requests to one server. The httpx client adds credentials and decodes the content."""
+
+    def __init__(self, server: str, tls: ssl.SSLContext) -> None:
+        self._tls, self._proxy = tls, _find_proxy(server)
+        self._session: aiohttp.ClientSession | None = None
+
+    async def handle_async_request(self, request: httpx2.Request) -> httpx2.Response:
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(ssl=self._tls),
+                cookie_jar=aiohttp.DummyCookieJar(),
+                auto_decompress=False,
+                proxy=self._proxy,
+            )
+        seconds = request.extensions["timeout"]
+        with _translate_errors():
+            response = await self._session.request(
+                request.method,
+                str(request.url),
+                headers=request.headers.multi_items(),
+                data=request.content or None,
+                allow_redirects=False,
+                timeout=aiohttp.ClientTimeout(
+                    connect=seconds["connect"], sock_read=seconds["read"]
+                ),
+            )
+        return httpx2.Response(
+            response.status, headers=response.raw_headers, stream=_Body(response)
+        )
+
+    async def aclose(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+
+class _Body(httpx2.AsyncByteStream):
+    def __init__(self, response: aiohttp.ClientResponse) -> None:
+        self._response = response
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        with _translate_errors():
+            async for chunk in self._response.content.iter_any():
+                yield chunk
+
+    async def aclose(self) -> None:
+        self._response.release()
+
+
+def _find_proxy(server: str) -> str | None:
+    """Read the proxy variables once. aiohttp would read them, and ~/.netrc, for every request."""
+    url, proxies = urlsplit(server), getproxies()
+    return None if proxy_bypass(url.netloc) else proxies.get(url.scheme) or proxies.get("all")
+
+
+@contextmanager
+def _translate_errors() -> Iterator[None]:
+    try:
+        yield
+    except aiohttp.ClientError as error:
+        raise httpx2.TransportError(str(error) or type(error).__name__) from error
