@@ -97,12 +97,15 @@ _PEER_ADDRESS = re.compile(r"ipv[46]:(\S+:\d+): ")
 
 
 def _drop_poller_race(record: logging.LogRecord) -> bool:
-    """Filter out a harmless error that grpcio 1.76 logs when two event loops use it.
+    """Filter out two harmless errors that grpcio logs when several event loops use it.
 
-    Both loops wake for a completion, and the slower one finds the shared socket empty.
+    Concurrent loops both wake for a completion, and the slower one finds the shared socket empty.
+    With consecutive loops, the second can receive a late completion for the first, which is closed.
     """
     error = record.exc_info[1] if record.exc_info else None
-    return not (isinstance(error, BlockingIOError) and "PollerCompletionQueue" in str(record.msg))
+    is_late = isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
+    is_harmless = is_late or isinstance(error, BlockingIOError)
+    return not (is_harmless and "PollerCompletionQueue" in str(record.msg))
 
 
 logging.getLogger("asyncio").addFilter(_drop_poller_race)
