@@ -155,8 +155,8 @@ def _print_comparison(report: Mapping[str, Any]) -> None:
         output.print_line(f"the replay diverges at index {report['diverged_at']}")
     baseline, counterfactual = report["lived"], report["other"]
     rows = [
-        ("placement", "as requested", report["policy"]),
-        ("queue", "as recorded", report["queue_policy"]),
+        ("placement", "as requested", report["policy"].replace("as asked", "as requested")),
+        ("queue", "as recorded", report["queue_policy"].replace("as set", "as recorded")),
         *((name, str(baseline[name]), str(counterfactual[name])) for name in _COUNTS),
         *(
             (name, _format_counts(baseline[name]), _format_counts(counterfactual[name]))

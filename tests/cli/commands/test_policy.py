@@ -40,6 +40,9 @@ def test_without_another_setting_the_log_is_the_same(run: Run, tmp_path: Path, r
     assert (report["lived"]["granted"], report["lived"]["waiting"]) == (2, 2)
     drawn = raftalloc("policy", "evaluate", "--directory", directory)
     assert "matches the log byte for byte" in drawn.stdout
+    rows = [" ".join(line.split()) for line in drawn.stdout.splitlines()]
+    assert "placement as requested as requested" in rows
+    assert "queue as recorded as recorded" in rows
 
 
 def test_since_may_count_back_from_the_end_of_the_log(run: Run, tmp_path: Path, raftalloc):
