@@ -30,8 +30,10 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.reads.past_states import PastStates
 
-WAIT_SECONDS_MAX: Final = 5.0
-"""Maximum wait for a forecast. After a timeout it still completes, for later callers."""
+WAIT_SECONDS_MAX: Final = 3.0
+"""Maximum wait for a forecast, well below the client's timeout for one attempt. After a timeout the
+forecast still completes, for later callers.
+"""
 CACHE_SECONDS_MAX: Final = 5.0
 TRACKED_MAX: Final = 100_000
 """Maximum number of estimates tracked until their requests start or are withdrawn."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from raftalloc.client.client import ATTEMPT_TIMEOUT_S
 from raftalloc.core.model.commands import Tick
 from raftalloc.service.reads.estimates import (
-    WAIT_SECONDS_MAX,
     LiveEstimator,
     ReadOnlyEstimator,
     get_estimate,
@@ -124,7 +124,8 @@ def test_who_asks_waits_only_so_long(run: Run):
         asked = asyncio.create_task(setup.estimates.get_forecast([2]))
         await settle()
         assert not asked.done()
-        await setup.replica.clock.advance(WAIT_SECONDS_MAX + 1, step=0.5)
+        await setup.replica.clock.advance(ATTEMPT_TIMEOUT_S - 1, step=0.5)
+        assert asked.done(), "the client would time out before it gets this answer"
         assert get_estimate(await asked, 2).unknown == NOT_READY
         await setup.close()
 
