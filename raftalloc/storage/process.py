@@ -262,8 +262,8 @@ class ProcessStore:
                 if error:
                     self._fail(_decode_error(error))
                 continue
-            future = self._calls.pop(call_id)
-            if future.done():
+            future = self._calls.pop(call_id, None)  # `_fail` may have ended the call.
+            if future is None or future.done():
                 continue
             if error:
                 future.set_exception(_decode_error(error))
@@ -351,7 +351,10 @@ async def _serve(path: str, cluster_id: str, request_fd: int, response_fd: int) 
     except BrokenPipeError:
         return  # The parent exited before reading the response.
     finally:
-        await store.close()
+        # A store that has failed, as on a full disk, cannot sync. The Raft log still has its blocks.
+        _, error, _ = await _dispatch(store, 0, "close", ())
+        if error is not None:
+            sys.stderr.write(f"{path}: cannot {error[1]}\n")
 
 
 async def open_when_unlocked(open_store: Callable[[], Store]) -> Store:

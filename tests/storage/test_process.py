@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import signal
 from typing import TYPE_CHECKING
 
@@ -51,6 +52,22 @@ def test_what_was_appended_before_a_signal_to_the_whole_group_of_processes_is_ke
         await store.close()
 
     run(story())
+
+
+@pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs Linux")
+def test_a_store_that_cannot_write_exits_without_a_traceback(tmp_path: Path, run: Run, capfd):
+    async def story() -> None:
+        store = await open_process_store(SystemSpawn(), str(tmp_path))
+        resource.prlimit(store.pid, resource.RLIMIT_FSIZE, (1 << 19, 1 << 19))
+        await store.append(1, os.urandom(2 << 20), [])
+        with pytest.raises(ReplicaFailed, match="too large"):
+            await store.sync()
+        await store.close()
+
+    run(story())
+    output = capfd.readouterr().err
+    assert "cannot close" in output
+    assert "Traceback" not in output
 
 
 def test_a_store_that_cannot_be_opened_says_why(tmp_path: Path, run: Run):
