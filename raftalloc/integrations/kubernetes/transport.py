@@ -29,6 +29,7 @@ class AiohttpTransport(httpx2.AsyncBaseTransport):
                 cookie_jar=aiohttp.DummyCookieJar(),
                 auto_decompress=False,
                 proxy=self._proxy,
+                response_class=_Response,
             )
         seconds = request.extensions["timeout"]
         with _translate_errors():
@@ -51,6 +52,14 @@ class AiohttpTransport(httpx2.AsyncBaseTransport):
             await self._session.close()
 
 
+class _Response(aiohttp.ClientResponse):
+    def close(self) -> None:
+        """Abort an unfinished response, because a TLS shutdown would outlive the session."""
+        if self.connection and self.connection.transport:
+            self.connection.transport.abort()
+        super().close()
+
+
 class _Body(httpx2.AsyncByteStream):
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self._response = response
@@ -61,7 +70,7 @@ class _Body(httpx2.AsyncByteStream):
                 yield chunk
 
     async def aclose(self) -> None:
-        self._response.release()
+        self._response.close()
 
 
 def _find_proxy(server: str) -> str | None:

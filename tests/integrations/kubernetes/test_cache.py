@@ -1,4 +1,5 @@
 import asyncio
+import gc
 from contextlib import aclosing
 
 import pytest
@@ -11,6 +12,12 @@ from tests.waiting import until
 pytestmark = pytest.mark.cluster
 
 MAPS = Resource("api/v1", "configmaps")
+
+
+@pytest.fixture(autouse=True)
+def no_open_connections():
+    yield
+    gc.collect()  # A connection that a cancelled watch left open warns now, not in a later test.
 
 
 def test_a_cache_follows_changes_with_any_text_in_one_watch(plane, namespace, run, monkeypatch):
