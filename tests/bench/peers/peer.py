@@ -51,9 +51,7 @@ def program(name: str, *places: str) -> str:
 
 
 @asynccontextmanager
-async def process(
-    arguments: Sequence[str], log: Path, port: int, *, user: str | None = None
-) -> AsyncIterator[int]:
+async def process(arguments: Sequence[str], log: Path, port: int) -> AsyncIterator[int]:
     """A server, from the moment it listens on `port`; its process id. Ended with the block."""
     descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     try:
@@ -63,7 +61,6 @@ async def process(
             stdout=descriptor,
             stderr=descriptor,
             start_new_session=True,
-            user=user,
         )
     finally:
         os.close(descriptor)

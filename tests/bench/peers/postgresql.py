@@ -66,11 +66,10 @@ async def create_database(directory: Path) -> None:
     """Run initdb for a server whose superuser needs no password."""
     _make(directory / "data", system_user())
     made = await asyncio.create_subprocess_exec(
-        program("initdb", *PLACES),
+        *_unprivileged("initdb"),
         *("-D", str(directory / "data"), "-A", "trust", "-U", USER, "--no-sync"),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
-        user=system_user(),
         cwd="/",
     )
     said, _ = await made.communicate()
@@ -82,11 +81,17 @@ def server_command(directory: Path, port: int, settings: Sequence[str]) -> list[
     """Return the command that serves the database of `create_database` on loopback."""
     settings = (*settings, f"port={port}", f"listen_addresses={HOST}", "unix_socket_directories=")
     options = [part for setting in settings for part in ("-c", setting)]
-    return [program("postgres", *PLACES), "-D", str(directory / "data"), *options]
+    return [*_unprivileged("postgres"), "-D", str(directory / "data"), *options]
 
 
 def system_user() -> str | None:
     return USER if os.geteuid() == 0 else None
+
+
+def _unprivileged(name: str) -> list[str]:
+    """Not `Popen(user=...)`, which forks, and so runs gRPC's fork handlers among busy threads."""
+    switch = ["setpriv", f"--reuid={USER}"] if system_user() else []
+    return [*switch, program(name, *PLACES)]
 
 
 @asynccontextmanager
@@ -95,7 +100,7 @@ async def started(directory: Path) -> AsyncIterator[Running]:
     await create_database(directory)
     (port,) = free_ports(1)
     server = server_command(directory, port, _SETTINGS)
-    async with process(server, directory / "log", port, user=system_user()) as pid:
+    async with process(server, directory / "log", port) as pid:
         first = await _first_connection(port)
         await first.run(_SCHEMA)
         rows = ",".join(f"({row},{cpu},{memory})" for row, (cpu, memory) in enumerate(nodes()))

@@ -23,19 +23,16 @@ PASSWORD = "s3cret-Zq9"
 
 
 class Server:
-    user = None
-
     def __init__(self, directory):
         self.directory, (self.port,) = directory, free_ports(1)
         self.process = None
 
     def start(self):
         with (self.directory / "log").open("a") as log:
-            self.process = subprocess.Popen(
-                self.command(), stdout=log, stderr=log, user=self.user, cwd="/"
-            )
+            self.process = subprocess.Popen(self.command(), stdout=log, stderr=log, cwd="/")
         for _ in range(int(PATIENCE_S / 0.02)):
-            assert self.process.poll() is None, (self.directory / "log").read_text()
+            code = self.process.poll()
+            assert code is None, f"exit code {code}: {(self.directory / 'log').read_text()}"
             with suppress(psycopg.OperationalError, redis.ConnectionError):
                 return self.ping()
             time.sleep(0.02)
@@ -77,7 +74,6 @@ class Postgres(Server):
 
     def __init__(self, directory):
         super().__init__(directory)
-        self.user = postgresql.system_user()
         asyncio.run(postgresql.create_database(directory))
         rules = f"host all postgres {HOST}/32 trust\nhost all all {HOST}/32 scram-sha-256\n"
         (directory / "data" / "pg_hba.conf").write_text(rules)
