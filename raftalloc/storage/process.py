@@ -352,9 +352,9 @@ async def _serve(path: str, cluster_id: str, request_fd: int, response_fd: int) 
         return  # The parent exited before reading the response.
     finally:
         # A store that has failed, as on a full disk, cannot sync. The Raft log still has its blocks.
-        _, error, _ = await _dispatch(store, 0, "close", ())
-        if error is not None:
-            sys.stderr.write(f"{path}: cannot {error[1]}\n")
+        _, failure, _ = await _dispatch(store, 0, "close", ())
+        if failure is not None:
+            sys.stderr.write(f"{path}: cannot {failure[1]}\n")
 
 
 async def open_when_unlocked(open_store: Callable[[], Store]) -> Store:
