@@ -154,6 +154,7 @@ def _print_comparison(report: Mapping[str, Any]) -> None:
     else:
         output.print_line(f"the replay diverges at index {report['diverged_at']}")
     baseline, counterfactual = report["lived"], report["other"]
+    # The JSON keeps its released values, "as asked" and "as set".
     rows = [
         ("placement", "as requested", report["policy"].replace("as asked", "as requested")),
         ("queue", "as recorded", report["queue_policy"].replace("as set", "as recorded")),

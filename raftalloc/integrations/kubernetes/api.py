@@ -105,11 +105,11 @@ class Api:
 
     async def patch(self, path: str, body: Object) -> None:
         """Apply a strategic merge patch. `metadata.resourceVersion` in it is a precondition."""
-        # Every pod is patched, so spare the server a second decoding and most of the response.
+        # Every pod is patched, so skip field validation and ask for metadata only.
         params = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Ignore"}
         media = "application/strategic-merge-patch+json"
         headers = {"Content-Type": media, "Accept": _METADATA_ONLY}
-        await self._call(BasicRequest("PATCH", path, None, params, body, headers))
+        await self._call(BasicRequest("PATCH", path, params=params, data=body, headers=headers))
 
     async def apply(self, path: str, body: Object) -> Object:
         """Create or update an object by server-side apply, taking over conflicting fields."""

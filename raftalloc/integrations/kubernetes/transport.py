@@ -1,4 +1,4 @@
-"""An httpx transport on aiohttp, which needs a fraction of the CPU of httpx's own per request."""
+"""An httpx transport built on aiohttp, which uses less CPU per request than httpx's default."""
 
 from __future__ import annotations
 
