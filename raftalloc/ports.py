@@ -145,6 +145,15 @@ class LogDisk(Protocol):
         """Drain the queue and stop accepting work."""
 
 
+@dataclass(frozen=True, slots=True)
+class TcpState:
+    """The kernel's view of a connection."""
+
+    segments_received: int
+    has_unacknowledged: bool
+    min_rtt_seconds: float
+
+
 class Stream(Protocol):
     """The local end of an ordered byte stream."""
 
@@ -155,6 +164,9 @@ class Stream(Protocol):
     @property
     def is_self_connected(self) -> bool:
         """Whether the socket connected to itself, as TCP can when dialling an unused port."""
+
+    def read_tcp_state(self) -> TcpState | None:
+        """Return None if the operating system does not report it."""
 
     def write(self, data: bytes) -> None:
         """Send data, buffering it if necessary."""
@@ -377,6 +389,10 @@ class Consensus(Protocol):
     @property
     def role(self) -> str:
         """The Raft role: `leader`, `follower` or `candidate`."""
+
+    @property
+    def leader_commit_index(self) -> int:
+        """The highest index known to be committed, even if this replica lacks the entry."""
 
     @property
     def leaderless_seconds(self) -> float:

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.ports import UNSYNCED_BYTES_MAX
+from raftalloc.ports import UNSYNCED_BYTES_MAX, TcpState
 from raftalloc.security.names import is_ip_address
 
 if TYPE_CHECKING:
@@ -46,6 +46,8 @@ _BIND_PROBLEMS: Final[dict[int | None, str]] = {
     errno.EAFNOSUPPORT: "needs IPv6, which this machine lacks; use an IPv4 address",
 }
 _LINGER_RESET: Final = struct.pack("ii", 1, 0)
+_TCP_INFO: Final = struct.Struct("=24xI112xI4xI")
+"""The fields `unacked`, `segs_in` and `min_rtt` of Linux's `struct tcp_info`."""
 FRAME_BYTES_MAX: Final = (1 << 32) - 1
 CHILD_STOP_SECONDS: Final = 30.0
 _FRAME_HEADER: Final = struct.Struct(">I")
@@ -248,6 +250,19 @@ class SystemStream(asyncio.BufferedProtocol):
         assert self._transport is not None
         get_info = self._transport.get_extra_info
         return bool(get_info("sockname") == get_info("peername"))
+
+    def read_tcp_state(self) -> TcpState | None:
+        assert self._transport is not None
+        if sys.platform != "linux" or self._transport.is_closing():
+            return None
+        connection = self._transport.get_extra_info("socket")
+        try:
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            unacknowledged, segments, min_rtt_us = _TCP_INFO.unpack(info)
+        except (OSError, struct.error):  # an old or emulated kernel
+            return None
+        # An emulated kernel may leave the counter at zero.
+        return TcpState(segments, unacknowledged > 0, min_rtt_us / 1e6) if segments else None
 
     def write(self, data: bytes) -> None:
         assert self._transport is not None

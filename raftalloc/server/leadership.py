@@ -2,30 +2,44 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.errors import NoLeader
+from raftalloc.errors import NoLeader, NotLeader, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.ports import Consensus
+    from raftalloc.ports import Clock, Consensus
     from raftalloc.service.leader.ticker import Ticker
 
 LEADER_LOST_SECONDS: Final = 2.0
 """How long a follower keeps forwarding to a silent leader, which may only be slow."""
+FAILOVER_WAIT_SECONDS: Final = 0.5
+"""How long into a failover calls wait for the new leader. Later ones are not delayed."""
+FAILOVER_POLL_SECONDS: Final = 0.005
+CATCH_UP_SECONDS: Final = 0.2
+"""Time for a follower to learn of a write that the leader has acknowledged, and again to apply it."""
 
 
 class Leadership:
     """This replica's view of the leader. Addresses are gRPC host:port, or "" if embedded."""
 
     def __init__(
-        self, *, replica_id: str, addresses: Mapping[str, str], consensus: Consensus, ticker: Ticker
+        self,
+        *,
+        replica_id: str,
+        addresses: Mapping[str, str],
+        consensus: Consensus,
+        ticker: Ticker,
+        clock: Clock,
     ) -> None:
         self.replica_id = replica_id
         self._configured_addresses = addresses
         self._consensus = consensus
         self._ticker = ticker
+        self._clock = clock
+        self._failover_poller = asyncio.Lock()
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -47,6 +61,43 @@ class Leadership:
         Raises NotLeader or NoLeader.
         """
         await self._consensus.read_index()
+
+    @property
+    def is_failing_over(self) -> bool:
+        """Whether a new leader is expected soon, possibly this replica."""
+        consensus = self._consensus
+        if consensus.role == "leader":
+            return not self.is_active_leader
+        return 0 < consensus.leaderless_seconds < FAILOVER_WAIT_SECONDS
+
+    async def wait_for_failover(self) -> None:
+        """Hold a call until there is a new leader, which is sooner than its client would retry."""
+        give_up_at = self._clock.monotonic() + FAILOVER_WAIT_SECONDS
+        async with self._failover_poller:  # Only the first call polls, and the order is kept.
+            while self.is_failing_over and self._clock.monotonic() < give_up_at:
+                await self._clock.sleep(FAILOVER_POLL_SECONDS)
+
+    async def catch_up(self) -> None:
+        """Wait briefly for the acknowledged writes, before an answer that a stale state would spoil.
+
+        Raises Unavailable if this replica may lack some, so that the client tries another.
+        """
+        consensus = self._consensus
+        if not self.is_active_leader:
+            await self._clock.sleep(CATCH_UP_SECONDS)
+        if self.is_active_leader:
+            try:
+                await self.read_barrier()
+            except NotLeader as error:
+                raise Unavailable("this replica was deposed; try another replica") from error
+            return
+        index = consensus.leader_commit_index
+        if consensus.applied_index < index:
+            await self._clock.sleep(CATCH_UP_SECONDS)
+        if consensus.leaderless_seconds:
+            raise self.no_leader_error()
+        if consensus.applied_index < index or consensus.role == "leader":
+            raise Unavailable("this replica is still catching up; try another replica")
 
     def no_leader_error(self) -> NoLeader:
         """Build an error that lets clients distinguish an election from a lost quorum."""

@@ -57,6 +57,7 @@ class SimNetwork(LocalNetwork):
         self._dice = dice
         self._encoder = Encoder()
         self._cut_ways: set[tuple[str, str]] = set()
+        self._unanswered: set[tuple[str, str]] = set()
         self._broken: set[frozenset[str]] = set()
         self._epochs: dict[frozenset[str], int] = {}
         self._arrivals: dict[tuple[str, str], float] = {}
@@ -79,6 +80,16 @@ class SimNetwork(LocalNetwork):
         super().leave(replica_id)
         for other in self._transports:
             self._next_epoch(replica_id, other)
+
+    def probe_host(self, sender: str, receiver: str) -> bool:
+        """Fail from the second probe across a cut. A lossy network also gives false alarms."""
+        way = (sender, receiver)
+        if self._cut_ways.isdisjoint((way, (receiver, sender))):
+            self._unanswered.discard(way)
+            return not self._dice.happens(self.weather.loss)
+        is_first = way not in self._unanswered
+        self._unanswered.add(way)
+        return is_first
 
     def cut_way(self, sender: str, receiver: str) -> None:
         """What `sender` sends does not arrive, until `heal_ways`."""

@@ -8,13 +8,15 @@ idempotency. Otherwise they keep waiting: the replica may just be busy, and retr
 Silence on a stream is normal, so after `STREAM_IDLE_S` the client first queries the replica itself.
 The stream moves only if that replica is unresponsive or leaderless and another one names a leader.
 
-The periodic check runs only while calls or streams are in flight.
+The queries are frequent at first, when a failover is likely to complete, and then slow down, because
+some calls are simply long. The periodic check runs only while calls or streams are in flight.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from google.protobuf.message import Message
@@ -24,7 +26,7 @@ from raftalloc.errors import OutcomeUnknown, RaftallocError
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 
     from raftalloc.client.rpc.routing import Router
     from raftalloc.client.rpc.transport import Transport
@@ -33,9 +35,16 @@ Response = TypeVar("Response", bound=Message)
 T = TypeVar("T")
 
 CHECK_INTERVAL_S: Final = 0.1
-PROBE_AFTER_S: Final = 0.3
+PROBE_AFTER_S: Final = 0.15
+"""The shortest failover, with the default Raft timeouts, from a host that has gone silent."""
+PROBE_INTERVAL_FRACTION: Final = 0.15
+"""The time between queries, as a fraction of the silence so far."""
+PROBE_INTERVAL_S_MAX: Final = 0.5
 PROBE_TIMEOUT_S: Final = 0.5
+TERM_MEMORY_S: Final = 5.0
+"""How long reports from earlier terms are ignored. A cluster that is created anew restarts at 1."""
 STREAM_IDLE_S: Final = 0.7
+STREAM_PROBE_TIMEOUT_S: Final = 0.3
 _RESUMABLE_STREAMS: Final = ("/Watch", "/WatchMany", "/AllocateStream")
 _STATUS: Final = "/raftalloc.api.v1.Admin/Status"
 
@@ -52,7 +61,10 @@ class LivenessProbe:
         self._in_flight: dict[str, dict[asyncio.Timeout, float]] = {}
         self._stream_reads: dict[str, dict[asyncio.Timeout, float]] = {}
         self._last_response_at: dict[str, float] = {}
-        self._probes: dict[str, asyncio.Task[None]] = {}
+        self._probes: dict[tuple[str, str], asyncio.Task[None]] = {}
+        """Queries in flight, by (silent replica, queried replica)."""
+        self._next_probe_at: dict[str, float] = {}
+        self._latest_term = (0, 0.0)  # (term, time reported)
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 
@@ -93,58 +105,71 @@ class LivenessProbe:
             self._timer = None
         await _cancel_and_wait(list(self._probes.values()))
 
-    def _schedule_check(self) -> None:
+    def _schedule_check(self, delay_s: float = CHECK_INTERVAL_S) -> None:
         if self._timer is None and not self._closed:
-            self._timer = asyncio.get_running_loop().call_later(
-                CHECK_INTERVAL_S, self._check_stalled
-            )
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._check_stalled)
 
     def _check_stalled(self) -> None:
         """Start a probe for each replica whose oldest call or stream has stalled."""
         self._timer = None
-        now = self._now()
+        now, due_times = self._now(), []
         for by_address, limit_s, probe in (
             (self._in_flight, PROBE_AFTER_S, self._probe_peers),
-            (self._stream_reads, STREAM_IDLE_S, self._probe_idle),
+            (self._stream_reads, STREAM_IDLE_S, self._probe_stream),
         ):
             for address, waits in by_address.items():
-                started_at = next(iter(waits.values()), now)
-                silent = now - max(started_at, self._last_response_at.get(address, 0.0))
-                if silent > limit_s and address not in self._probes:
-                    task = asyncio.create_task(probe(address), name=f"liveness-probe-{address}")
-                    self._probes[address] = task
-                    task.add_done_callback(lambda _, done=address: self._probes.pop(done))  # type: ignore[misc]
-                if waits:
-                    self._schedule_check()
+                if not waits:
+                    continue
+                since = max(next(iter(waits.values())), self._last_response_at.get(address, 0.0))
+                due_at = max(since + limit_s, self._next_probe_at.get(address, 0.0))
+                if now >= due_at:
+                    probe(address)
+                    interval_s = min(PROBE_INTERVAL_FRACTION * (now - since), PROBE_INTERVAL_S_MAX)
+                    due_at = self._next_probe_at[address] = now + interval_s
+                due_times.append(due_at)
+        if due_times:
+            self._schedule_check(min(min(due_times) - now, CHECK_INTERVAL_S))
 
-    async def _probe_idle(self, address: str) -> None:
-        """Check whether the replica behind an idle stream is still part of a working cluster."""
+    def _probe_stream(self, silent: str) -> None:
         assert self._router is not None
-        if self._router.endpoints == (address,):
-            return
-        if await self._query_leader(address, PROBE_AFTER_S):
+        if self._router.endpoints != (silent,):
+            self._start_query(silent, silent, self._ask_itself)
+
+    def _probe_peers(self, silent: str) -> None:
+        """Query each peer on its own, so that one that is also silent delays no other."""
+        assert self._router is not None
+        for peer in self._router.endpoints:
+            if peer != silent:
+                self._start_query(silent, peer, partial(self._ask_peer, peer))
+
+    def _start_query(
+        self, silent: str, queried: str, ask: Callable[[str], Coroutine[Any, Any, None]]
+    ) -> None:
+        key = silent, queried
+        if key not in self._probes and not self._closed:
+            task = asyncio.create_task(ask(silent), name=f"liveness-probe-{queried}")
+            self._probes[key] = task
+            task.add_done_callback(lambda _: self._probes.pop(key))
+
+    async def _ask_itself(self, address: str) -> None:
+        """Check whether the replica behind an idle stream is still part of a working cluster."""
+        if await self._query_leader(address, STREAM_PROBE_TIMEOUT_S):
             self._last_response_at[address] = self._now()
         else:
-            await self._probe_peers(address)
+            self._probe_peers(address)
 
-    async def _probe_peers(self, silent: str) -> None:
-        """Abort calls to the silent replica if a peer reports a different leader."""
+    async def _ask_peer(self, peer: str, silent: str) -> None:
+        """Abort calls to the silent replica if the peer reports a different leader."""
         assert self._router is not None
-        others = [address for address in self._router.endpoints if address != silent]
-        queries = [asyncio.create_task(self._query_leader(address)) for address in others]
-        try:
-            for query in asyncio.as_completed(queries):
-                leader = await query
-                if leader not in ("", silent):
-                    self._router.record_failure(silent)
-                    self._router.set_leader(leader)
-                    self._abort_calls(silent)
-                    return
-        finally:
-            await _cancel_and_wait(queries)
+        asked_at = self._now()
+        leader = await self._query_leader(peer)
+        if leader not in ("", silent) and self._last_response_at.get(silent, 0.0) <= asked_at:
+            self._router.record_failure(silent)
+            self._router.set_leader(leader)
+            self._abort_calls(silent)
 
     async def _query_leader(self, address: str, timeout: float = PROBE_TIMEOUT_S) -> str:
-        """Return the leader address known to a replica; empty if unknown or unreachable."""
+        """Return the leader address known to a replica; empty if unknown, outdated or unreachable."""
         leave_trace()
         assert self._router is not None
         if address not in self._transports:
@@ -156,6 +181,11 @@ class LivenessProbe:
             )
         except RaftallocError:
             return ""
+        # A deposed leader names itself until it notices.
+        term, reported_at = self._latest_term
+        if status.term < term and self._now() < reported_at + TERM_MEMORY_S:
+            return ""
+        self._latest_term = status.term, self._now()
         return status.leader_address
 
     def _abort_calls(self, address: str) -> None:

@@ -330,7 +330,7 @@ class Caller:
         elif isinstance(error, Overloaded):
             self.shed_at = loop_time()
         else:
-            self._router.record_failure(address)
+            self._router.record_failure(address, is_leaderless=isinstance(error, NoLeader))
 
     async def _call_with_retries(
         self,

@@ -2,7 +2,8 @@
 
 Responses name the leader in their trailing metadata, which saves later calls a forwarding hop. A
 failed address is avoided for `AVOID_S` even if reported as leader, because followers keep reporting
-a dead leader until the next election. A leader that is not a configured endpoint is used only once a
+a dead leader until the next election. The exception is one that only lacked a leader, and may have
+been elected since. A leader that is not a configured endpoint is used only once a
 connection to it is open: behind a load balancer, it may be unreachable.
 """
 
@@ -50,6 +51,7 @@ class Router:
         self._is_connected = is_connected
         self._transports: dict[str, Transport] = {}
         self._avoid_until: dict[str, float] = {}
+        self._leaderless: set[str] = set()
         self._next = 0
         self.leader = ""
 
@@ -103,6 +105,9 @@ class Router:
 
     def set_leader(self, leader: str) -> None:
         """Accept a leader hint, unless it is malformed or would exceed `ADDRESSES_MAX`."""
+        if leader in self._leaderless:
+            self._leaderless.remove(leader)
+            self._avoid_until.pop(leader, None)
         if leader == self.leader or not self._follows_hints:
             return
         known = leader in self._transports or leader in self._endpoints
@@ -118,8 +123,9 @@ class Router:
         self.transport(address)
         return self._is_connected(address)
 
-    def record_failure(self, address: str) -> None:
+    def record_failure(self, address: str, *, is_leaderless: bool = False) -> None:
         """Temporarily avoid a replica that is unreachable or has no leader."""
+        (self._leaderless.add if is_leaderless else self._leaderless.discard)(address)
         self._avoid_until[address] = self._now() + AVOID_S
         if self.leader == address:
             self.leader = ""

@@ -392,7 +392,13 @@ class RaftNode:
     def leaderless_seconds(self) -> float:
         """How long this replica has been running without an active leader; 0 if it has one."""
         since = self._leaderless_since
-        return 0.0 if since is None else self.clock.monotonic() - since
+        if since is None or self._has_leader():
+            return 0.0
+        return self.clock.monotonic() - since
+
+    def _has_leader(self) -> bool:
+        core = self._core
+        return core is not None and (core.raft.is_leader or core.election.has_active_leader())
 
     @property
     def leader_id(self) -> str:
@@ -408,6 +414,12 @@ class RaftNode:
     def commit_index(self) -> int:
         """Raft's commit index."""
         return 0 if self._core is None else self._core.raft.commit_index
+
+    @property
+    def leader_commit_index(self) -> int:
+        """The highest index known to be committed, even if this replica lacks the entry."""
+        reported = 0 if self._core is None else self._core.follower.leader_commit_index
+        return max(reported, self.commit_index)
 
     @property
     def is_paused(self) -> bool:
@@ -428,7 +440,7 @@ class RaftNode:
             core.extend_timeouts()
         core.tick()
         self._gossip(core)
-        if core.raft.is_leader or core.election.has_active_leader():
+        if self._has_leader():
             self._leaderless_since = None
         elif self._leaderless_since is None:
             self._leaderless_since = self.clock.monotonic()

@@ -256,6 +256,7 @@ class RaftCore:
             self._upkeep_at = now + UPKEEP_SECONDS
             self.bootstrap.send_greetings()
             self.snapshot_sender.expire_transfers()
+        self.election.probe_leader(now)
         raft.tick()
         if is_upkeep_due and raft.is_leader:
             self._review_leadership()
@@ -305,7 +306,7 @@ class RaftCore:
         if (has_unapplied and not is_writing) or raft.leader is None:
             return True
         # Compare durations: the library's clock drifts away from the event loop's.
-        return raft.election_deadline - raft.now() <= self._host.driver.seconds_until_tick
+        return self._due_at - raft.now() <= self._host.driver.seconds_until_tick
 
     def _may_commit(self) -> bool:
         """Return whether a majority has the first uncommitted entry on disk."""
@@ -320,7 +321,11 @@ class RaftCore:
         return self.raft.queued_proposals > 0 or self.applier.has_ready_entries
 
     @property
+    def _due_at(self) -> float:
+        return min(self.raft.due_at, self.election.probe_at)
+
+    @property
     def seconds_until_due(self) -> float:
-        """Seconds until the next heartbeat or election; always positive."""
+        """Seconds until the next heartbeat, probe or election; always positive."""
         # Deadlines are compared strictly, so wake just after them.
-        return max(self.raft.due_at - self.raft.now(), 0.0) + DEADLINE_SLACK_SECONDS
+        return max(self._due_at - self.raft.now(), 0.0) + DEADLINE_SLACK_SECONDS

@@ -8,6 +8,8 @@ The library campaigns, grants and counts votes, and deposes a leader that has lo
 - Fast election: a crashed process closes its connections long before a timeout expires. A follower
   that sees this waits only a fifth of a timeout: long enough for a live leader to reconnect, and
   random enough to make split votes rare.
+- A failed host or network closes nothing. A follower therefore probes a silent leader's host, whose
+  kernel responds even while the process is busy, and starts a fast election if it does not.
 - A leader whose disk hangs steps down.
 """
 
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 
 FAST_TIMEOUT_FRACTION: Final = 0.2
 """Fraction of the randomized election timeout: 60 to 120 ms with the default settings."""
+PROBE_AFTER_HEARTBEATS: Final = 1.5
+"""Silence before the first probe of the leader's host. Probes are a minimum fast timeout apart."""
 BUSY_ELECTION_TIMEOUTS: Final = 2
 """Silence tolerated while a large entry is applied, in maximum election timeouts."""
 DISK_STALL_ELECTION_TIMEOUTS: Final = 4
@@ -57,6 +61,8 @@ class Election:
         self._won_pre_vote_term = 0
         self._votes: set[Peer] = set()
         self._leader_contact_at = float("-inf")
+        self._probe_at = 0.0
+        self._probe_seconds = FAST_TIMEOUT_FRACTION * raft.election_min_seconds
         self._disk_progress = (-1, 0.0)
 
     # Campaigning
@@ -137,6 +143,16 @@ class Election:
         if is_up_to_date and raft.role == FOLLOWER:
             # Let that candidate go first, to avoid a split vote.
             raft.election_deadline = max(raft.election_deadline, self._fast_deadline())
+        if granted:
+            self._probe_at = raft.now() + self._probe_seconds
+            if self._has_precedence(node, message):
+                self._pre_vote_term = 0
+
+    def _has_precedence(self, node: Peer, request: Message) -> bool:
+        """Choose between two simultaneous pre-votes, which would otherwise both succeed."""
+        _, index, term = self._journal[-1]
+        is_ahead = (request["last_log_term"], request["last_log_index"]) > (term, index)
+        return bool(is_ahead or node.id < self._raft.self_node.id)
 
     def is_up_to_date(self, request: Message) -> bool:
         """Predict the library's election restriction (Raft paper, 5.4.1) for a pre-vote."""
@@ -164,6 +180,7 @@ class Election:
         raft = self._raft
         self._won_pre_vote_term = 0
         self._leader_contact_at = now = raft.now()
+        self._probe_at = now + PROBE_AFTER_HEARTBEATS * raft.heartbeat_seconds
         if is_busy and not raft.is_taking_over:
             # A closed connection still triggers a fast election.
             until = now + BUSY_ELECTION_TIMEOUTS * raft.election_max_seconds
@@ -172,10 +189,30 @@ class Election:
 
     def on_disconnected(self, node: Peer) -> None:
         """Advance the election deadline if `node` is the leader. The caller must then tick."""
+        if node == self._followed_leader():
+            self._give_up_on_leader(self._fast_deadline())
+
+    @property
+    def probe_at(self) -> float:
+        """The time at which `probe_leader` is next due."""
+        return self._probe_at if self._followed_leader() in self._raft.connected else float("inf")
+
+    def probe_leader(self, now: float) -> None:
+        """Probe a silent leader's host if due, and advance the election if it is unreachable."""
+        if now < self.probe_at:
+            return
+        self._probe_at = now + self._probe_seconds
+        if not self._transport.probe_host(self._raft.leader):
+            # The probe has taken the fixed part of the fast timeout, which leaves the random part.
+            self._give_up_on_leader(self._fast_deadline() - self._probe_seconds)
+
+    def _followed_leader(self) -> Peer | None:
         raft = self._raft
-        if node == raft.leader and raft.role == FOLLOWER and not raft.is_taking_over:
-            self._leader_contact_at = float("-inf")
-            raft.election_deadline = min(raft.election_deadline, self._fast_deadline())
+        return raft.leader if raft.role == FOLLOWER and not raft.is_taking_over else None
+
+    def _give_up_on_leader(self, deadline: float) -> None:
+        self._leader_contact_at = float("-inf")
+        self._raft.election_deadline = min(self._raft.election_deadline, deadline)
 
     def _fast_deadline(self) -> float:
         return self._raft.now() + FAST_TIMEOUT_FRACTION * self._raft.draw_election_timeout()

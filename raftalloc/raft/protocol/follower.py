@@ -48,12 +48,15 @@ class Follower:
         self._configurations = configurations
         self._election = election
         self._applier = applier
+        self.leader_commit_index = 0
+        """The highest commit index that a leader has reported, which may be beyond this log."""
 
     def on_append(self, node: Peer, message: Message) -> None:
         """Handle an AppendEntries message and respond."""
         applier = self._applier
         is_full = applier.is_full
         if message["term"] >= self._raft.term:
+            self.leader_commit_index = max(self.leader_commit_index, message["commit_index"])
             response = self._append(node, message, [] if is_full else message["entries"])
         else:
             # The term in the response makes the stale leader step down.

@@ -50,6 +50,13 @@ class Transport:
         """Encode and send a message."""
         return self.send_packed(node, self.pack(message))
 
+    def probe_host(self, node: Any) -> bool:  # noqa: ARG002 - for the overrides
+        """Probe a connected peer's host, and return False if it has not answered an earlier probe.
+
+        The kernel answers, so a busy or paused process still counts as reachable.
+        """
+        return True
+
     def deliver(self, node: Any, message: Message) -> bool:
         """Pass a message to Raft. Return False if Raft has stopped or failed to handle it."""
         if self._on_message is None:

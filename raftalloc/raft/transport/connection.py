@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 HANDSHAKE_SECONDS: Final = 5.0
 PING_SECONDS: Final = 1.0
 IDLE_TIMEOUT_SECONDS: Final = 4.0
+ACK_SECONDS: Final = 0.05
+"""Time for a kernel to acknowledge data, without the round trip. Linux may wait 40 ms."""
 FRAME_SECONDS: Final = 30.0
 """Time limit for receiving a whole frame, even if bytes keep arriving."""
 QUEUE_BYTES_MAX: Final = 32 << 20
@@ -92,6 +94,7 @@ class PeerConnection:
         now = clock.monotonic()
         self._started_at = self._received_at = self._sent_at = now
         self._partial_since: float | None = None
+        self._last_probe = (-1, now)  # (segments received, time)
 
     @property
     def unsent(self) -> int:
@@ -127,6 +130,19 @@ class PeerConnection:
             self.close("too_slow", "timed out receiving a frame")
         elif now - self._sent_at > PING_SECONDS:
             self.send([ping])
+
+    def probe_host(self, ping: bytes) -> bool:
+        """Ping the peer. Return False if its host has sent no packet since an earlier ping."""
+        assert self._stream is not None
+        state = self._stream.read_tcp_state()
+        if state is None:
+            return True
+        now, (segments, pinged_at) = self._clock.monotonic(), self._last_probe
+        if state.has_unacknowledged and state.segments_received == segments:
+            return now - pinged_at < ACK_SECONDS + 2 * state.min_rtt_seconds
+        self._last_probe = (state.segments_received, now)
+        self.send([ping])
+        return True
 
     def extend_timeouts(self, now: float) -> None:
         """Restart the timeouts after a local stall."""

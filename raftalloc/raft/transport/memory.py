@@ -62,6 +62,10 @@ class LocalNetwork:
             and frozenset((one, other)) not in self._cut
         )
 
+    def probe_host(self, sender: str, receiver: str) -> bool:  # noqa: ARG002 - for the overrides
+        """Return True: a partition is reported at once."""
+        return True
+
     def join(self, transport: LocalTransport) -> None:
         """Attach a transport and connect it to all reachable peers."""
         local_id = transport.replica_id
@@ -139,6 +143,10 @@ class LocalTransport(Transport):
     def send_packed(self, node: Any, packed: dict[str, Any]) -> bool:
         """Send a message. Return False if the peer is unreachable."""
         return self._network.send(self.replica_id, node.id, packed)
+
+    def probe_host(self, node: Any) -> bool:
+        """Ask the network, which may simulate a failed host."""
+        return self._network.probe_host(self.replica_id, node.id)
 
     def destroy(self) -> None:
         """Leave the network."""

@@ -135,6 +135,11 @@ class TcpTransport(Transport):
         connection = self._established.get(node.id)
         return connection is not None and connection.send(packed)
 
+    def probe_host(self, node: Any) -> bool:
+        """Rely on TCP's acknowledgement of a ping."""
+        connection = self._established.get(node.id)
+        return connection is None or connection.probe_host(self._ping)
+
     def addNode(self, node: Any) -> None:  # noqa: N802
         """Add a member or update its address."""
         previous = self._nodes.get(node.id)

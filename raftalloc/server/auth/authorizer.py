@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import Engine
 
 CACHE_MAX: Final = 16_384
-CATCH_UP_SECONDS: Final = 0.2
-"""Time for a follower to learn of a token or binding that the leader has just acknowledged."""
 _LISTED_IN: Final = {access.TERMINATE: ", or add it to [roles] operator on every replica"}
 
 
@@ -50,19 +48,13 @@ class Authorizer:
         self._streams: Counter[str] = Counter()
         self._buckets: dict[str, tuple[float, float]] = {}
 
-    async def admit(self, rpc: Rpc, call: Call, *, may_lag: bool) -> None:
+    def admit(self, rpc: Rpc, call: Call) -> None:
         """Authorize a new call and count it against the principal's rate limit.
 
         Sets the call's principal, authority and scope. Raises Unauthenticated, Forbidden or
-        Overloaded. With `may_lag`, a denial is confirmed after a short wait.
+        Overloaded.
         """
-        try:
-            self.authorize(rpc, call)
-        except (Unauthenticated, Forbidden):
-            if not may_lag:
-                raise
-            await self._clock.sleep(CATCH_UP_SECONDS)
-            self.authorize(rpc, call)
+        self.authorize(rpc, call)
         limits = self._engine.state.access.principal_limits(call.principal)
         # An administrator must stay able to lift a limit, and a health check to run.
         if limits.calls_per_second and not (

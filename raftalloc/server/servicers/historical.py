@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 from raftalloc.api.v1.allocator_pb2 import ExplainResponse
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
+from raftalloc.server.rpc import READ
 from raftalloc.server.worker_errors import deserialize_error
 from raftalloc.service.reads.forecast import Forecast
 from raftalloc.service.reads.past_states import LogPosition, ReaderError
@@ -50,6 +51,12 @@ class HistoricalReads:
 
     def is_historical(self, rpc: Rpc, request: Any) -> bool:
         return rpc.supports_history and bool(request.at_index or request.at_time_ms)
+
+    def may_lack(self, request: Any, call: Call) -> bool:
+        """Return whether entries that this replica has not applied could change the answer."""
+        at = parse_read_point(request)
+        accepts_stale = at.time_ms and call.metadata.get(READ) == "any"
+        return not (accepts_stale or self._states.has_reached(at))
 
     async def handle(self, rpc: Rpc, request: Any, call: Call) -> Message:
         """Serve a call from the state that it selects.

@@ -17,12 +17,14 @@ from raftalloc.api import multiplex, unparsed
 from raftalloc.api.ranks import ESSENTIAL, MEDIUM
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import (
+    Forbidden,
     InvalidRequest,
     NoLeader,
     NotLeader,
     Overloaded,
     Rejected,
     ReplicaFailed,
+    Unauthenticated,
     Unavailable,
 )
 from raftalloc.server.convert.batch_rank import rank_unparsed
@@ -194,7 +196,10 @@ class Dispatcher:
             return await self.forwarder.unary(target, rpc, data, call)
         request = parse_message(rpc.request_type, data) if rpc.supports_history else None
         is_historical = request is not None and self._historical.is_historical(rpc, request)
-        if not is_historical and not self._can_serve_locally(rpc, call):
+        needs_leader = not is_historical and not self._can_serve_locally(rpc, call)
+        if needs_leader and self._leadership.is_failing_over:
+            await self._leadership.wait_for_failover()
+        if needs_leader and not self._leadership.is_active_leader:
             leader = self._leadership.leader_address
             if not leader:
                 raise self._leadership.no_leader_error()
@@ -230,6 +235,8 @@ class Dispatcher:
     async def _serve(self, rpc: Rpc, request: Message, call: Call, is_historical: bool) -> Message:
         """Authorize a call, run its handler and redact the result. Runs inside the gate."""
         await self._admit(rpc, call)
+        if is_historical and self._historical.may_lack(request, call):
+            await self._leadership.catch_up()
         handler = partial(self._historical.handle, rpc) if is_historical else rpc.handler
         if rpc.audit in RECORDED_CLASSES:
             handler = partial(self._auditor.serve, rpc, handler)
@@ -237,11 +244,33 @@ class Dispatcher:
             response: Message = await handler(request, call)
         except Rejected as error:
             raise self._authorizer.redact_error(call, error) from None
+        except Forbidden:
+            if rpc.route is Route.LEADER:  # A deposed leader may lack a wider binding.
+                await self._leadership.read_barrier()
+            raise
         self._authorizer.redact(call, response)
         return response
 
     async def _admit(self, rpc: Rpc, call: Call) -> None:
-        await self._authorizer.admit(rpc, call, may_lag=not self._leadership.is_active_leader)
+        """Authorize a call. A denial needs a current state, because the token or role may be new."""
+        try:
+            self._authorizer.admit(rpc, call)
+        except (Unauthenticated, Forbidden):
+            try:
+                await self._leadership.catch_up()
+            except Unavailable as error:
+                self._admit_if_behind(rpc, call, error)
+            else:
+                self._authorizer.admit(rpc, call)
+
+    def _admit_if_behind(self, rpc: Rpc, call: Call, reason: Unavailable) -> None:
+        try:
+            self._authorizer.admit(rpc, call)
+        except (Unauthenticated, Forbidden) as denial:
+            if rpc.always_available:  # A status check concerns this replica alone.
+                raise
+            self.record_denial(rpc, call, denial)
+            raise Unavailable(f"{reason}; its possibly stale state says: {denial}") from denial
 
     async def _authorized_stream(
         self, rpc: Rpc, request: Message | AsyncIterator[Message], call: Call

@@ -409,6 +409,7 @@ class ComponentBuilder:
 
     def _build_leadership(self, consensus: InstrumentedReplica, ticker: Ticker) -> Leadership:
         return Leadership(
+            clock=self.ports.clock,
             replica_id=self.replica_id,
             addresses={replica.replica_id: str(replica.grpc) for replica in self.config.replicas},
             consensus=consensus,

@@ -111,6 +111,11 @@ class PastStates:
         self._stop_tasks: set[asyncio.Task[None]] = set()
         self._closed = False
 
+    def has_reached(self, at: LogPosition) -> bool:
+        """Return whether every entry up to a position has been applied. Call it inside the gate."""
+        engine = self._engine
+        return at.time_ms < engine.state.now_ms if at.time_ms else at.index <= engine.index
+
     async def query(self, at: LogPosition, method: str, *arguments: object) -> bytes:
         """Run a worker method on the state at a log position and return the encoded result.
 

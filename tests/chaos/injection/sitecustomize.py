@@ -13,12 +13,14 @@ _PR_SET_PDEATHSIG = 1
 
 
 def _follow_clock_offset(path: str) -> None:
-    """Add the nanoseconds in a shared file to the wall clock, as Python code sees it."""
+    """Add the nanoseconds in a shared file to `time.time_ns`, the product's only wall clock.
+
+    `time.time` must stay as it is, because gRPC compares it with deadlines from its C library.
+    """
     with open(path, "rb") as file:
         offset = memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)).cast("q")
     true_ns = time.time_ns
     time.time_ns = lambda: true_ns() + offset[0]
-    time.time = lambda: time.time_ns() / 1e9
 
 
 def _shorten_retention(seconds: float) -> None:
