@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import NoLeader, NotLeader, Unavailable
@@ -39,7 +40,7 @@ class Leadership:
         self._consensus = consensus
         self._ticker = ticker
         self._clock = clock
-        self._failover_poller = asyncio.Lock()
+        self._failover_ended: asyncio.Event | None = None
 
     @property
     def addresses(self) -> dict[str, str]:
@@ -72,10 +73,19 @@ class Leadership:
 
     async def wait_for_failover(self) -> None:
         """Hold a call until there is a new leader, which is sooner than its client would retry."""
-        give_up_at = self._clock.monotonic() + FAILOVER_WAIT_SECONDS
-        async with self._failover_poller:  # Only the first call polls, and the order is kept.
-            while self.is_failing_over and self._clock.monotonic() < give_up_at:
-                await self._clock.sleep(FAILOVER_POLL_SECONDS)
+        ended = self._failover_ended
+        if ended is None:
+            ended = self._failover_ended = asyncio.Event()
+            self._poll_failover(ended, self._clock.monotonic() + FAILOVER_WAIT_SECONDS)
+        await ended.wait()
+
+    def _poll_failover(self, ended: asyncio.Event, give_up_at: float) -> None:
+        if self.is_failing_over and self._clock.monotonic() < give_up_at:
+            poll = partial(self._poll_failover, ended, give_up_at)
+            self._clock.call_later(FAILOVER_POLL_SECONDS, poll)
+        else:
+            self._failover_ended = None
+            ended.set()
 
     async def catch_up(self) -> None:
         """Wait briefly for the acknowledged writes, before an answer that a stale state would spoil.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import gc
 import json
 import sys
 import time
@@ -122,6 +123,7 @@ async def probe(client: Client, seconds: float) -> dict[str, Any]:
         await allocator.release_many([ours.release(response.granted.allocations[0])])
         return latency
 
+    gc.freeze()  # A full collection in this process would count as the cluster's latency.
     start, count = time.perf_counter(), round(seconds / PROBE_INTERVAL_S)
     latencies = await asyncio.gather(
         *(time_request(start + number * PROBE_INTERVAL_S) for number in range(count))

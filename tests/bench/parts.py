@@ -42,6 +42,7 @@ TABLE: Final = {
     "raftalloc.api": "convert",
     "raftalloc.server": "convert",
     # What comes together, and who waits for it.
+    "raftalloc.service.leader.bulk_turns": "gather",
     "raftalloc.service.leader.proposer": "gather",
     "raftalloc.raft": "raft",
     "pysyncobj": "raft",

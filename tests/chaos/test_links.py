@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import socket
 import time
+from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
+from raftalloc.system import SystemStream
 from tests.chaos.links import CUT, Impairment, Links
 from tests.namespaces import Network
-from tests.waiting import PATIENCE_S
+from tests.waiting import PATIENCE_S, until
 
 PORT = 7000
 
@@ -76,3 +80,27 @@ def test_a_delayed_packet_is_never_early(pair):
     pair.send("a", "b", b"late")
     assert pair.receive("b") == b"late"
     assert time.monotonic() - began >= 0.1
+
+
+def test_the_kernel_reports_a_cut_link_but_not_a_peer_that_does_not_read(pair, run):
+    network = pair.links.network
+
+    async def scenario(connection):
+        stream = SystemStream(Mock(), memoryview(bytearray(100)))
+        await asyncio.get_running_loop().create_connection(lambda: stream, sock=connection)
+        first = stream.read_tcp_state()
+        stream.write(b"ping")
+        await until(lambda: not stream.read_tcp_state().has_unacknowledged)
+        acknowledged = stream.read_tcp_state()
+        assert acknowledged.segments_received > first.segments_received
+        assert 0 < acknowledged.min_rtt_seconds < 1
+        pair.links.impair([("a", "b")], CUT)
+        stream.write(b"ping")
+        await until(lambda: pair.links.packets)
+        assert stream.read_tcp_state() == replace(acknowledged, has_unacknowledged=True)
+        stream.abort()
+        assert stream.read_tcp_state() is None
+
+    address = (network["b"].address, PORT)
+    with network["b"].call(lambda: socket.create_server(address)):
+        run(scenario(network["a"].call(lambda: socket.create_connection(address))))

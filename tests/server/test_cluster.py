@@ -71,6 +71,7 @@ class Member:
 @dataclass
 class Group:
     members: list[Member]
+    network: LocalNetwork
 
     async def leader(self) -> Member:
         """The one that takes commands, once there is one."""
@@ -100,7 +101,8 @@ def configured(path: Path, ports: Sequence[int]) -> Config:
 async def group(path: Path, free_ports: Callable[[int], list[int]]) -> AsyncIterator[Group]:
     config = configured(path, free_ports(9))
     clock = SystemClock()
-    ports = system_ports(clock=clock, net=LocalNetwork(clock))
+    network = LocalNetwork(clock)
+    ports = system_ports(clock=clock, net=network)
     fatal: list[BaseException] = []
     async with AsyncExitStack() as opened:
         members = []
@@ -118,7 +120,7 @@ async def group(path: Path, free_ports: Callable[[int], list[int]]) -> AsyncIter
             member = Member(running, server, GrpcTransport(address), address)
             opened.push_async_callback(member.close)
             members.append(member)
-        yield Group(members)
+        yield Group(members, network)
     assert fatal == []
 
 

@@ -16,6 +16,7 @@ from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
+from raftalloc.service.leader.bulk_turns import BulkTurns
 from raftalloc.service.leader.proposer import Proposer
 from raftalloc.service.leader.ticker import Ticker
 from raftalloc.storage.directory import open_directory
@@ -75,7 +76,11 @@ class Member:
             timing=TIMING,
         )
         self.submitter = Proposer(
-            engine=self.engine, consensus=self.raft, clock=self.clock, replica_id=replica_id
+            bulk_turns=BulkTurns(CLOCK),
+            engine=self.engine,
+            consensus=self.raft,
+            clock=self.clock,
+            replica_id=replica_id,
         )
         self.ticker = Ticker(
             engine=self.engine,

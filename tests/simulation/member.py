@@ -21,6 +21,7 @@ from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.fsm.gate import Gate
 from raftalloc.service.fsm.snapshotter import Pacing
+from raftalloc.service.leader.bulk_turns import BulkTurns
 from raftalloc.service.leader.proposer import BATCH_BYTES_MAX, Proposer
 from raftalloc.service.leader.ticker import Ticker
 from raftalloc.service.peers.divergence import DivergenceDetector, SnapshotVerifier
@@ -209,6 +210,7 @@ class Life:
             chunk_bytes=8 * mix.chunk_bytes,
         )
         self.submitter = Proposer(
+            bulk_turns=BulkTurns(self.clock),
             engine=self.engine,
             consensus=self.raft,
             clock=self.cluster_clock,

@@ -93,11 +93,18 @@ def parse(request: Any, principal: str, cache: RequestCache, check: Check) -> Pa
     return rows
 
 
+def estimate_rows(request: Any) -> int:
+    """Count the rows without parsing them. A message that is not canonical may have more."""
+    if not isinstance(request, unparsed.ApplyRequest):
+        return len(request.form)
+    return len(request.form[0].translate(None, _CONTINUATION_BYTES)) if request.form else 0
+
+
 def normalize_and_count(data: bytes) -> tuple[bytes, int]:
     """Return an ApplyRequest's canonical encoding and row count. Raises InvalidRequest."""
     request = parse_message(unparsed.ApplyRequest, data)
     if _is_canonical(request):
-        return data, len(request.form[0].translate(None, _CONTINUATION_BYTES))
+        return data, estimate_rows(request)
     message = parse_message(allocator_pb2.ApplyRequest, data)
     return message.SerializeToString(), len(message.form)
 

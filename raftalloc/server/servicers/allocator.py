@@ -112,7 +112,7 @@ class AllocatorServicer:
         self, request: allocator_pb2.AllocateBatchRequest, call: Call
     ) -> object:
         """Submit many requests in one log entry. See `convert.allocate_batch`."""
-        await self._writer.admit_batch(request, call)
+        await self._writer.admit_batch(request, len(request.requests), call)
         check = partial(call.authority.check, self._engine.state)
         requests = allocate_batch.parse(request, call.principal, self._request_cache, check)
         rows = requests.rows
@@ -126,7 +126,7 @@ class AllocatorServicer:
 
     async def Apply(self, request: Message, call: Call) -> allocator_pb2.ApplyResponse:
         """Submit a columnar batch in one log entry. See `convert.batch_request`."""
-        await self._writer.admit_batch(request, call)
+        await self._writer.admit_batch(request, batch_request.estimate_rows(request), call)
         check = partial(call.authority.check, self._engine.state)
         rows = batch_request.parse(request, call.principal, self._request_cache, check)
         result = await self._writer.submit(rows.envelopes, call) if rows.envelopes else None

@@ -24,6 +24,7 @@ from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
 from raftalloc.server.rpc import SERVICES, STREAM
 from raftalloc.server.status import INDEX, rejection_to_error
 from raftalloc.service.leader.backlog import URGENT_COMMANDS_MAX
+from raftalloc.service.leader.proposer import BATCH_COMMANDS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -75,14 +76,15 @@ class Writer:
         """Attach the caller's principal and idempotency fields to a command."""
         return CommandEnvelope(command, requests.parse_origin(call.principal, idempotency))
 
-    async def admit_batch(self, batch: Message, call: Call) -> None:
+    async def admit_batch(self, batch: Message, rows: int, call: Call) -> None:
         """Wait for a batch's turn to be parsed, or raise Overloaded. See `Proposer.shed_early`."""
-        get_rank = cache(partial(rank_unparsed, batch))
-        self._proposer.shed_early(get_rank)
+        rows = min(rows, BATCH_COMMANDS_MAX)  # A larger batch must not shed others before it fails.
+        get_rank, turns = cache(partial(rank_unparsed, batch)), self._proposer.bulk_turns
+        self._proposer.shed_early(get_rank, rows, ahead=turns.waiting_commands)
         # The later messages of a stream must not overtake this one.
         if batch.ByteSize() > BULK_BYTES_MIN and STREAM not in call.metadata:
-            await self._engine.gate.wait_for_bulk_turn()
-            self._proposer.shed_early(get_rank)
+            await turns.wait_for_turn(rows)
+            self._proposer.shed_early(get_rank, rows)
 
     async def submit(self, envelopes: Sequence[CommandEnvelope], call: Call) -> ProposalResult:
         """Submit commands and return their outcomes, including rejections. Raises Forbidden."""
@@ -99,7 +101,7 @@ class Writer:
         result = await self._proposer.submit(envelopes, stream=str(call.metadata.get(STREAM, "")))
         call.trailing[INDEX] = str(result.index)
         if len(envelopes) > URGENT_COMMANDS_MAX:
-            await self._engine.gate.wait_for_bulk_turn()
+            await self._proposer.bulk_turns.wait_for_turn(len(envelopes))
         return result
 
     async def require_rules(self, version: int) -> None:

@@ -197,7 +197,8 @@ class Dispatcher:
         request = parse_message(rpc.request_type, data) if rpc.supports_history else None
         is_historical = request is not None and self._historical.is_historical(rpc, request)
         needs_leader = not is_historical and not self._can_serve_locally(rpc, call)
-        if needs_leader and self._leadership.is_failing_over:
+        # The later messages of a stream must not overtake this one.
+        if needs_leader and self._leadership.is_failing_over and STREAM not in call.metadata:
             await self._leadership.wait_for_failover()
         if needs_leader and not self._leadership.is_active_leader:
             leader = self._leadership.leader_address

@@ -38,6 +38,7 @@ from raftalloc.server.wiring.traced import TracedEngine, TracedProposer
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine, EntryFailed
 from raftalloc.service.fsm.retention import Retention
+from raftalloc.service.leader.bulk_turns import BulkTurns
 from raftalloc.service.leader.id_pacer import IdPacer
 from raftalloc.service.leader.proposer import Proposer
 from raftalloc.service.leader.ticker import Ticker
@@ -368,6 +369,7 @@ class ComponentBuilder:
             initial=initial_commands(self.config),
             initial_rules=RULES_VERSION,
             pacer=IdPacer(self.ports.clock),
+            bulk_turns=BulkTurns(self.ports.clock),
         )
         self.exit_stack.push_async_callback(proposer.close)
         return proposer

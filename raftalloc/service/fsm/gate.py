@@ -46,18 +46,11 @@ class Gate:
         self._paused_at: float | None = None
         self._is_refill_scheduled = False
         self._waiting: deque[asyncio.Event] = deque()
-        self._bulk_turn = asyncio.Lock()
-        self._bulk_waiters = 0
 
     @property
     def is_paused(self) -> bool:
         """Whether a step is unfinished and the calling code is not part of it."""
         return self._paused_at is not None and not self._runner.is_running
-
-    @property
-    def has_bulk_work(self) -> bool:
-        """Whether a step is waiting in `wait_for_bulk_turn`."""
-        return self._bulk_waiters > 0
 
     def call(
         self, function: Callable[[*Arguments], Result], *arguments: *Arguments
@@ -98,19 +91,6 @@ class Gate:
             return await function(*arguments)
         result: Result = await self._drive(function(*arguments).__await__())
         return result
-
-    async def wait_for_bulk_turn(self) -> None:
-        """Wait before a step of bulk work, so that no two share an event loop iteration.
-
-        A call needs a dozen iterations from request to reply. If each of them also handled all the
-        batches that were ready, an urgent call would wait for those a dozen times.
-        """
-        self._bulk_waiters += 1
-        try:
-            async with self._bulk_turn:
-                await asyncio.sleep(0)
-        finally:
-            self._bulk_waiters -= 1
 
     @types.coroutine
     def _drive(self, coroutine: Generator[Any, None, Any]) -> Generator[Any, None, Any]:

@@ -5,7 +5,8 @@ next. Batches grow with load, and a lone caller is never delayed. When more is w
 one entry, `backlog` chooses by priority.
 
 A CRITICAL call would thus wait for two large entries, the one in flight and its own. Instead it is
-proposed at once, in a small express entry that is replicated alongside the large one.
+proposed at once, in a small express entry that is replicated alongside the large one, and the next
+large one waits for it (`bulk_turns`).
 
 A leader's first entry holds only `TakeLead` and, for a new cluster, the initial settings. It
 extends leases by the time spent without a leader, so it must precede every other decision.
@@ -44,6 +45,7 @@ from raftalloc.errors import (
 )
 from raftalloc.service.fsm.engine import AppliedEntry
 from raftalloc.service.leader.backlog import (
+    ESSENTIAL,
     RANK_NAMES,
     URGENT_COMMANDS_MAX,
     Backlog,
@@ -63,6 +65,7 @@ if TYPE_CHECKING:
     from raftalloc.ports import Consensus
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.leader.bulk_turns import BulkTurns
     from raftalloc.service.leader.id_pacer import IdPacer
 
 _CONFIG_ORIGIN: Final = Origin(CONFIG_PRINCIPAL)
@@ -119,6 +122,7 @@ class Proposer:
         engine: Engine,
         consensus: Consensus,
         clock: ClusterClock,
+        bulk_turns: BulkTurns,
         replica_id: str,
         batch_commands: int = BATCH_COMMANDS_MAX,
         batch_bytes: int = BATCH_BYTES_MAX,
@@ -139,6 +143,7 @@ class Proposer:
         self._engine = engine
         self._consensus = consensus
         self._clock = clock
+        self.bulk_turns = bulk_turns
         self._replica_id = replica_id
         self._batch_commands = batch_commands
         self._batch_bytes = batch_bytes
@@ -149,6 +154,8 @@ class Proposer:
         self._pacer = pacer
         self._queue: Backlog[ProposalResult] = Backlog()
         self._pending_commands = 0
+        self._pending_releases = 0
+        """The part of the pending commands that is in large batches of releases."""
         self._critical_until_ms = 0
         self._members_max = BATCH_MEMBERS_MAX
         self._established_term = 0
@@ -213,24 +220,37 @@ class Proposer:
             self._clock.now_ms(),
         )
         self._queue.add(proposal)
+        releases = len(commands) if rank == ESSENTIAL and lane < CRITICAL else 0
         self._pending_commands += len(commands)
+        self._pending_releases += releases
         self._wake.set()
-        if lane == CRITICAL and len(commands) <= URGENT_COMMANDS_MAX:
-            self._critical_until_ms = proposal.queued_ms + CRITICAL_MS
-            if self._is_busy_with_bulk:
-                self._wake_express.set()
         try:
+            if lane == CRITICAL and len(commands) <= URGENT_COMMANDS_MAX:
+                return await self._hurry(proposal)
             return await proposal.future
         finally:
             self._pending_commands -= len(commands)
+            self._pending_releases -= releases
 
-    def shed_early(self, get_rank: Callable[[], int]) -> None:
-        """Raise Overloaded if a call of any size would be shed, so that it need not be parsed.
+    async def _hurry(self, proposal: _Proposal) -> ProposalResult:
+        """Await a small CRITICAL call, which bulk work must delay as little as possible."""
+        self._critical_until_ms = proposal.queued_ms + CRITICAL_MS
+        if proposal.stream:  # It cannot use an express entry.
+            return await proposal.future
+        if self._is_busy_with_bulk:
+            self._wake_express.set()
+        with self.bulk_turns.urgent_call():
+            return await proposal.future
 
-        `get_rank` is called only under load.
+    def shed_early(self, get_rank: Callable[[], int], rows: int, *, ahead: int = 0) -> None:
+        """Raise Overloaded if a batch would be shed, so that it need not be parsed.
+
+        `ahead` counts the commands of the batches that take their turns first. `get_rank` is called
+        only under load.
         """
-        if should_shed(LOW, count=1, pending=self._pending_commands, limit=self._queue_commands):
-            self._admit(get_rank(), 1)
+        pending = self._pending_commands + ahead
+        if should_shed(LOW, count=1, pending=pending, limit=self._queue_commands):
+            self._admit(get_rank(), rows, ahead)
 
     async def close(self) -> None:
         """Fail queued calls and stop. An in-flight entry may still commit. Idempotent."""
@@ -241,9 +261,13 @@ class Proposer:
         if tasks:
             await asyncio.wait(tasks)
 
-    def _admit(self, rank: int, count: int) -> None:
+    def _admit(self, rank: int, count: int, ahead: int = 0) -> None:
         """Raise Overloaded if a call must be shed, with the queueing delay as its retry delay."""
-        pending = self._pending_commands
+        if rank >= CRITICAL and count <= URGENT_COMMANDS_MAX:
+            # Releases may exceed the limit, but this call does not wait for them.
+            pending = self._pending_commands - self._pending_releases
+        else:
+            pending = self._pending_commands + ahead
         if not should_shed(rank, count=count, pending=pending, limit=self._queue_commands):
             return
         self._on_shed(RANK_NAMES[rank])
@@ -304,14 +328,21 @@ class Proposer:
     async def _wait_for_batches(self) -> None:
         """Let the batches that have already arrived join an entry that is not full.
 
-        Small entries cost more per command, and a batch is shed by rank only once it is counted.
+        Small entries cost more per command. A large one also lets the urgent calls finish first.
         """
-        if self._engine.gate.has_bulk_work and not self._queue.has_commands(self._entry_commands):
-            self._is_busy_with_bulk = True
-            if self._queue.has_critical:
-                self._wake_express.set()
-            await self._engine.gate.wait_for_bulk_turn()
-            self._is_busy_with_bulk = False
+        turns, queue = self.bulk_turns, self._queue
+        if turns.waiting_commands and not queue.has_commands(self._entry_commands):
+            await self._leave_to_express(turns.wait_for_turn(0))
+        if turns.has_urgent_calls and queue.has_commands(URGENT_COMMANDS_MAX + 1):
+            await self._leave_to_express(turns.wait_for_urgent_calls())
+
+    async def _leave_to_express(self, wait: Awaitable[None]) -> None:
+        """Let express entries carry the urgent calls during a wait."""
+        self._is_busy_with_bulk = True
+        if self._queue.has_critical:
+            self._wake_express.set()
+        await wait
+        self._is_busy_with_bulk = False
 
     async def _run_express(self) -> None:
         """Propose small urgent calls behind a large entry. Any that remain are left to `_run`."""

@@ -33,9 +33,9 @@ async def nothing(request: Any, context: Any) -> Any:
     await asyncio.Event().wait()
 
 
-def leader_is(address: str) -> Any:
+def leader_is(address: str, term: int = 0) -> Any:
     async def status(request: Any, context: Any) -> Any:
-        return admin_pb2.StatusResponse(leader_address=address)
+        return admin_pb2.StatusResponse(leader_address=address, term=term)
 
     return status
 
@@ -169,5 +169,46 @@ def test_idle_watch_moves_only_when_its_replica_stops_responding(run, replicas, 
             old.answers[STATUS], new.answers[STATUS] = nothing, leader_is(new.address)
             assert (await anext(watch)).index == 2
             await watch.aclose()
+
+    run(scenario())
+
+
+def test_a_deposed_leader_cannot_draw_calls_away_from_its_successor(run, replicas):
+    async def scenario():
+        async with replicas(3) as group, Client([each.address for each in group]) as client:
+            leader, follower, deposed = group
+
+            async def slowly(request, context):
+                await until(lambda: len(deposed.requests(STATUS)) > 2)
+                return GRANTED
+
+            async def outdated(request, context):
+                await until(lambda: len(follower.requests(STATUS)) > 1)
+                return admin_pb2.StatusResponse(leader_address=deposed.address, term=1)
+
+            leader.answers[ALLOCATE] = slowly
+            follower.answers[STATUS] = leader_is(leader.address, term=2)
+            deposed.answers[STATUS] = outdated
+            assert await client.allocator.allocate(REQUEST) == GRANTED
+            assert client.faults == 0
+
+    run(scenario())
+
+
+def test_a_silent_peer_does_not_delay_the_queries_to_another(run, replicas, monkeypatch):
+    monkeypatch.setattr(liveness, "PROBE_TIMEOUT_S", 3600)
+
+    async def scenario():
+        async with (
+            replicas(3) as group,
+            Client([each.address for each in group], attempt_timeout=25) as client,
+        ):
+            old, companion, new = group
+            old.answers[ALLOCATE] = companion.answers[STATUS] = nothing
+            new.answers |= {ALLOCATE: granted, STATUS: leader_is(old.address)}
+            call = asyncio.create_task(client.allocator.allocate(REQUEST, timeout=25))
+            await until(lambda: len(new.requests(STATUS)) > 1)
+            new.answers[STATUS] = leader_is(new.address)
+            assert await call == GRANTED
 
     run(scenario())

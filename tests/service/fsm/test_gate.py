@@ -97,24 +97,3 @@ def test_a_half_applied_entry_is_invisible_and_decides_the_same(gate, run):
         await reference.close()
 
     run(scenario())
-
-
-def test_bulk_steps_run_in_order_and_in_separate_iterations(gate, run):
-    async def scenario():
-        trace = []
-
-        async def bulk(name):
-            await gate.wait_for_bulk_turn()
-            trace.append(name)
-
-        tasks = [asyncio.create_task(gate.run(bulk, name)) for name in range(5)]
-        await asyncio.sleep(0)
-        assert gate.has_bulk_work
-        tasks[2].cancel()
-        while not all(task.done() for task in tasks):
-            before = len(trace)
-            await asyncio.sleep(0)
-            assert len(trace) - before <= 1
-        assert (trace, gate.has_bulk_work) == ([0, 1, 3, 4], False)
-
-    run(scenario())

@@ -148,3 +148,32 @@ def test_admitted_low_work_does_not_starve(run):
         assert 1 < replica.asked_agents().index("low") <= FIFO_INTERVAL
 
     run(scenario())
+
+
+def test_a_backlog_of_releases_sheds_no_small_urgent_call(run):
+    async def scenario():
+        replica = await stalled(queue_commands=500)
+        releases = CommandColumns.from_envelopes([CommandEnvelope(RELEASE)] * 500)
+        tasks = [asyncio.create_task(replica.submitter.submit(releases)) for _ in range(2)]
+        await settle()
+        for commands in (releases, [CommandEnvelope(ask(priority=HIGH))]):
+            with pytest.raises(Overloaded):
+                await replica.submitter.submit(commands)
+        tasks += [await enqueue(replica, each) for each in (ask(priority=CRITICAL), RENEW)]
+        await finish(replica, tasks)
+        assert all(task.result().index for task in tasks)
+
+    run(scenario())
+
+
+def test_batches_that_wait_to_be_parsed_count_against_later_ones(run):
+    async def scenario():
+        replica = await stalled(queue_commands=4_000)
+        shed_early = replica.submitter.shed_early
+        shed_early(lambda: LOW, 1_000, ahead=999)
+        with pytest.raises(Overloaded, match="LOW"):
+            shed_early(lambda: LOW, 1_000, ahead=1_000)
+        shed_early(lambda: CRITICAL, 1, ahead=10_000)
+        await finish(replica, [])
+
+    run(scenario())

@@ -147,7 +147,7 @@ def test_batches_that_arrive_together_share_an_entry_that_a_critical_call_overta
 
         async def submit(command, count):
             if count > 1:
-                await replica.engine.gate.wait_for_bulk_turn()
+                await replica.submitter.bulk_turns.wait_for_turn(count)
             return await replica.submitter.submit([CommandEnvelope(command)] * count)
 
         tasks = [asyncio.create_task(submit(Tick(), LARGE)) for _ in range(4)]
@@ -168,5 +168,20 @@ def test_entries_are_smaller_for_a_while_after_a_critical_call(run, seconds, ent
         bulk = [await submit_many(replica, Tick(), CRITICAL_BATCH_COMMANDS) for _ in range(2)]
         await finish(replica, [first, urgent, *bulk])
         assert len({task.result().index for task in bulk}) == entries
+
+    run(scenario())
+
+
+def test_the_next_large_entry_waits_for_an_express_entry(run):
+    async def scenario():
+        replica, first = await with_entry_in_flight()
+        bulk = await submit_many(replica, Tick(), LARGE)
+        with replica.submitter.bulk_turns.urgent_call():
+            replica.consensus.gate.set()
+            await first
+            urgent = await replica.submitter.submit([CommandEnvelope(URGENT)])
+            assert proposed_sizes(replica) == [LARGE, 1]
+        await finish(replica, [bulk])
+        assert urgent.index < bulk.result().index
 
     run(scenario())

@@ -11,6 +11,7 @@ from raftalloc.errors import NoLeader, NotLeader
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.fsm.gate import Gate
+from raftalloc.service.leader.bulk_turns import BulkTurns
 from raftalloc.service.leader.proposer import Proposer
 from tests.storage.memory_store import MemoryStore
 
@@ -198,6 +199,7 @@ class Replica:
         self.cluster_clock = ClusterClock(self.clock)
         self.consensus = FakeConsensus(self.engine.apply)
         self.submitter = Proposer(
+            bulk_turns=BulkTurns(self.clock),
             engine=self.engine,
             consensus=self.consensus,
             clock=self.cluster_clock,

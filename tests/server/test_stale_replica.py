@@ -1,0 +1,107 @@
+"""A replica that lacks acknowledged writes sends the caller on, and gives no wrong final answer."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftalloc.api.v1 import admin_pb2, usage_pb2
+from raftalloc.client.client import Client
+from raftalloc.client.handles.access import issue_token
+from raftalloc.errors import InvalidRequest, Unauthenticated, Unavailable
+from raftalloc.server import leadership
+from tests.server.auth.support import HOUR_MS
+from tests.server.support.calls import allocate_request, ask, register
+from tests.server.test_cluster import group
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+UTILIZATION = "Usage/Utilization"
+
+
+@asynccontextmanager
+async def with_stale_follower(path, free_ports):
+    async with group(path, free_ports) as replicas:
+        stale = (await replicas.followers())[0]
+        leader = await replicas.leader()
+        await register(leader.transport)
+        replicas.network.isolate(stale.replica.replica_id)
+        async with Client([leader.address]) as admin:
+            yield replicas, stale, admin
+
+
+def test_an_acknowledged_index_or_time_is_not_refused_or_misread(tmp_path, run, free_ports):
+    async def scenario():
+        async with with_stale_follower(tmp_path, free_ports) as (replicas, stale, admin):
+            response = await admin.allocator.allocate(allocate_request())
+            granted_ms = response.granted.allocations[0].granted_ms
+            at_index = usage_pb2.UtilizationRequest(at_index=response.index)
+            at_time = usage_pb2.UtilizationRequest(at_time_ms=granted_ms)
+            for request in (at_index, at_time):
+                with pytest.raises(Unavailable):
+                    await ask(stale.transport, UTILIZATION, request)
+            old = await ask(stale.transport, UTILIZATION, at_time, raftalloc_read="any")
+            assert old.active_allocations == 0
+            replicas.network.heal()
+            async with Client([stale.address]) as client:
+                for request in (at_index, at_time):
+                    assert (await client.usage.utilization(request)).active_allocations == 1
+                with pytest.raises(InvalidRequest, match="beyond the end of the log"):
+                    await client.usage.utilization(usage_pb2.UtilizationRequest(at_index=10**6))
+
+    run(scenario())
+
+
+def test_a_follower_denies_a_token_only_once_it_has_caught_up(tmp_path, run, free_ports):
+    async def scenario():
+        async with with_stale_follower(tmp_path, free_ports) as (replicas, stale, admin):
+            token = await issue_token(admin, "ada", HOUR_MS)
+            request, bearer = usage_pb2.UtilizationRequest(), f"Bearer {token.secret}"
+            with pytest.raises(Unavailable, match="token is unknown"):
+                await ask(
+                    stale.transport,
+                    UTILIZATION,
+                    request,
+                    raftalloc_read="any",
+                    authorization=bearer,
+                )
+            replicas.network.heal()
+            async with Client([stale.address], token=token.secret[:-1] + "-") as client:
+                with pytest.raises(Unauthenticated):
+                    await client.usage.utilization(request, stale=True)
+
+    run(scenario())
+
+
+def test_a_leader_without_a_majority_denies_no_token(tmp_path, run, free_ports):
+    async def scenario():
+        async with group(tmp_path, free_ports) as replicas:
+            leader = await replicas.leader()
+            await ask(leader.transport, "Admin/Status", admin_pb2.StatusRequest())
+            replicas.network.isolate(leader.replica.replica_id)
+            with pytest.raises(Unavailable):
+                await ask(
+                    leader.transport,
+                    "Allocator/Allocate",
+                    allocate_request(),
+                    authorization="Bearer issued-by-the-next-leader",
+                )
+
+    run(scenario())
+
+
+def test_a_call_during_a_failover_waits_for_the_new_leader(tmp_path, run, free_ports, monkeypatch):
+    monkeypatch.setattr(leadership, "FAILOVER_WAIT_SECONDS", 20)
+
+    async def scenario():
+        async with with_stale_follower(tmp_path, free_ports) as (replicas, stale, _):
+            await until(stale.replica.not_ready_reason)
+            call = asyncio.create_task(
+                ask(stale.transport, "Allocator/Allocate", allocate_request())
+            )
+            done, _ = await asyncio.wait([call], timeout=0.2)
+            assert not done
+            replicas.network.heal()
+            assert (await call).granted.allocations
+
+    run(scenario())
