@@ -40,10 +40,10 @@ def test_an_acknowledged_index_or_time_is_not_refused_or_misread(tmp_path, run, 
             for request in (at_index, at_time):
                 with pytest.raises(Unavailable):
                     await ask(stale.transport, UTILIZATION, request)
-            old = await ask(stale.transport, UTILIZATION, at_time, raftalloc_read="any")
-            assert old.active_allocations == 0
-            replicas.network.heal()
             async with Client([stale.address]) as client:
+                assert not (await client.usage.utilization(at_time, stale=True)).active_allocations
+                replicas.network.heal()
+                await until(lambda: not stale.replica.not_ready_reason())
                 for request in (at_index, at_time):
                     assert (await client.usage.utilization(request)).active_allocations == 1
                 with pytest.raises(InvalidRequest, match="beyond the end of the log"):

@@ -24,7 +24,7 @@ from tests.reporting import STDOUT, say, write
 from tests.simulation import directed, faults, mutants
 from tests.simulation import directed_snapshots as _its_schedules  # noqa: F401 - among directed's
 from tests.simulation.mutants import MUTANTS
-from tests.simulation.seed import simulate_cleanly
+from tests.simulation.seed import prepare_worker, simulate_cleanly
 from tests.simulation.verdict import Verdict
 from tests.simulation.world import FAULT_SECONDS
 
@@ -117,9 +117,7 @@ def _verdicts(
         yield from map(run, seeds)
         return
     context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(
-        arguments.jobs, context, signal.signal, (signal.SIGINT, signal.SIG_IGN)
-    ) as pool:
+    with ProcessPoolExecutor(arguments.jobs, context, prepare_worker) as pool:
         running = deque(
             pool.submit(run, seed) for seed in itertools.islice(seeds, 2 * arguments.jobs)
         )

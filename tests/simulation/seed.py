@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import signal
 from typing import TYPE_CHECKING
 from unittest import mock
 
@@ -51,6 +52,12 @@ def simulate(
     finally:
         logging.disable(level)
         pysyncobj.syncobj.monotonicTime = stock
+
+
+def prepare_worker() -> None:
+    """Leave Ctrl-C to the parent, and keep the imported modules out of every seed's collection."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    gc.freeze()
 
 
 def simulate_cleanly(

@@ -200,6 +200,7 @@ class Caller:
         *,
         timeout: float | None = None,
         is_write: bool = True,
+        stale: bool = False,
     ) -> Response:
         """Call one replica once. An empty address selects the first reachable replica.
 
@@ -207,12 +208,13 @@ class Caller:
         """
         seconds = self._timeout if timeout is None else check_timeout(timeout)
         deadline = loop_time() + seconds
+        metadata = ((READ, "any"),) if not is_write and (stale or self._stale) else ()
         retries_left = 0 if address else len(self._router.endpoints) - 1
         while True:
             target = address or self._router.pick()
             try:
                 response, trailing = await self._send_to(
-                    target, method, request, response_type, deadline
+                    target, method, request, response_type, deadline, metadata=metadata
                 )
             except (Unavailable, OutcomeUnknown) as error:
                 self.record_failure(target, error)
@@ -237,15 +239,17 @@ class Caller:
         request: Message,
         response_type: type[Response],
         deadline: float,
+        *,
+        metadata: Sequence[tuple[str, str]] = (),
     ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Call one replica, through an endpoint if it may be unreachable from here."""
 
         async def send(
-            to: str, *metadata: tuple[str, str]
+            to: str, *extra: tuple[str, str]
         ) -> tuple[Response, Mapping[str, str | bytes]]:
             seconds = max(deadline - loop_time(), 0.001)
             return await unmonitored(self._router.transport(to)).unary(
-                method, request, response_type, timeout=seconds, metadata=metadata
+                method, request, response_type, timeout=seconds, metadata=(*metadata, *extra)
             )
 
         if not self._router.is_direct(address):

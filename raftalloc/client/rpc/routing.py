@@ -3,8 +3,8 @@
 Responses name the leader in their trailing metadata, which saves later calls a forwarding hop. A
 failed address is avoided for `AVOID_S` even if reported as leader, because followers keep reporting
 a dead leader until the next election. The exception is one that only lacked a leader, and may have
-been elected since. A leader that is not a configured endpoint is used only once a
-connection to it is open: behind a load balancer, it may be unreachable.
+been elected since. A leader that is not a configured endpoint is used only once a connection to it
+is open: behind a load balancer, it may be unreachable.
 """
 
 from __future__ import annotations

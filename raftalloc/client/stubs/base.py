@@ -69,5 +69,5 @@ class Service:
             )
         seconds = HISTORICAL_TIMEOUT_S if timeout is None else timeout
         return await self._caller.call_replica(
-            endpoint, method, request, response_type, timeout=seconds, is_write=False
+            endpoint, method, request, response_type, timeout=seconds, is_write=False, stale=stale
         )
