@@ -47,11 +47,12 @@ class Driver:
         self._is_deferred = False
         self._due_at = 0.0
         self._timer_at = 0.0
+        self._due_at_max = 0.0
 
     def start(self) -> None:
         """Start ticking."""
         self._running = True
-        self._due_at = self._clock.monotonic()
+        self._due_at = self._due_at_max = self._clock.monotonic()
         self._set_timer()
         self.schedule_tick()
 
@@ -81,6 +82,10 @@ class Driver:
         if self._running and not self._is_tick_queued:
             self._is_tick_queued = True
             self._clock.call_soon(self._run_tick)
+
+    def postpone(self, seconds: float) -> None:
+        """Move the deadline to `seconds` from now, within the maximum interval between ticks."""
+        self._due_at = min(self._clock.monotonic() + seconds, self._due_at_max)
 
     def _set_timer(self) -> None:
         """Arm the timer for the next deadline, unless it will already fire by then."""
@@ -123,7 +128,6 @@ class Driver:
         if seconds <= 0:
             self.schedule_tick()
         max_interval = TICK_SECONDS_ALONE if self._alone else TICK_SECONDS
-        self._due_at = self._clock.monotonic() + min(
-            max(seconds, 0.0) or max_interval, max_interval
-        )
+        self._due_at_max = self._clock.monotonic() + max_interval
+        self.postpone(max(seconds, 0.0) or max_interval)
         self._set_timer()

@@ -284,6 +284,8 @@ class RaftCore:
         self.journal.sync()
         if self._needs_tick(is_writing=self.journal.is_writing):
             self._host.driver.tick_now()
+        elif not (self.raft.is_leader or self.has_pending_work):
+            self._host.driver.postpone(self.seconds_until_due)
 
     def _on_durable(self) -> None:
         self.gate.release()
