@@ -88,7 +88,7 @@ class Leadership:
             ended.set()
 
     async def catch_up(self) -> None:
-        """Wait briefly for the acknowledged writes, before an answer that a stale state would spoil.
+        """Wait briefly for the acknowledged writes, so that the next answer is not stale.
 
         Raises Unavailable if this replica may lack some, so that the client tries another.
         """

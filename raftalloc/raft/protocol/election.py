@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 FAST_TIMEOUT_FRACTION: Final = 0.2
 """Fraction of the randomized election timeout: 60 to 120 ms with the default settings."""
 PROBE_AFTER_HEARTBEATS: Final = 1.5
-"""Silence before the first probe of the leader's host. Probes are a minimum fast timeout apart."""
+"""Silence before the first probe of the leader's host, in heartbeat intervals."""
 BUSY_ELECTION_TIMEOUTS: Final = 2
 """Silence tolerated while a large entry is applied, in maximum election timeouts."""
 DISK_STALL_ELECTION_TIMEOUTS: Final = 4
@@ -149,7 +149,7 @@ class Election:
                 self._pre_vote_term = 0
 
     def _has_precedence(self, node: Peer, request: Message) -> bool:
-        """Choose between two simultaneous pre-votes, which would otherwise both succeed."""
+        """Return whether the sender's pre-vote beats ours. If both succeeded, the vote would split."""
         _, index, term = self._journal[-1]
         is_ahead = (request["last_log_term"], request["last_log_index"]) > (term, index)
         return bool(is_ahead or node.id < self._raft.self_node.id)
@@ -203,7 +203,7 @@ class Election:
             return
         self._probe_at = now + self._probe_seconds
         if not self._transport.probe_host(self._raft.leader):
-            # The probe has taken the fixed part of the fast timeout, which leaves the random part.
+            # Waiting for the probe's response counts towards the fast timeout.
             self._give_up_on_leader(self._fast_deadline() - self._probe_seconds)
 
     def _followed_leader(self) -> Peer | None:

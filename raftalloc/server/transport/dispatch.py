@@ -260,11 +260,12 @@ class Dispatcher:
             try:
                 await self._leadership.catch_up()
             except Unavailable as error:
-                self._admit_if_behind(rpc, call, error)
+                self._admit_on_stale_state(rpc, call, error)
             else:
                 self._authorizer.admit(rpc, call)
 
-    def _admit_if_behind(self, rpc: Rpc, call: Call, reason: Unavailable) -> None:
+    def _admit_on_stale_state(self, rpc: Rpc, call: Call, reason: Unavailable) -> None:
+        """Authorize a call again, and report a denial as a retryable error."""
         try:
             self._authorizer.admit(rpc, call)
         except (Unauthenticated, Forbidden) as denial:

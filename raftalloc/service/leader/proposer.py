@@ -226,16 +226,16 @@ class Proposer:
         self._wake.set()
         try:
             if lane == CRITICAL and len(commands) <= URGENT_COMMANDS_MAX:
-                return await self._hurry(proposal)
+                return await self._await_critical(proposal)
             return await proposal.future
         finally:
             self._pending_commands -= len(commands)
             self._pending_releases -= releases
 
-    async def _hurry(self, proposal: _Proposal) -> ProposalResult:
+    async def _await_critical(self, proposal: _Proposal) -> ProposalResult:
         """Await a small CRITICAL call, which bulk work must delay as little as possible."""
         self._critical_until_ms = proposal.queued_ms + CRITICAL_MS
-        if proposal.stream:  # It cannot use an express entry.
+        if proposal.stream:  # Express entries could reorder a stream.
             return await proposal.future
         if self._is_busy_with_bulk:
             self._wake_express.set()
@@ -264,7 +264,7 @@ class Proposer:
     def _admit(self, rank: int, count: int, ahead: int = 0) -> None:
         """Raise Overloaded if a call must be shed, with the queueing delay as its retry delay."""
         if rank >= CRITICAL and count <= URGENT_COMMANDS_MAX:
-            # Releases may exceed the limit, but this call does not wait for them.
+            # A small urgent call overtakes bulk releases, so they do not count against it.
             pending = self._pending_commands - self._pending_releases
         else:
             pending = self._pending_commands + ahead
@@ -328,15 +328,15 @@ class Proposer:
     async def _wait_for_batches(self) -> None:
         """Let the batches that have already arrived join an entry that is not full.
 
-        Small entries cost more per command. A large one also lets the urgent calls finish first.
+        Small entries cost more per command. A large entry also waits for the urgent calls.
         """
         turns, queue = self.bulk_turns, self._queue
         if turns.waiting_commands and not queue.has_commands(self._entry_commands):
-            await self._leave_to_express(turns.wait_for_turn(0))
+            await self._wait_with_express_entries(turns.wait_for_turn(0))
         if turns.has_urgent_calls and queue.has_commands(URGENT_COMMANDS_MAX + 1):
-            await self._leave_to_express(turns.wait_for_urgent_calls())
+            await self._wait_with_express_entries(turns.wait_for_urgent_calls())
 
-    async def _leave_to_express(self, wait: Awaitable[None]) -> None:
+    async def _wait_with_express_entries(self, wait: Awaitable[None]) -> None:
         """Let express entries carry the urgent calls during a wait."""
         self._is_busy_with_bulk = True
         if self._queue.has_critical:
