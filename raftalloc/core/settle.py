@@ -44,6 +44,7 @@ from raftalloc.core.model.events import (
     Withdrawn,
 )
 from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.preemption import over_budget, over_quota
 from raftalloc.core.preemption.notices import awaits_release, build_spared_event, renew_notice
 from raftalloc.core.preemption.review import release_victims
@@ -116,12 +117,19 @@ def settle(
         yield from burst.update_bursts(state)
     if state.quotas.needs_overrun_check or state.quotas.overruns:
         yield from over_quota.update_overruns(state)
+    # A reservation or a budget may need a spared victim, and must notify it in the same entry.
+    may_preempt = False
     if state.allocations.victims:
+        was_due = state.deadlines.due(state.now_ms)
         yield from _spare_unclaimed_victims(state)
-    if state.budgets.dirty_rows:  # A spared victim may need immediate preemption for a budget.
+        may_preempt = (
+            state.rules_version >= RULES_2 and state.deadlines.due(state.now_ms) != was_due
+        )
+    if state.budgets.dirty_rows:
         yield from over_budget.enforce_budgets(state)
-        if state.deadlines.due(state.now_ms) and fired < FIRED_MAX:
-            yield from settle(state, expire)
+        may_preempt = True
+    if may_preempt and state.deadlines.due(state.now_ms) and fired < FIRED_MAX:
+        yield from settle(state, expire)
     # Sort, because the order of a derived index can differ between replicas.
     for allocation_id in sorted(state.allocations.orphaned_migrations):
         yield build_stayed_event(state, allocation_id)
