@@ -93,14 +93,15 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
         for callers in PEAK_CALLERS:
             rates, _ = await run("closed_loop", context.seconds, callers=callers)
             trials[callers] = rates["goodput"]
-        # Run as long as the overload cases do, so that both include snapshots.
         best = max(trials, key=trials.get)
-        rates, _ = await run("closed_loop", 4 * context.seconds, callers=best)
-        peak = rates["goodput"]
-        assert peak, "no batch completed in time"
         add = partial(context.figures.add, NAME)
-        add("peak", peak, "allocations/s")
         for case in ("overload", "flood"):
+            # The machine's speed drifts, so each case has its own peak. That run lasts as long as
+            # the case, so that both include snapshots.
+            rates, _ = await run("closed_loop", 4 * context.seconds, callers=best)
+            peak = rates["goodput"]
+            assert peak, "no batch completed in time"
+            add(f"{case}_peak", peak, "allocations/s")
             first_term = await term()
             rates, probed = await run(
                 "open_loop", 4 * context.seconds, rate=OVERLOAD * peak, flood=case == "flood"
@@ -117,8 +118,8 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
 def relate(figures: Figures) -> None:
     for title, over, under in (
         ("limiter / limits on Redis (target: 10)", "limiter_rate", "limits_rate"),
-        ("goodput under overload / peak (target: 0.8)", "overload_goodput", "peak"),
-        ("goodput under a flood / peak (target: 0.8)", "flood_goodput", "peak"),
+        ("goodput under overload / peak (target: 0.8)", "overload_goodput", "overload_peak"),
+        ("goodput under a flood / peak (target: 0.8)", "flood_goodput", "flood_peak"),
     ):
         figures.relate(title, (NAME, over), [(NAME, under, 1.0)])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Final
 
 import grpc
@@ -18,6 +19,7 @@ from raftalloc.server.rpc import (
     REQUEST_ID,
     STREAM,
     TARGET,
+    Route,
 )
 from raftalloc.server.status import PassedOn, Status
 from raftalloc.tracing.switch import CONTEXT_KEYS
@@ -43,6 +45,7 @@ class Forwarder:
         self._tls = tls
         self._channels: dict[str, SecureChannels] = {}
         self._calls: dict[tuple[str, str], grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = {}
+        self._awaiting_leader: dict[grpc.aio.UnaryUnaryCall[bytes, bytes], str] = {}
 
     async def unary(self, address: str, rpc: Rpc, data: bytes, call: Call) -> bytes:
         """Call the replica at `address`.
@@ -62,15 +65,30 @@ class Forwarder:
         ]
         metadata += [(CERTIFICATE_KEY, serial) for serial in call.certificates[-1:]]
         outgoing = send(data, timeout=call.timeout_seconds, metadata=tuple(metadata))
+        if rpc.route is not Route.LOCAL:
+            self._awaiting_leader[outgoing] = address
         try:
             response = await outgoing
         except grpc.aio.AioRpcError as error:
             await self._recover(address, error)
             raise _translate_error(error, address) from error
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            raise OutcomeUnknown(f"no response from the former leader at {address}") from None
+        finally:
+            self._awaiting_leader.pop(outgoing, None)
         for key, value in await outgoing.trailing_metadata() or ():
             if key.startswith("raftalloc-"):
                 call.trailing[key] = value
         return response
+
+    def abandon_former_leaders(self, leader: str) -> None:
+        """Fail the calls that wait for any other leader, which may be cut off and never respond."""
+        for outgoing, address in list(self._awaiting_leader.items()):
+            if address != leader:
+                outgoing.cancel()
 
     async def can_connect(self, address: str) -> bool:
         """Return whether a connection to `address` is open, after trying to open one."""

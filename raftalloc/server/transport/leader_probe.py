@@ -17,7 +17,7 @@ POLL_SECONDS: Final = 0.5
 
 
 class LeaderProbe:
-    """Keeps the forwarding connection to the leader open, and reports when that fails."""
+    """Keeps the connection to the leader open, reports failure, and gives up on former leaders."""
 
     def __init__(self, leadership: Leadership, forwarder: Forwarder) -> None:
         self._leadership = leadership
@@ -33,8 +33,12 @@ class LeaderProbe:
 
     async def run(self, clock: Clock) -> None:
         """Probe until cancelled. An open connection costs no calls."""
+        leader = ""
         while True:
-            leader = self._leadership.leader_address
+            previous, leader = leader, self._leadership.leader_address
+            # One interval is left for a reachable former leader to respond by itself.
+            if leader and leader == previous:
+                self._forwarder.abandon_former_leaders(leader)
             is_remote = leader not in ("", self._leadership.own_address)
             failed = is_remote and not await self._forwarder.can_connect(leader)
             self._unreachable = leader if failed else ""
