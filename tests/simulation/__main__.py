@@ -1,8 +1,7 @@
-"""The command behind `scripts/simulate`; `--help` says the rest.
+"""The command behind `scripts/simulate`.
 
-Without `--mutant` it ends with 1 where a seed violates anything, and names the command that replays it; with
-`--all-seeds` also where the time was over first. With `--mutant` it ends with 1 where no seed noticed it. `--table`
-takes all mutants in turn and prints how soon each is found.
+It exits with 1 if a seed has a violation, and prints the command that replays it. With `--mutant`
+or `--table`, it exits with 1 if a mutant is not caught.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from raftalloc.cli.output import Exit
 from tests.reporting import STDOUT, say, write
 from tests.simulation import directed, faults, mutants
-from tests.simulation import directed_snapshots as _its_schedules  # noqa: F401 - among directed's
+from tests.simulation import directed_snapshots as _its_schedules  # noqa: F401 - registers schedules
 from tests.simulation.mutants import MUTANTS
 from tests.simulation.seed import prepare_worker, simulate_cleanly
 from tests.simulation.verdict import Verdict
@@ -37,7 +36,7 @@ PROGRESS_SECONDS = 60.0
 
 
 def main() -> int:
-    """Parse, run, report; the exit code."""
+    """Run the command and return its exit code."""
     arguments = _parse()
     _pin_hashes()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -49,7 +48,7 @@ def main() -> int:
 
 
 def _campaign(arguments: argparse.Namespace) -> int:
-    """One, as it was asked for; the exit code."""
+    """Run one campaign and return the exit code."""
     report = campaign(arguments, arguments.mutant, _faults_of(arguments, arguments.mutant))
     write(arguments.json, report)
     if arguments.json != STDOUT:
@@ -59,12 +58,12 @@ def _campaign(arguments: argparse.Namespace) -> int:
         return int(not found)
     missing = (report["seeds_wanted"] or 0) - report["seeds"]
     if missing > 0:
-        say(f"the time was over before {missing} of the {report['seeds_wanted']} seeds were run")
+        say(f"time limit reached: {missing} of {report['seeds_wanted']} seeds were not run")
     return int(found or (arguments.all_seeds and missing > 0))
 
 
 def campaign(arguments: argparse.Namespace, mutant: str, allowed: list[str]) -> dict[str, Any]:
-    """Seed after seed; the report. A mutant's campaign ends where it is found."""
+    """Run the seeds and return a report. Stop as soon as a mutant is caught."""
     started = _seconds()
     violations: list[dict[str, Any]] = []
     total: Counter[str] = Counter()
@@ -108,7 +107,7 @@ def campaign(arguments: argparse.Namespace, mutant: str, allowed: list[str]) -> 
 def _verdicts(
     arguments: argparse.Namespace, mutant: str, allowed: list[str], started: float
 ) -> Iterator[Verdict]:
-    """In the order of the seeds, several at a time where that was asked for; no core waits for a long one."""
+    """Yield verdicts in seed order. Extra seeds are queued, so that a slow one leaves no core idle."""
     run = functools.partial(
         simulate_cleanly, allowed=allowed, mutant=mutant, fault_seconds=arguments.seconds
     )
@@ -128,18 +127,18 @@ def _verdicts(
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
             for worker in multiprocessing.active_children():
-                worker.terminate()  # nobody waits for the seed that it has begun
+                worker.terminate()
 
 
 def _wanted(arguments: argparse.Namespace) -> int | None:
-    """How many seeds there shall be; None: as many as fit into the time."""
+    """Return the number of seeds, or None if only the time is limited."""
     if arguments.seeds is None:
         return None if arguments.minutes else SEEDS
     return int(arguments.seeds)
 
 
 def _seeds(arguments: argparse.Namespace, started: float) -> Iterator[int]:
-    """Until there are enough, or the time is over."""
+    """Yield seeds until the count or the time limit is reached."""
     wanted = _wanted(arguments)
     for seed in itertools.count(arguments.start):
         is_late = arguments.minutes and _seconds() >= started + arguments.minutes * 60
@@ -178,9 +177,9 @@ def _say(arguments: argparse.Namespace, verdict: Verdict) -> None:
 
 
 def _table(arguments: argparse.Namespace) -> int:
-    """How soon each mutant is found."""
+    """Print how soon each mutant is caught."""
     rows = []
-    say("| mutant | defect | what it does | seen by | after seeds | schedule that is kept |")
+    say("| mutant | defect | description | caught by | after seeds | directed schedule |")
     say("|---|---|---|---|---|---|")
     for mutant in MUTANTS.values():
         report = campaign(arguments, mutant.name, _faults_of(arguments, mutant.name))
@@ -205,28 +204,28 @@ def _faults_of(arguments: argparse.Namespace, mutant: str) -> list[str]:
 
 def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="simulate", description="Whole groups of replicas, in simulated time, under faults."
+        prog="simulate", description="Run whole clusters under faults, in simulated time."
     )
-    parser.add_argument("--seeds", type=int, help=f"how many (default {SEEDS})")
-    parser.add_argument("--start", type=int, default=0, help="the first (default 0)")
+    parser.add_argument("--seeds", type=int, help=f"number of seeds (default {SEEDS})")
+    parser.add_argument("--start", type=int, default=0, help="first seed (default 0)")
     parser.add_argument(
         "--minutes",
         type=float,
         default=0,
-        help="as many seeds as fit; with --seeds, whichever comes first",
+        help="time limit; without --seeds, run as many seeds as fit",
     )
     parser.add_argument(
-        "--all-seeds", action="store_true", help="fail where the minutes are over before the seeds"
+        "--all-seeds", action="store_true", help="fail if the time limit leaves seeds unrun"
     )
-    parser.add_argument("--seconds", type=float, default=FAULT_SECONDS, help="of faults, a seed")
-    parser.add_argument("--jobs", type=int, default=1, help="seeds at a time (default 1)")
+    parser.add_argument("--seconds", type=float, default=FAULT_SECONDS, help="simulated seconds of faults per seed")
+    parser.add_argument("--jobs", type=int, default=1, help="parallel seeds (default 1)")
     parser.add_argument(
-        "--faults", default="", help=f"of {','.join((*faults.ALL, *faults.BY_NAME))}"
+        "--faults", default="", help=f"comma-separated: {', '.join((*faults.ALL, *faults.BY_NAME))}"
     )
-    parser.add_argument("--mutant", default="", choices=["", *MUTANTS], help="a correction less")
-    parser.add_argument("--table", action="store_true", help="every mutant, and how soon it shows")
-    parser.add_argument("--json", default="", metavar="FILE", help="the report; - is stdout")
-    parser.add_argument("--verbose", "-v", action="store_true", help="a line for each seed")
+    parser.add_argument("--mutant", default="", choices=["", *MUTANTS], help="remove one safeguard")
+    parser.add_argument("--table", action="store_true", help="try every mutant")
+    parser.add_argument("--json", default="", metavar="FILE", help="write the report; - is stdout")
+    parser.add_argument("--verbose", "-v", action="store_true", help="print a line per seed")
     arguments = parser.parse_args()
     known = (*faults.ALL, *faults.BY_NAME)
     unknown = [name for name in arguments.faults.split(",") if name and name not in known]
@@ -236,7 +235,7 @@ def _parse() -> argparse.Namespace:
 
 
 def _pin_hashes() -> None:
-    """pysyncobj iterates over sets: the same seed is the same run only under the same hashes."""
+    """Fix the hash seed. pysyncobj iterates over sets, so runs would not be reproducible."""
     if os.environ.get("PYTHONHASHSEED") != HASH_SEED:
         os.environ["PYTHONHASHSEED"] = HASH_SEED
         os.execv(sys.executable, [sys.executable, "-m", "tests.simulation", *sys.argv[1:]])

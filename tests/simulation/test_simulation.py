@@ -129,7 +129,7 @@ def test_time_that_is_over_before_the_seeds_is_said_and_may_fail():
     code, report, told = simulate(*arguments)
     assert code == 0
     assert report["seeds"] < report["seeds_wanted"] == 3
-    assert "the time was over before" in told
+    assert "time limit reached" in told
     assert simulate(*arguments, "--all-seeds")[0] == 1
 
 
