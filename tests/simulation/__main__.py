@@ -217,7 +217,9 @@ def _parse() -> argparse.Namespace:
     parser.add_argument(
         "--all-seeds", action="store_true", help="fail if the time limit leaves seeds unrun"
     )
-    parser.add_argument("--seconds", type=float, default=FAULT_SECONDS, help="simulated seconds of faults per seed")
+    parser.add_argument(
+        "--seconds", type=float, default=FAULT_SECONDS, help="simulated seconds of faults per seed"
+    )
     parser.add_argument("--jobs", type=int, default=1, help="parallel seeds (default 1)")
     parser.add_argument(
         "--faults", default="", help=f"comma-separated: {', '.join((*faults.ALL, *faults.BY_NAME))}"

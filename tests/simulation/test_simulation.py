@@ -20,6 +20,11 @@ ROOT = Path(__file__).parents[2]
 BY_SWARM = {
     "cut-always": ("committed", "completeness", "died", "liveness", "not-durable"),
     "votes-twice": ("one-vote",),
+    "vote-not-kept": ("not-durable",),
+    "no-gate": ("not-durable",),
+    "votes-for-the-short": ("completeness",),
+    "no-snapshots-sent": ("liveness",),
+    "wall-clock": ("time",),
     "commit-alone": ("committed", "completeness", "not-durable"),
     "no-idempotency": ("doubled",),
     "no-alarm": ("digests", "invariants"),
@@ -34,9 +39,9 @@ BY_SWARM = {
     "orders-forgotten": ("orders",),
     "orders-repeated": ("orders",),
 }
-"""Those that a handful of short seeds finds, and what may see each first. `scripts/simulate --table` shows all."""
+"""Mutants that a few short seeds catch, and the oracles that may catch each one."""
 STARTS = {"cut-always": 1, "no-alarm": 3, "votes-twice": 2, "windows-ignored": 1}
-"""Any twelve seeds find them; from here on it took the first, when this was written."""
+"""Start seeds that save time. Any twelve seeds catch these mutants."""
 SECONDS = {"expired-hold-refunded": 30}
 """A hold expires 10 s after a crash, which leaves too little of the usual 15 s."""
 BY_SCHEDULE = {
@@ -59,6 +64,8 @@ BY_SCHEDULE = {
     "learner-votes": "a_learner_has_no_vote",
     "learner-counts": "what_a_learner_has_commits_nothing",
     "config-applied-on-commit-only": "a_configuration_counts_when_it_is_appended",
+    "guests-disturb": "who_is_no_member_deposes_no_leader_that_is_heard",
+    "no-vouching": "a_state_is_sent_once_it_is_vouched_for",
     "fresh-votes": "an_emptied_disk_has_no_vote",
     "snapshot-clears-log": "entries_behind_a_snapshot_stay",
     "older-snapshot-wins": "an_older_snapshot_is_not_taken",

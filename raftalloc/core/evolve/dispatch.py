@@ -113,6 +113,8 @@ def begin_entry(state: State, index: int, at_ms: int) -> None:
     state.index = index
     state.now_ms = max(state.now_ms, at_ms)
     state.strings.sweep()
+    state.deadlines.compact()
+    state.throttle.deadlines.compact()
     if state.fleet.filters.is_full:
         state.fleet.filters.clear()
     state.reservations.has_sharing_changed = True  # Time decides which requests still fit a window.

@@ -185,7 +185,7 @@ class Budgets:
 
     def _update_deadline(self, row: int) -> None:
         self.deadlines.push(self._due_ms(row), 0, row)
-        self.deadlines.compact(len(self.by_row))
+        self.deadlines.compact()
 
     def preempting_columns(self, row: int) -> list[int]:
         """Return the kind columns whose exhausted budgets require preemption in a subtree."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.columnar.deadline_index import NEVER, DeadlineIndex
 
@@ -56,6 +57,7 @@ class Deadlines:
         self._current = current
         self._allocations = allocations
         self._clock_sensitive_count = 0
+        self._compacted_size = 0
 
     def push(self, at_ms: int, timer_type: int, subject: int | str) -> None:
         """Schedule a timer, unless `at_ms` is 0."""
@@ -63,16 +65,23 @@ class Deadlines:
             heapq.heappush(self._heap, (at_ms, timer_type, subject))
             self._clock_sensitive_count += timer_type not in PASSIVE_TIMERS
 
-    def compact(self, live_max: int) -> None:
-        """Drop stale and duplicate entries once they far outnumber `live_max` valid timers."""
-        if len(self._heap) <= 2 * live_max + 64:
+    def compact(self) -> None:
+        """Drop stale and duplicate entries whenever the heap has doubled.
+
+        Behind a valid timer, they would otherwise stay until their time, which can be years away.
+        """
+        if len(self._heap) <= 2 * self._compacted_size + 64:
             return
-        timers = dict.fromkeys(self._heap)
+        valid = {
+            timer: None
+            for timer in work.counted(self._heap, 2)
+            if self._current(timer[1], timer[2]) == timer[0]
+        }
         self._heap.clear()
         self._clock_sensitive_count = 0
-        for at_ms, timer_type, subject in timers:
-            if self._current(timer_type, subject) == at_ms:
-                self.push(at_ms, timer_type, subject)
+        for timer in work.counted(valid, 1):
+            self.push(*timer)
+        self._compacted_size = len(valid)
 
     def first(self, now_ms: int = 0) -> Timer | None:
         """Return the earliest timer, or None. `now_ms` is a lower bound on the current time."""

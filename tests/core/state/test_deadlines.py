@@ -5,8 +5,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftalloc.core.model.commands import Cancel
+from raftalloc.core.model.events import Withdrawn
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.deadlines import Deadlines
+from tests.core.support.commands import allocate, node
+from tests.core.support.timed_cluster import DAY, MINUTE, TimedCluster
 
 subjects = st.integers(1, 5)
 
@@ -36,3 +40,13 @@ def test_at_one_moment_what_ends_goes_before_what_begins():
     assert heap.first() == (7, deadlines.ALLOCATION, 1)
     heap.clear()
     assert heap.first() is None
+
+
+def test_timers_of_finished_requests_do_not_pile_up_behind_a_valid_one():
+    cluster = TimedCluster(node("n1", cpu=1), allocate(cpu=1))
+    first = cluster.run(allocate(cpu=1, wait_ms=MINUTE)).subject
+    for _ in range(200):
+        cluster.run(Cancel(cluster.run(allocate(cpu=1, wait_ms=DAY)).subject, "a"))
+    assert len(cluster.state.deadlines._heap) < 100
+    cluster.advance_to(2 * MINUTE)
+    assert cluster.values(Withdrawn, "request_id")[-1] == first
