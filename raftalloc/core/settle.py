@@ -117,18 +117,18 @@ def settle(
         yield from burst.update_bursts(state)
     if state.quotas.needs_overrun_check or state.quotas.overruns:
         yield from over_quota.update_overruns(state)
-    # A reservation or a budget may need a spared victim, and must notify it in the same entry.
-    may_preempt = False
+    # A reservation or a budget may still need a spared victim to leave. That sets a timer, which
+    # must fire in this entry.
+    may_need_another_pass = False
     if state.allocations.victims:
-        was_due = state.deadlines.due(state.now_ms)
+        due_before = state.deadlines.due(state.now_ms)
         yield from _spare_unclaimed_victims(state)
-        may_preempt = (
-            state.rules_version >= RULES_2 and state.deadlines.due(state.now_ms) != was_due
-        )
+        has_new_timer = state.deadlines.due(state.now_ms) != due_before
+        may_need_another_pass = has_new_timer and state.rules_version >= RULES_2
     if state.budgets.dirty_rows:
         yield from over_budget.enforce_budgets(state)
-        may_preempt = True
-    if may_preempt and state.deadlines.due(state.now_ms) and fired < FIRED_MAX:
+        may_need_another_pass = True
+    if may_need_another_pass and state.deadlines.due(state.now_ms) and fired < FIRED_MAX:
         yield from settle(state, expire)
     # Sort, because the order of a derived index can differ between replicas.
     for allocation_id in sorted(state.allocations.orphaned_migrations):

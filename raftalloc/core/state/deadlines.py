@@ -68,7 +68,8 @@ class Deadlines:
     def compact(self) -> None:
         """Drop stale and duplicate entries whenever the heap has doubled.
 
-        Behind a valid timer, they would otherwise stay until their time, which can be years away.
+        `first` discards only the entries ahead of the earliest valid timer. The rest could stay
+        until their deadlines, which can be years away.
         """
         if len(self._heap) <= 2 * self._compacted_size + 64:
             return

@@ -72,7 +72,7 @@ class Forwarder:
         except grpc.aio.AioRpcError as error:
             await self._recover(address, error)
             raise _translate_error(error, address) from error
-        except asyncio.CancelledError:
+        except asyncio.CancelledError:  # By the caller, or by `abandon_former_leaders`.
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise

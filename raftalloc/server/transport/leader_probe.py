@@ -36,7 +36,7 @@ class LeaderProbe:
         leader = ""
         while True:
             previous, leader = leader, self._leadership.leader_address
-            # One interval is left for a reachable former leader to respond by itself.
+            # Wait one interval after a change, so that a reachable former leader can still respond.
             if leader and leader == previous:
                 self._forwarder.abandon_former_leaders(leader)
             is_remote = leader not in ("", self._leadership.own_address)

@@ -8,8 +8,10 @@ from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.timed_cluster import HOUR, MINUTE, TimedCluster
 
 
-@pytest.mark.parametrize("cpu", [4, 2], ids=["claim displaced", "request cancelled"])
-def test_it_notifies_the_victim_in_the_entry_that_ends_the_claim(cpu):
+@pytest.mark.parametrize(
+    ("cpu", "is_cancelled"), [(4, False), (2, True)], ids=["claim displaced", "request cancelled"]
+)
+def test_it_notifies_the_victim_in_the_entry_that_ends_the_claim(cpu, is_cancelled):
     cluster = TimedCluster(node("n1", cpu=6), SetQueue(preemption=LOWER_PRIORITY, min_run_ms=0))
     cluster.run(allocate(cpu=2, priority=HIGH))
     victim = cluster.run(allocate(cpu=4, priority=LOW)).subject
@@ -18,7 +20,7 @@ def test_it_notifies_the_victim_in_the_entry_that_ends_the_claim(cpu):
     assert cluster.values(Preempting, "preemptor") == [request]
 
     booked = cluster.run(reserve("c", cpu=2, priority=CRITICAL, start_ms=0, duration_ms=HOUR))
-    if cpu == 2:
+    if is_cancelled:
         cluster.run(Cancel(request, "b"))
     assert cluster.values(Preempting, "preemptor") == [request, booked.subject]
     cluster.advance_to(MINUTE)
