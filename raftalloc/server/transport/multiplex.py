@@ -30,6 +30,8 @@ OPEN_CALLS_MAX: Final = 8_192
 UNSENT_BYTES_MAX: Final = 4 << 20
 RESPONSE_BYTES_MAX: Final = 64 << 20
 METADATA_BYTES_MAX: Final = 16 << 10
+SHED_REPLY_DELAY_SECONDS: Final = 0.05
+"""How long a refusal may wait to share a write with other results. The write is much of its cost."""
 _RESULT_OVERHEAD_BYTES: Final = 256
 _CALL_KEYS: Final = (READ, REQUEST_ID, TARGET, *CONTEXT_KEYS)
 """The metadata that one call may set. Credentials come only from the stream."""
@@ -127,7 +129,8 @@ class CallStream:
         _set_trailers(result, call)
         if self._open.get(sent.id) is asyncio.current_task():
             del self._open[sent.id]
-            await self._send(message)
+            is_shed = result.code == StatusCode.RESOURCE_EXHAUSTED.value[0]
+            await self._send(message, SHED_REPLY_DELAY_SECONDS if is_shed else 0)
 
     async def _dispatch(self, sent: UnaryCall, call: Call) -> bytes:
         if self._is_closing:
@@ -145,10 +148,12 @@ class CallStream:
             raise OutcomeUnknown("the response is too large; the request may have been applied")
         return response
 
-    async def _send(self, message: MultiplexResponse) -> None:
-        """Write at once, or leave the message to the task that is writing."""
+    async def _send(self, message: MultiplexResponse, delay: float = 0) -> None:
+        """Write the message after at most `delay` seconds, or leave it to the task that is writing."""
         self._unsent.append(message.SerializeToString())
         self._unsent_bytes += len(self._unsent[-1]) + _RESULT_OVERHEAD_BYTES
+        if delay:
+            await asyncio.sleep(delay)
         if self._is_writing:
             return
         self._is_writing = True

@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from raftalloc.api import multiplex
-from raftalloc.api.ranks import LOW
+from raftalloc.api.ranks import LOW, MEDIUM
 from raftalloc.api.v1 import access_pb2, allocator_pb2
 from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse, UnaryCall
 from raftalloc.client.client import Client
@@ -144,6 +144,36 @@ def test_responses_errors_trailers_and_metrics_are_those_of_each_call(serve, mon
         assert not transport.alone
         assert served.metric('raftalloc_rpcs_total{code="OK",method="Allocator/Allocate"}') == 1
         assert served.metric("raftalloc_rpcs_open") == 0
+
+    serve(scenario)
+
+
+@pytest.mark.parametrize(
+    ("delay", "priorities"), [(0.5, [LOW, LOW, LOW]), (600, [LOW, LOW, MEDIUM])]
+)
+def test_refusals_share_a_write_and_delay_no_other_result(serve, monkeypatch, delay, priorities):
+    monkeypatch.setitem(QUEUE_SHARES, LOW, 0)
+    monkeypatch.setattr(server_side, "SHED_REPLY_DELAY_SECONDS", delay)
+
+    async def scenario(served):
+        writes = []
+
+        async def write(data):
+            if results := MultiplexResponse.FromString(data).results:
+                writes.append([result.id for result in results])
+
+        async def messages():
+            requests = (
+                allocate_request(resources={"cpu": 1}, priority=each) for each in priorities
+            )
+            yield message(*(allocate(*each) for each in enumerate(requests)))
+
+        stream = server_side.CallStream(served.replica.dispatcher, Call(), write)
+        task = asyncio.create_task(stream.serve(messages(), MESSAGE_BYTES))
+        await until(lambda: writes)
+        task.cancel()
+        await asyncio.wait([task])
+        assert writes == [[0, 1, 2]]
 
     serve(scenario)
 
