@@ -138,6 +138,7 @@ async def _handle(client: Client, command: str, arguments: dict[str, Any]) -> An
     if command == "probe":
         return await probe(client, **arguments)
     load = Load(client, arguments.pop("seconds"))
+    gc.freeze()  # A full collection would stop the load, and take a core from the cluster.
     return await getattr(load, command)(**arguments)
 
 
