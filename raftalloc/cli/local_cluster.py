@@ -27,7 +27,6 @@ import signal
 import socket
 import sys
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
@@ -432,14 +431,15 @@ class Process:
 
     @classmethod
     def spawn(cls, module: str, arguments: Sequence[str], log: Path) -> Process:
-        """Run `python -m module arguments...` in a new session, appending its output to `log`.
+        """Run `python -m module arguments...` in a new process group, appending its output to `log`.
 
-        The new session shields replicas from Ctrl-C, so the parent can stop them cleanly.
+        The group shields a replica from Ctrl-C and hangups, so the parent can stop it cleanly. A new
+        session would too, but Linux shares the CPU equally among sessions ("autogroup" in sched(7)).
+        That starves the leader, and lets low-priority workers compete with the other replicas.
         """
         log.parent.mkdir(parents=True, exist_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-        start = partial(
-            os.posix_spawn,
+        pid = os.posix_spawn(
             sys.executable,
             [sys.executable, "-m", module, *arguments],
             os.environ,
@@ -449,13 +449,8 @@ class Process:
                 (os.POSIX_SPAWN_DUP2, 1, 2),
             ],
             setsigdef=_RESET_SIGNALS,
+            setpgroup=0,
         )
-        try:
-            pid = start(setsid=True)
-        except NotImplementedError:
-            # Python builds for old C libraries (such as conda's) lack `setsid`. A new process group
-            # also shields the child from Ctrl-C.
-            pid = start(setpgroup=0)
         return cls(pid, process_start_ticks(pid))
 
     def alive(self) -> bool:
