@@ -17,7 +17,7 @@ from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse, Unar
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftalloc.server import validation
 from raftalloc.server.rpc import READ, REQUEST_ID, TARGET, Call, parse_message
-from raftalloc.server.status import PassedOn, Status, error_to_status
+from raftalloc.server.status import RETRY_AFTER, PassedOn, Status, error_to_status
 from raftalloc.tracing.switch import CONTEXT_KEYS
 
 if TYPE_CHECKING:
@@ -31,7 +31,9 @@ UNSENT_BYTES_MAX: Final = 4 << 20
 RESPONSE_BYTES_MAX: Final = 64 << 20
 METADATA_BYTES_MAX: Final = 16 << 10
 SHED_REPLY_DELAY_SECONDS: Final = 0.05
-"""How long a refusal may wait to share a write with other results. The write is much of its cost."""
+"""How long a shed call's error may wait to share a write, which is much of the cost of shedding."""
+SHORT_TIMEOUT_SECONDS: Final = 1.0
+"""Calls with a shorter timeout are answered at once, so that the delay cannot make them expire."""
 _RESULT_OVERHEAD_BYTES: Final = 256
 _CALL_KEYS: Final = (READ, REQUEST_ID, TARGET, *CONTEXT_KEYS)
 """The metadata that one call may set. Credentials come only from the stream."""
@@ -129,8 +131,7 @@ class CallStream:
         _set_trailers(result, call)
         if self._open.get(sent.id) is asyncio.current_task():
             del self._open[sent.id]
-            is_shed = result.code == StatusCode.RESOURCE_EXHAUSTED.value[0]
-            await self._send(message, SHED_REPLY_DELAY_SECONDS if is_shed else 0)
+            await self._send(message, _reply_delay(call))
 
     async def _dispatch(self, sent: UnaryCall, call: Call) -> bytes:
         if self._is_closing:
@@ -187,6 +188,12 @@ def _parse_metadata(sent: UnaryCall) -> dict[str, str]:
         remedy = f"send at most {METADATA_BYTES_MAX} printable ASCII characters"
         raise InvalidRequest("metadata", "is too long or not printable", remedy)
     return metadata
+
+
+def _reply_delay(call: Call) -> float:
+    """Only shed calls wait. Their status code does not identify them: quota rejections share it."""
+    has_time = call.timeout_seconds is None or call.timeout_seconds >= SHORT_TIMEOUT_SECONDS
+    return SHED_REPLY_DELAY_SECONDS if RETRY_AFTER in call.trailing and has_time else 0
 
 
 def _set_trailers(result: UnaryResult, call: Call) -> None:

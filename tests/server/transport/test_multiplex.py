@@ -151,7 +151,7 @@ def test_responses_errors_trailers_and_metrics_are_those_of_each_call(serve, mon
 @pytest.mark.parametrize(
     ("delay", "priorities"), [(0.5, [LOW, LOW, LOW]), (600, [LOW, LOW, MEDIUM])]
 )
-def test_refusals_share_a_write_and_delay_no_other_result(serve, monkeypatch, delay, priorities):
+def test_shed_calls_share_a_write_and_delay_no_other_result(serve, monkeypatch, delay, priorities):
     monkeypatch.setitem(QUEUE_SHARES, LOW, 0)
     monkeypatch.setattr(server_side, "SHED_REPLY_DELAY_SECONDS", delay)
 
@@ -174,6 +174,34 @@ def test_refusals_share_a_write_and_delay_no_other_result(serve, monkeypatch, de
         task.cancel()
         await asyncio.wait([task])
         assert writes == [[0, 1, 2]]
+
+    serve(scenario)
+
+
+def test_capacity_rejections_and_shed_calls_with_short_timeouts_are_not_delayed(serve, monkeypatch):
+    monkeypatch.setitem(QUEUE_SHARES, LOW, 0)
+    monkeypatch.setattr(server_side, "SHED_REPLY_DELAY_SECONDS", 600)
+    monkeypatch.setattr(server_side, "SHORT_TIMEOUT_SECONDS", 2 * PATIENCE_S)
+
+    async def scenario(served):
+        transport = await served.connect()
+        (held,) = (await ask(transport, "Allocator/Allocate", SMALL)).granted.allocations
+        resize = allocator_pb2.ResizeRequest(
+            allocation_id=held.id,
+            fencing_token=held.fencing_token,
+            agent_id=held.agent_id,
+            resources={"cpu": 10**9},
+        )
+        shed = allocate_request(priority=LOW)
+        with pytest.raises(Overloaded):
+            await transport.unary(
+                ALLOCATE, shed, allocator_pb2.AllocateResponse, timeout=PATIENCE_S
+            )
+        monkeypatch.setattr(server_side, "SHORT_TIMEOUT_SECONDS", 0)
+        with pytest.raises(Rejected) as rejected:
+            await ask(transport, "Allocator/Resize", resize)
+        assert rejected.value.code == "NO_CAPACITY"
+        assert not transport.alone
 
     serve(scenario)
 
