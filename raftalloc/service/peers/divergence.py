@@ -163,9 +163,16 @@ class DivergenceDetector:
         if not is_known and index <= self._index and index not in self._pending_indices:
             return  # Too old, or not a local checkpoint.
         self._peer_digests.setdefault(checkpoint, {})[replica_id] = digest
-        while len(self._peer_digests) > PEER_CHECKPOINTS_MAX:
-            del self._peer_digests[min(self._peer_digests)]
-        self._compare(checkpoint)
+        if checkpoint in self._local_digests:
+            self._compare(checkpoint)
+        elif not is_known:
+            self._drop_unmatched_reports()
+
+    def _drop_unmatched_reports(self) -> None:
+        """Limit the reports that have no local digest. The others are dropped with that digest."""
+        unmatched = sorted(self._peer_digests.keys() - self._local_digests.keys())
+        for checkpoint in unmatched[:-PEER_CHECKPOINTS_MAX]:
+            del self._peer_digests[checkpoint]
 
     def is_verified(self, index: int) -> bool:
         """Return whether a majority of voters matched both local digests at or after `index`."""
@@ -235,10 +242,9 @@ class DivergenceDetector:
             self._compare(checkpoint)
 
     def _compare(self, checkpoint: Checkpoint) -> None:
-        local = self._local_digests.get(checkpoint)
-        if local is None or self.divergence is not None:
+        if self.divergence is not None:
             return
-        others = self._peer_digests[checkpoint]
+        local, others = self._local_digests[checkpoint], self._peer_digests[checkpoint]
         self._verify(checkpoint, local, others)
         verdict = compare_digests(local, others, self._cluster_size() // 2 + 1)
         if verdict in (DigestVerdict.AGREED, DigestVerdict.OTHERS_DIFFER):

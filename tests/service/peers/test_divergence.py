@@ -1,4 +1,4 @@
-"""Digests compared across replicas: who is wrong, who only seems to be, and when that is said."""
+"""Divergence detection: comparing digests across replicas, and resolving mismatches."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from raftalloc.service.peers import divergence
 from raftalloc.service.peers.divergence import (
     CHAIN,
     CONTENT,
@@ -83,8 +84,8 @@ def told(run: Run) -> Told:
         async def whole() -> None:
             async with AsyncExitStack() as opened:
 
-                async def make(size: int = 3) -> Watched:
-                    member = await Watched(size).open()
+                async def make(size: int = 3, content_entries: int = 10) -> Watched:
+                    member = await Watched(size, content_entries).open()
                     opened.push_async_callback(member.replica.close)
                     return member
 
@@ -319,5 +320,43 @@ def test_checkpoints_that_follow_fast_are_compared_though_all_speak_at_different
         assert [bool(member.found) for member in group] == [False, False, True]
         assert group[2].found[0].by_majority
         assert group[2].found[0].sort == "content"
+
+    told(story)
+
+
+@pytest.mark.parametrize("is_corrupt", [False, True])
+def test_a_content_checkpoint_is_compared_long_after_it_was_taken(told, monkeypatch, is_corrupt):
+    """Content digests are rare, so gossip repeats them after many newer chain checkpoints."""
+    monkeypatch.setattr(divergence, "PEER_CHECKPOINTS_MAX", 8)
+
+    async def story(make: Make) -> None:
+        group = [await make(content_entries=100) for _ in range(3)]
+        for index in range(1, 150):
+            for member in group:
+                member.apply(index)
+            if is_corrupt and index == 99:
+                group[2].replica.engine.state.allocations.set(0, "granted_ms", 7)
+            group[0].gossip.receive("n1", group[1].gossip.build_message())
+            group[2].gossip.receive("n1", group[1].gossip.build_message())
+        group[0].gossip.receive("n2", group[2].gossip.build_message())
+        group[2].gossip.receive("n0", group[0].gossip.build_message())
+        assert not group[0].found
+        assert group[0].digests.diverged_peers == ({"n2": (100, CONTENT)} if is_corrupt else {})
+        assert [found.index for found in group[2].found] == [100] * is_corrupt
+
+    told(story)
+
+
+def test_matched_reports_are_dropped_with_their_local_checkpoints(told, monkeypatch):
+    monkeypatch.setattr(divergence, "PEER_CHECKPOINTS_MAX", 8)
+    monkeypatch.setattr(divergence, "LOCAL_CHECKPOINTS_MAX", 32)
+
+    async def story(make: Make) -> None:
+        one = await make(content_entries=100)
+        for index in range(1, 250):
+            one.apply(index)
+            one.gossip.receive("n2", one.gossip.build_message())
+        assert len(one.digests._peer_digests) == 32
+        assert one.digests.agreed_index > 245
 
     told(story)
