@@ -56,6 +56,8 @@ STREAM: Final = "raftalloc-stream"
 REQUEST_ID: Final = "raftalloc-request-id"
 """Request metadata: the id of this request in the logs."""
 
+BULK_BYTES_MIN: Final = 8 << 10
+"""The size of a batch of a few hundred rows."""
 DEFAULT_PRINCIPAL: Final = "local"
 """The principal of callers without TLS."""
 PRINCIPAL_KEY: Final = "raftalloc-principal"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message_factory import GetMessageClass
 
@@ -21,7 +21,7 @@ from raftalloc.errors import Rejected
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
-from raftalloc.server.rpc import SERVICES, STREAM
+from raftalloc.server.rpc import BULK_BYTES_MIN, SERVICES, STREAM
 from raftalloc.server.status import INDEX, rejection_to_error
 from raftalloc.service.leader.backlog import URGENT_COMMANDS_MAX
 from raftalloc.service.leader.proposer import BATCH_COMMANDS_MAX
@@ -37,9 +37,6 @@ if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.proposer import ProposalResult, Proposer
-
-BULK_BYTES_MIN: Final = 8 << 10
-"""The size of a batch of a few hundred rows."""
 
 
 class Writer:

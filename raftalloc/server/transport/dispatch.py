@@ -35,7 +35,7 @@ from raftalloc.server.transport.call_audit import RECORDED_CLASSES, CallAuditor
 from raftalloc.server.transport.streams import InFlightWindow, map_ordered
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 
     from raftalloc.server.auth.authorizer import Authorizer
     from raftalloc.server.leadership import Leadership
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from raftalloc.server.transport.forward import Forwarder
     from raftalloc.server.transport.interceptors import CallInterceptor
     from raftalloc.service.fsm.gate import Gate
+    from raftalloc.service.leader.bulk_turns import BulkTurns
 
 STREAM_CALLS_MAX: Final = 1_024
 STREAM_ROWS_MAX: Final = 10_000
@@ -76,6 +77,7 @@ class Dispatcher:
         historical: HistoricalReads,
         authorizer: Authorizer,
         auditor: CallAuditor,
+        bulk_turns: BulkTurns,
         closed_reason: Callable[[], str] = str,
     ) -> None:
         """Serve `rpcs`, keyed by path, for as long as `closed_reason` returns ""."""
@@ -87,6 +89,7 @@ class Dispatcher:
         self._historical = historical
         self._authorizer = authorizer
         self._auditor = auditor
+        self.bulk_turns = bulk_turns
         self._closed_reason = closed_reason
         self._closing = False
 
@@ -98,11 +101,20 @@ class Dispatcher:
         """Record a call that the transport denied without dispatching it."""
         self._auditor.record_denial(rpc, call, error)
 
-    async def unary(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
-        """Handle a serialized request, forwarding it to the leader if necessary."""
-        return await self._interceptor.unary(
-            rpc, call, lambda: self._route(rpc, data, call), lambda: _rank_call(rpc, data)
-        )
+    async def unary(
+        self, rpc: Rpc, data: bytes, call: Call, wait: Callable[[], Awaitable[None]] | None = None
+    ) -> bytes:
+        """Handle a serialized request, forwarding it to the leader if necessary.
+
+        `wait` runs before the request is parsed, and counts towards the call's deadline.
+        """
+
+        async def route() -> bytes:
+            if wait is not None:
+                await wait()
+            return await self._route(rpc, data, call)
+
+        return await self._interceptor.unary(rpc, call, route, lambda: _rank_call(rpc, data))
 
     async def unary_local(self, rpc: Rpc, request: Message, call: Call) -> Message:
         """Handle an in-process request, which is never forwarded."""

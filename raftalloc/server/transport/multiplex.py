@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from grpc import StatusCode
@@ -16,7 +17,7 @@ from raftalloc.api.multiplex import CALLS_PER_MESSAGE_MAX, PACKED_BYTES_MAX
 from raftalloc.api.v1.calls_pb2 import MultiplexRequest, MultiplexResponse, UnaryResult
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftalloc.server import validation
-from raftalloc.server.rpc import READ, REQUEST_ID, TARGET, Call, parse_message
+from raftalloc.server.rpc import BULK_BYTES_MIN, READ, REQUEST_ID, TARGET, Call, parse_message
 from raftalloc.server.status import RETRY_AFTER, PassedOn, Status, error_to_status
 from raftalloc.tracing.switch import CONTEXT_KEYS
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from raftalloc.server.transport.dispatch import Dispatcher
 
 OPEN_CALLS_MAX: Final = 8_192
+UNPARSED_BYTES_MAX: Final = 4 << 20
 UNSENT_BYTES_MAX: Final = 4 << 20
 RESPONSE_BYTES_MAX: Final = 64 << 20
 METADATA_BYTES_MAX: Final = 16 << 10
@@ -52,6 +54,8 @@ class CallStream:
         self._open: dict[int, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         """Unlike `_open`, includes calls that are sending their result or being cancelled."""
+        self._turn = asyncio.Lock()
+        self._unparsed_bytes = 0
         self._unsent: deque[bytes] = deque()
         self._unsent_bytes = 0
         self._is_writing = False
@@ -92,12 +96,20 @@ class CallStream:
         try:
             async for data in messages:
                 self._receive(parse_message(MultiplexRequest, data))
-                while len(self._tasks) >= OPEN_CALLS_MAX or self._unsent_bytes >= UNSENT_BYTES_MAX:
+                while self._is_full:
                     self._has_room.clear()
                     await self._has_room.wait()
         except Exception as error:  # noqa: BLE001 - raised by `serve`
             self._end(error)
         self._end()
+
+    @property
+    def _is_full(self) -> bool:
+        return (
+            len(self._tasks) >= OPEN_CALLS_MAX
+            or self._unparsed_bytes >= UNPARSED_BYTES_MAX
+            or self._unsent_bytes >= UNSENT_BYTES_MAX
+        )
 
     def _receive(self, message: MultiplexRequest) -> None:
         validation.max_items("calls", message.calls, CALLS_PER_MESSAGE_MAX)
@@ -144,10 +156,26 @@ class CallStream:
         call.metadata = self._caller.metadata
         if sent.metadata:
             call.metadata = {**call.metadata, **_parse_metadata(sent)}
-        response = await self._dispatcher.unary(rpc, sent.request, call)
+        request, wait = sent.request, None
+        if len(request) > BULK_BYTES_MIN and self._dispatcher.bulk_turns.expects_urgent_calls:
+            wait = partial(self._wait_for_turn, len(request))
+        response = await self._dispatcher.unary(rpc, request, call, wait)
         if len(response) > RESPONSE_BYTES_MAX - METADATA_BYTES_MAX:
             raise OutcomeUnknown("the response is too large; the request may have been applied")
         return response
+
+    async def _wait_for_turn(self, size: int) -> None:
+        """Start large calls one at a time, because even shedding them delays urgent calls.
+
+        Each stream has its own queue, so a flood does not hold up other clients' batches.
+        """
+        self._unparsed_bytes += size
+        try:
+            async with self._turn:
+                await self._dispatcher.bulk_turns.give_way()
+        finally:
+            self._unparsed_bytes -= size
+            self._has_room.set()
 
     async def _send(self, message: MultiplexResponse, delay: float = 0) -> None:
         """Write the message after at most `delay` seconds, or leave it to the task that is writing."""

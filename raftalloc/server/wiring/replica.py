@@ -316,6 +316,7 @@ def _build_dispatcher(
         leadership=components.leadership,
         forwarder=forwarder,
         auditor=components.audit.auditor,
+        bulk_turns=components.proposer.bulk_turns,
         closed_reason=lambda: quarantine.reason or (REMOVED if consensus.is_removed else ""),
         historical=historical,
         authorizer=Authorizer(

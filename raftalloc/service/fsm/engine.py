@@ -62,6 +62,8 @@ ENCODE_DELAY_SECONDS: Final = 0.025
 ENCODE_SOON_SECONDS: Final = 0.002
 ENCODE_SOON_EVENTS: Final = 1_000
 """With this many events unencoded, only the replies go first. That keeps the step short."""
+ENCODE_POSTPONEMENTS_MAX: Final = 20
+"""How often that step may wait another `ENCODE_SOON_SECONDS` for an urgent call."""
 UNENCODED_EVENTS_MAX: Final = 20_000
 NO_IDS: Final = range(0)
 _EMPTY_COLUMN: Final = np.zeros(0, np.int64)
@@ -144,6 +146,7 @@ class Engine:
         self._unencoded: deque[tuple[AppliedEntry, bytes]] = deque()
         self._unencoded_events = 0
         self._encode_timer: Timer | None = None
+        self._encode_postponements = 0
         self._late_observers: list[Callable[[AppliedEntry], None]] = []
         self.stored_index = 0
         """Last index appended to the event store; not necessarily synced to disk."""
@@ -158,6 +161,8 @@ class Engine:
         """Whether recent entries include a batch, so that catch-up probably will too."""
         self.on_durable: Callable[[int], None] = lambda _index: None
         """Called with the index of each durable, verified snapshot. Raft may compact up to it."""
+        self.has_urgent_calls: Callable[[], bool] = lambda: False
+        """Whether a call is in flight that encoding a large entry should not delay."""
         self.guard = guard or ObserverGuard()
         self._store = store
         self._replica_id = replica_id
@@ -329,6 +334,7 @@ class Engine:
         if self._encode_timer is not None:
             self._encode_timer.cancel()
             self._encode_timer = None
+        self._encode_postponements = 0
         try:
             while self._unencoded:
                 applied, data = self._unencoded[0]
@@ -355,7 +361,15 @@ class Engine:
             with suppress(ReplicaFailed):  # Already reported.
                 self.encode_applied()
 
-        if self._unencoded:
+        if (
+            self._unencoded_events >= ENCODE_SOON_EVENTS
+            and self._encode_postponements < ENCODE_POSTPONEMENTS_MAX
+            and self.has_capacity
+            and self.has_urgent_calls()
+        ):
+            self._encode_postponements += 1
+            self._encode_after(ENCODE_SOON_SECONDS)
+        elif self._unencoded:
             self.gate.call(encode)
 
     def observe_later(self, callback: Callable[[AppliedEntry], None]) -> None:

@@ -4,11 +4,15 @@ A call needs a dozen event loop iterations from request to reply. If each of the
 the batches that were ready, an urgent call would wait for those a dozen times. Batches therefore
 take turns, one per iteration, and pause while an urgent call is in flight. The pauses are rationed,
 so that a stream of urgent calls cannot starve them.
+
+A call is recognised as urgent only some iterations after it arrives. While urgent calls are
+frequent, that many iterations separate the turns, so that the call waits for just one of them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -17,9 +21,15 @@ if TYPE_CHECKING:
 
     from raftalloc.ports import Clock
 
-PAUSE_SHARE: Final = 0.5
+PAUSE_SHARE: Final = 0.75
 """The largest part of the time for which bulk work pauses."""
 PAUSE_SECONDS_MAX: Final = 0.1
+EXPECT_SECONDS: Final = 1.0
+"""How long after an urgent call another is expected."""
+ARRIVAL_ITERATIONS: Final = 6
+"""Event loop iterations from a readable socket to the proposer."""
+ARRIVAL_SECONDS_MAX: Final = 0.02
+"""Limits the gap between turns when other calls make the iterations long."""
 
 
 class BulkTurns:
@@ -34,6 +44,7 @@ class BulkTurns:
         self._clock = clock
         self._turn = asyncio.Lock()
         self._urgent_calls = 0
+        self._expected_until = -math.inf
         self._paused: set[asyncio.Event] = set()
         self._credit = PAUSE_SECONDS_MAX
         self._credited_at = clock.monotonic()
@@ -42,10 +53,15 @@ class BulkTurns:
     def has_urgent_calls(self) -> bool:
         return self._urgent_calls > 0
 
+    @property
+    def expects_urgent_calls(self) -> bool:
+        return self._clock.monotonic() < self._expected_until
+
     @contextmanager
     def urgent_call(self) -> Iterator[None]:
         """Pause bulk work within the block."""
         self._urgent_calls += 1
+        self._expected_until = self._clock.monotonic() + EXPECT_SECONDS
         try:
             yield
         finally:
@@ -59,10 +75,18 @@ class BulkTurns:
         self.waiting_commands += commands
         try:
             async with self._turn:
-                await self.wait_for_urgent_calls()
-                await asyncio.sleep(0)
+                await self.give_way()
         finally:
             self.waiting_commands -= commands
+
+    async def give_way(self) -> None:
+        """Yield to the event loop, and wait for the urgent calls that are arriving or in flight."""
+        deadline = self._clock.monotonic() + ARRIVAL_SECONDS_MAX
+        for _ in range(ARRIVAL_ITERATIONS if self.expects_urgent_calls else 1):
+            await asyncio.sleep(0)
+            if self._urgent_calls or self._clock.monotonic() >= deadline:
+                break
+        await self.wait_for_urgent_calls()
 
     async def wait_for_urgent_calls(self) -> None:
         """Wait until no urgent call is in flight, or bulk work has had its share of pauses."""

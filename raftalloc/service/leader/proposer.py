@@ -144,6 +144,7 @@ class Proposer:
         self._consensus = consensus
         self._clock = clock
         self.bulk_turns = bulk_turns
+        engine.has_urgent_calls = lambda: bulk_turns.has_urgent_calls
         self._replica_id = replica_id
         self._batch_commands = batch_commands
         self._batch_bytes = batch_bytes

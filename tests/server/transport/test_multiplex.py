@@ -24,9 +24,10 @@ from raftalloc.errors import (
     Unauthenticated,
     Unavailable,
 )
-from raftalloc.server.rpc import Call
+from raftalloc.server.rpc import BULK_BYTES_MIN, Call
 from raftalloc.server.transport import multiplex as server_side
 from raftalloc.server.transport.grpc_server import GrpcServer
+from raftalloc.service.leader import bulk_turns
 from raftalloc.service.leader.backlog import QUEUE_SHARES
 from tests.server.auth.support import HOUR_MS, open_world
 from tests.server.support.calls import allocate_request, ask, ask_all, register
@@ -413,6 +414,66 @@ def test_a_broken_stream_leaves_the_outcome_unknown_and_is_reopened(serve, monke
         await streaming(transport)
         await ask(transport, "Allocator/Allocate", SMALL)
         assert not transport.alone
+
+    serve(scenario)
+
+
+@pytest.fixture
+def long_pauses(monkeypatch):
+    monkeypatch.setattr(bulk_turns, "PAUSE_SECONDS_MAX", 600)
+    monkeypatch.setattr(bulk_turns, "EXPECT_SECONDS", 600)
+
+
+def large_call(call_id, **fields):
+    """Build a call that fails as soon as it is parsed."""
+    return UnaryCall(id=call_id, method=ALLOCATE, request=b"\xff" * (BULK_BYTES_MIN + 1), **fields)
+
+
+@pytest.mark.usefixtures("long_pauses")
+def test_large_calls_wait_for_an_urgent_call_within_their_deadlines(serve):
+    async def scenario(served):
+        async def read_result():
+            (result,) = (await stream.read()).results
+            return result.id, result.code
+
+        async with bare_stream(served.address) as stream:
+            await stream.read()
+            with served.replica.dispatcher.bulk_turns.urgent_call():
+                await stream.write(message(large_call(1), large_call(2), allocate(3)))
+                assert await read_result() == (3, grpc.StatusCode.OK.value[0])
+                await stream.write(message(large_call(4, timeout_ms=10), cancel=[1]))
+                assert await read_result() == (4, grpc.StatusCode.DEADLINE_EXCEEDED.value[0])
+            assert await read_result() == (2, grpc.StatusCode.INVALID_ARGUMENT.value[0])
+            await stream.done_writing()
+            assert await stream.read() is grpc.aio.EOF
+
+    serve(scenario)
+
+
+@pytest.mark.usefixtures("long_pauses")
+def test_reading_pauses_while_too_many_large_calls_wait(serve, monkeypatch):
+    monkeypatch.setattr(server_side, "UNPARSED_BYTES_MAX", 3 * BULK_BYTES_MIN)
+
+    async def scenario(served):
+        written, read = [], []
+
+        async def write(data):
+            written.extend(MultiplexResponse.FromString(data).results)
+
+        async def messages():
+            for number in range(20):
+                read.append(number)
+                yield message(large_call(number))
+                await asyncio.sleep(0)
+
+        stream = server_side.CallStream(served.replica.dispatcher, Call(), write)
+        with served.replica.dispatcher.bulk_turns.urgent_call():
+            task = asyncio.create_task(stream.serve(messages(), MESSAGE_BYTES))
+            for _ in range(100):
+                await asyncio.sleep(0)
+            assert (len(read), written) == (4, [])
+        await task
+        assert [result.id for result in written] == read == list(range(20))
 
     serve(scenario)
 

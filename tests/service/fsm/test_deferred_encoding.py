@@ -1,5 +1,7 @@
 """Events are encoded after the reply, without any reader being able to tell."""
 
+from contextlib import ExitStack
+
 import pytest
 
 from raftalloc.core.codec import entries
@@ -82,6 +84,29 @@ def test_an_encoding_error_stops_the_replica_and_names_the_entry(run, monkeypatc
         assert [error.index for error in replica.fatal] == [3]
         with pytest.raises(ReplicaFailed):
             await replica.engine.wait_stored(3)
+        await replica.close()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("call_ends", [True, False])
+def test_encoding_a_large_entry_waits_briefly_for_an_urgent_call(run, monkeypatch, call_ends):
+    monkeypatch.setattr(engine, "ENCODE_SOON_EVENTS", 1)
+    step = engine.ENCODE_SOON_SECONDS
+
+    async def scenario():
+        replica = await Replica().open()
+        for index in (3, 4):  # Each entry has the full allowance.
+            with ExitStack() as urgent:
+                urgent.enter_context(replica.submitter.bulk_turns.urgent_call())
+                replica.engine.apply(index, entry_of(node(f"n{index}")))
+                await replica.clock.advance(step * engine.ENCODE_POSTPONEMENTS_MAX / 2, step=step)
+                assert replica.engine.stored_index < index
+                if call_ends:
+                    urgent.close()
+                steps = 2 if call_ends else engine.ENCODE_POSTPONEMENTS_MAX
+                await replica.clock.advance(step * steps, step=step)
+                assert replica.engine.stored_index == index
         await replica.close()
 
     run(scenario())

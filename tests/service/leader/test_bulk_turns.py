@@ -4,7 +4,14 @@ import asyncio
 
 import pytest
 
-from raftalloc.service.leader.bulk_turns import PAUSE_SECONDS_MAX, PAUSE_SHARE, BulkTurns
+from raftalloc.service.leader.bulk_turns import (
+    ARRIVAL_ITERATIONS,
+    ARRIVAL_SECONDS_MAX,
+    EXPECT_SECONDS,
+    PAUSE_SECONDS_MAX,
+    PAUSE_SHARE,
+    BulkTurns,
+)
 from tests.service.support.fakes import FakeClock, settle
 
 
@@ -65,5 +72,43 @@ def test_constant_urgent_calls_leave_bulk_work_its_share_of_the_time(run, worker
         await asyncio.wait(tasks)
         assert steps[0] == pytest.approx(PAUSE_SECONDS_MAX, abs=0.003)
         assert len(steps) * step / workers / clock.now == pytest.approx(1 - PAUSE_SHARE, abs=0.07)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("quiet_seconds", "iteration_seconds", "gap"),
+    [(0, 0, ARRIVAL_ITERATIONS), (EXPECT_SECONDS, 0, 1), (0, ARRIVAL_SECONDS_MAX * 0.6, 2)],
+)
+def test_turns_are_further_apart_after_an_urgent_call(run, quiet_seconds, iteration_seconds, gap):
+    async def scenario():
+        clock, iterations = FakeClock(), 0
+        turns = BulkTurns(clock)
+        with turns.urgent_call():
+            pass
+        clock.now += quiet_seconds
+        bulk = asyncio.create_task(turns.wait_for_turn(1))
+        await asyncio.sleep(0)
+        while not bulk.done():
+            iterations += 1
+            clock.now += iteration_seconds
+            await asyncio.sleep(0)
+        assert iterations == gap
+
+    run(scenario())
+
+
+def test_a_call_that_is_still_arriving_precedes_the_next_turn(run):
+    async def scenario():
+        turns = BulkTurns(FakeClock())
+        with turns.urgent_call():
+            pass
+        bulk = asyncio.create_task(turns.wait_for_turn(1))
+        for _ in range(ARRIVAL_ITERATIONS - 1):
+            await asyncio.sleep(0)
+        with turns.urgent_call():
+            await settle()
+            assert not bulk.done()
+        await bulk
 
     run(scenario())
