@@ -43,6 +43,10 @@ CHUNK_BYTES: Final = 1 << 20
 """Maximum snapshot bytes per frame."""
 OPEN_SECONDS_MAX: Final = 10.0
 """Time to wait for an exiting store process to release the RocksDB lock."""
+NICENESS: Final = 5
+"""Makes flushes and compactions yield to decisions. On a busy machine the store still gets a third of
+the replica's CPU share, which is more than its appends need.
+"""
 _OPEN_RETRY_SECONDS: Final = 0.1
 _METHODS: Final = (
     "append_all",
@@ -328,6 +332,7 @@ def main() -> None:
     # Exit only on EOF, so that the parent can still write during its own shutdown.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    os.nice(NICENESS)  # Before RocksDB starts its threads, which inherit it.
     # Redirect stdout, so that library output cannot corrupt the frame stream.
     response_fd = os.dup(sys.stdout.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())

@@ -6,6 +6,7 @@ import asyncio
 import os
 import resource
 import signal
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
@@ -17,8 +18,6 @@ from raftalloc.storage.rocks import RocksStore
 from raftalloc.system import SystemDisk, SystemSpawn
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from tests.conftest import Run
 
 
@@ -113,3 +112,17 @@ def test_appending_waits_while_the_child_is_behind(
         await store.close()
 
     run(story())
+
+
+@pytest.mark.skipif(not Path("/proc/self/task").is_dir(), reason="needs Linux")
+def test_the_store_and_its_background_threads_run_at_a_lower_priority(tmp_path: Path, run: Run):
+    async def scenario() -> set[int]:
+        store = await open_process_store(SystemSpawn(), str(tmp_path))
+        tasks = Path(f"/proc/{store.pid}/task").iterdir()
+        threads = [int(task.name) for task in tasks if "rocksdb" in (task / "comm").read_text()]
+        assert threads
+        found = {os.getpriority(os.PRIO_PROCESS, thread) for thread in (store.pid, *threads)}
+        await store.close()
+        return found
+
+    assert run(scenario()) == {min(os.nice(0) + process.NICENESS, 19)}

@@ -172,7 +172,8 @@ class CallStream:
         self._unparsed_bytes += size
         try:
             async with self._turn:
-                await self._dispatcher.bulk_turns.give_way()
+                await asyncio.sleep(0)
+                await self._dispatcher.bulk_turns.wait_for_urgent_calls()
         finally:
             self._unparsed_bytes -= size
             self._has_room.set()

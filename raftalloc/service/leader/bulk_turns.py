@@ -75,18 +75,17 @@ class BulkTurns:
         self.waiting_commands += commands
         try:
             async with self._turn:
-                await self.give_way()
+                await self._let_calls_arrive()
+                await self.wait_for_urgent_calls()
         finally:
             self.waiting_commands -= commands
 
-    async def give_way(self) -> None:
-        """Yield to the event loop, and wait for the urgent calls that are arriving or in flight."""
+    async def _let_calls_arrive(self) -> None:
         deadline = self._clock.monotonic() + ARRIVAL_SECONDS_MAX
         for _ in range(ARRIVAL_ITERATIONS if self.expects_urgent_calls else 1):
             await asyncio.sleep(0)
             if self._urgent_calls or self._clock.monotonic() >= deadline:
                 break
-        await self.wait_for_urgent_calls()
 
     async def wait_for_urgent_calls(self) -> None:
         """Wait until no urgent call is in flight, or bulk work has had its share of pauses."""
