@@ -116,13 +116,16 @@ def test_appending_waits_while_the_child_is_behind(
 
 @pytest.mark.skipif(not Path("/proc/self/task").is_dir(), reason="needs Linux")
 def test_the_store_and_its_background_threads_run_at_a_lower_priority(tmp_path: Path, run: Run):
-    async def scenario() -> set[int]:
-        store = await open_process_store(SystemSpawn(), str(tmp_path))
-        tasks = Path(f"/proc/{store.pid}/task").iterdir()
+    def read_priorities(pid: int) -> set[int]:
+        tasks = Path(f"/proc/{pid}/task").iterdir()
         threads = [int(task.name) for task in tasks if "rocksdb" in (task / "comm").read_text()]
         assert threads
-        found = {os.getpriority(os.PRIO_PROCESS, thread) for thread in (store.pid, *threads)}
-        await store.close()
-        return found
+        return {os.getpriority(os.PRIO_PROCESS, thread) for thread in (pid, *threads)}
 
-    assert run(scenario()) == {min(os.nice(0) + process.NICENESS, 19)}
+    async def scenario() -> None:
+        store = await open_process_store(SystemSpawn(), str(tmp_path))
+        priorities = read_priorities(store.pid)
+        await store.close()
+        assert priorities == {min(os.nice(0) + process.NICENESS, 19)}
+
+    run(scenario())

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from raftalloc.ports import Clock
 
-PAUSE_SHARE: Final = 0.75
+PAUSE_SHARE: Final = 0.5
 """The largest part of the time for which bulk work pauses."""
 PAUSE_SECONDS_MAX: Final = 0.1
 EXPECT_SECONDS: Final = 1.0
