@@ -44,8 +44,8 @@ CHUNK_BYTES: Final = 1 << 20
 OPEN_SECONDS_MAX: Final = 10.0
 """Time to wait for an exiting store process to release the RocksDB lock."""
 NICENESS: Final = 5
-"""Makes flushes and compactions yield to decisions. On a busy machine the store still gets a third of
-the replica's CPU share, which is more than its appends need.
+"""Makes flushes and compactions yield to the replica. On a busy machine the store still gets about a
+third of the replica's CPU share, so appends are not starved.
 """
 _OPEN_RETRY_SECONDS: Final = 0.1
 _METHODS: Final = (

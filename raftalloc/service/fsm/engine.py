@@ -63,7 +63,7 @@ ENCODE_SOON_SECONDS: Final = 0.002
 ENCODE_SOON_EVENTS: Final = 1_000
 """With this many events unencoded, only the replies go first. That keeps the step short."""
 ENCODE_POSTPONEMENTS_MAX: Final = 20
-"""How often that step may wait another `ENCODE_SOON_SECONDS` for an urgent call."""
+"""How many times urgent calls may postpone encoding, by `ENCODE_SOON_SECONDS` each."""
 UNENCODED_EVENTS_MAX: Final = 20_000
 NO_IDS: Final = range(0)
 _EMPTY_COLUMN: Final = np.zeros(0, np.int64)

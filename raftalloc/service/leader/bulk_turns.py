@@ -27,7 +27,7 @@ PAUSE_SECONDS_MAX: Final = 0.1
 EXPECT_SECONDS: Final = 1.0
 """How long after an urgent call another is expected."""
 ARRIVAL_ITERATIONS: Final = 6
-"""Event loop iterations from a readable socket to the proposer."""
+"""Event loop iterations that a call needs to get from its socket to the proposer."""
 ARRIVAL_SECONDS_MAX: Final = 0.02
 """Limits the gap between turns when other calls make the iterations long."""
 
@@ -81,6 +81,7 @@ class BulkTurns:
             self.waiting_commands -= commands
 
     async def _let_calls_arrive(self) -> None:
+        """Yield to the event loop, for long enough to notice an urgent call if one is expected."""
         deadline = self._clock.monotonic() + ARRIVAL_SECONDS_MAX
         for _ in range(ARRIVAL_ITERATIONS if self.expects_urgent_calls else 1):
             await asyncio.sleep(0)

@@ -47,6 +47,7 @@ DIGEST_BYTES: Final = 16
 SCHEDULE_AHEAD_SECONDS_MAX: Final = 10
 LOCAL_CHECKPOINTS_MAX: Final = 1024
 PEER_CHECKPOINTS_MAX: Final = 256
+"""Checkpoints that peers have reported and for which this replica has no digest."""
 GOSSIP_CHAIN_DIGESTS: Final = 6
 GOSSIP_CONTENT_DIGESTS: Final = 16
 """More than one second's content checkpoints, because a majority needs reports for one index."""
