@@ -56,6 +56,11 @@ STORE_FILES: Final = ("db", "snapshots")
 _CACHED_KEYS: Final = 16_384
 _COPY_PAGE_BYTES: Final = 1 << 20
 _WRITE_BUFFER_BYTES: Final = 16 << 20
+_FILE_BYTES: Final = 16 << 20
+_BASE_LEVEL_BYTES: Final = 32 << 20
+"""Each compaction of level 0 rewrites the newest file of blocks and all secondary keys in the base
+level. RocksDB's default sizes, 64 and 256 MiB, let that grow to more than twice the work.
+"""
 _BACKGROUND_BYTES_PER_S: Final = 64 << 20
 """Combined flush and compaction rate limit. Too low to sustain 20 MB/s of appended blocks."""
 _BLOCK_PREFIX: Final = b"b"
@@ -163,10 +168,15 @@ class RocksStore:
         return _INDEX.unpack(first[0][1:])[0], _INDEX.unpack(last[0][1:])[0]
 
     async def size(self) -> int:
-        """Return the size of the SST files and memtables in bytes."""
+        """Return the size of the SST files and memtables in bytes.
+
+        Files that hold only pruned blocks are left out. They stay until a compaction, and counting
+        them would make retention delete more blocks at every pass.
+        """
         db = self._require_db()
-        names = ("rocksdb.live-sst-files-size", "rocksdb.cur-size-all-mem-tables")
-        return sum(db.property_int_value(name) or 0 for name in names)
+        first_key, _ = next(_scan(db, _BLOCK_PREFIX, _BLOCK_PREFIX), (_METADATA_KEY, b""))
+        in_files = sum(file["size"] for file in db.live_files() if file["end_key"] >= first_key)
+        return int(in_files + (db.property_int_value("rocksdb.cur-size-all-mem-tables") or 0))
 
     async def prune(self, below_index: int) -> int:
         """Delete up to `PRUNE_BLOCKS_MAX` old blocks and their keys, and return the count."""
@@ -179,9 +189,10 @@ class RocksStore:
                 break
             for key in self._open_block(db_key, value)[1]:
                 batch.delete(self._secondary_prefix(key) + encoded_index)
-            batch.delete(db_key)
-            count += 1
+            count, last_key = count + 1, db_key
         if count:
+            # Unlike single deletions, a range makes RocksDB compact the files that it covers.
+            batch.delete_range(_BLOCK_PREFIX, last_key + b"\0")
             db.write(batch)
         return count
 
@@ -321,6 +332,8 @@ def _options() -> Options:
     options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
     options.set_compression_type(DBCompressionType.lz4())
     options.set_write_buffer_size(_WRITE_BUFFER_BYTES)
+    options.set_target_file_size_base(_FILE_BYTES)
+    options.set_max_bytes_for_level_base(_BASE_LEVEL_BYTES)
     options.set_max_background_jobs(2)
     options.set_bytes_per_sync(UNSYNCED_BYTES_MAX)
     options.set_ratelimiter(_BACKGROUND_BYTES_PER_S, refill_period_us=10_000, fairness=10)
