@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 from functools import partial
+from statistics import fmean
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.local_cluster import LocalCluster, free_ports
@@ -78,6 +79,12 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
             load.ask(command, seconds=seconds, **arguments), probe.ask("probe", seconds=seconds)
         )
 
+    async def measure_peak() -> float:
+        """Run for as long as a case, so that both include snapshots."""
+        rates, _ = await run("closed_loop", 4 * context.seconds, callers=best)
+        assert rates["goodput"], "no batch completed in time"
+        return rates["goodput"]
+
     async def term() -> int:
         return (await group.group.status(await group.group.wait_leader())).term
 
@@ -95,17 +102,17 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
             trials[callers] = rates["goodput"]
         best = max(trials, key=trials.get)
         add = partial(context.figures.add, NAME)
+        peaks = [await measure_peak()]
         for case in ("overload", "flood"):
-            # The machine's speed drifts, so each case has its own peak. That run lasts as long as
-            # the case, so that both include snapshots.
-            rates, _ = await run("closed_loop", 4 * context.seconds, callers=best)
-            peak = rates["goodput"]
-            assert peak, "no batch completed in time"
-            add(f"{case}_peak", peak, "allocations/s")
-            first_term = await term()
+            offered, first_term = OVERLOAD * peaks[-1], await term()
             rates, probed = await run(
-                "open_loop", 4 * context.seconds, rate=OVERLOAD * peak, flood=case == "flood"
+                "open_loop", 4 * context.seconds, rate=offered, flood=case == "flood"
             )
+            # The machine's speed drifts, so compare each case with the peaks on both sides of it.
+            peaks.append(await measure_peak())
+            peak = fmean(peaks[-2:])
+            add(f"{case}_peak", peak, "allocations/s")
+            add(f"{case}_goodput_over_peak", rates["goodput"] / peak, "x (target: 0.8)")
             for name, rate in rates.items():
                 add(f"{case}_{name}", rate, "allocations/s")
             p50, p99 = quantiles_ms(probed["latencies"])
@@ -116,12 +123,8 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
 
 
 def relate(figures: Figures) -> None:
-    for title, over, under in (
-        ("limiter / limits on Redis (target: 10)", "limiter_rate", "limits_rate"),
-        ("goodput under overload / peak (target: 0.8)", "overload_goodput", "overload_peak"),
-        ("goodput under a flood / peak (target: 0.8)", "flood_goodput", "flood_peak"),
-    ):
-        figures.relate(title, (NAME, over), [(NAME, under, 1.0)])
+    title = "limiter / limits on Redis (target: 10)"
+    figures.relate(title, (NAME, "limiter_rate"), [(NAME, "limits_rate", 1.0)])
 
 
 BENCH: Final = Bench(NAME, "the rate limiter, and a cluster at 3 times its peak", measure, relate)
