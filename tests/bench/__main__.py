@@ -1,4 +1,4 @@
-"""The command behind `scripts/bench`; `--help` says the rest. Nothing here is a timed test: it measures and prints."""
+"""The entry point of `scripts/bench`. It reports measurements; none of them is a timed test."""
 
 from __future__ import annotations
 
@@ -102,16 +102,16 @@ STANDARD: Final = (
     "fleet", "kernel", "raft", "unary", "batch", "stream", "mixed", "watch", "steady", "restart", "catchup", "scale",
     "replay", "reads", "memory", "security",
 )  # fmt: skip
-"""What is measured where nothing is named; `floor` comes with most of them."""
+"""The default benchmarks. Most of them also measure `floor`."""
 FAILURES: Final = (RaftallocError, ChildFailed, AssertionError, OSError)
-"""What one bench may fail by, and the others go on: a program that is missing or ended, an answer that is wrong."""
+"""Errors that fail one benchmark without stopping the others."""
 RUNS: Final = 3
 SECONDS: Final = 3.0
 QUICK_SECONDS: Final = 0.5
 
 
 def main() -> int:
-    """Parse, measure, report; the exit code. What was measured is reported whatever happens."""
+    """Run the benchmarks and return the exit code. Partial results are reported after a failure."""
     arguments = parse()
     keep_freed_memory()  # as raftallocd does
     arguments.directory.mkdir(parents=True, exist_ok=True)
@@ -143,7 +143,7 @@ def main() -> int:
 
 
 def _measure(context: Context, benches: list[Bench]) -> Exit:
-    """One after the other, also past those that fail; a signal ends them all."""
+    """Run the benchmarks in order, continuing after failures. A signal stops all of them."""
     failed: list[str] = []
     for bench in benches:
         context.say(f"{bench.name}: {bench.says}")
@@ -160,7 +160,7 @@ def _measure(context: Context, benches: list[Bench]) -> Exit:
 
 
 def _finished(bench: Bench, context: Context) -> bool:
-    """Whether no signal came first: one interrupts what computes, and cancels what awaits."""
+    """Run a benchmark, and return False if a signal interrupted it."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         course = bench.measure(context)
@@ -170,16 +170,16 @@ def _finished(bench: Bench, context: Context) -> bool:
 
 
 async def _to_its_end(course: Awaitable[None]) -> bool:
-    """True, as None says that a signal came first."""
+    """Return True, because `run_until_signal` returns None after a signal."""
     await course
     return True
 
 
 def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
-    """The command line, or other words."""
+    """Parse `words`, or the command line."""
     parser = argparse.ArgumentParser(
         prog="bench",
-        description="Measures, and prints beside it what else was measured in the same run.",
+        description="Run benchmarks, and report their results and the ratios between them.",
         epilog="\n".join(f"  {bench.name:<10} {bench.says}" for bench in BENCHES.values()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -189,10 +189,10 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
         type=_known,
         default=STANDARD,
         metavar="BENCH",
-        help=f"see below; without any: {' '.join(STANDARD)}",
+        help=f"benchmarks from the list below; default: {' '.join(STANDARD)}",
     )
-    parser.add_argument("--json", default="", metavar="FILE", help="the figures; - is stdout")
-    parser.add_argument("--peers", action="store_true", help="others beside us, where they are")
+    parser.add_argument("--json", default="", metavar="FILE", help="write JSON; - is stdout")
+    parser.add_argument("--peers", action="store_true", help="also measure installed peer systems")
     parser.add_argument(
         "--case",
         action="append",
@@ -201,20 +201,22 @@ def parse(words: Sequence[str] | None = None) -> argparse.Namespace:
         help="run only this case of `stalls` or `analytics`; repeatable",
     )
     parser.add_argument("--quick", action="store_true", help="one short run of each")
-    parser.add_argument("--runs", type=int, default=RUNS, help=f"of each case (default {RUNS})")
+    parser.add_argument("--runs", type=int, default=RUNS, help=f"runs per case (default {RUNS})")
     parser.add_argument(
-        "--directory", type=Path, default=Path("local"), help="where data is made (default local)"
+        "--directory", type=Path, default=Path("local"), help="data directory (default local)"
     )
     arguments = parser.parse_args(words)
     if arguments.runs < 1:
-        parser.error("--runs is at least 1")
+        parser.error("--runs must be at least 1")
     return arguments
 
 
 def _known(name: str) -> str:
-    """Not by argparse's `choices`, which wants the default to be one of them."""
+    """Validate a name. argparse's `choices` would reject the default list."""
     if name not in BENCHES:
-        raise argparse.ArgumentTypeError(f"{name} is none of {' '.join(BENCHES)}")
+        raise argparse.ArgumentTypeError(
+            f"unknown benchmark {name}; choose from {' '.join(BENCHES)}"
+        )
     return name
 
 

@@ -1,4 +1,4 @@
-"""An agent's process, for its memory: it does what the README has, and imports nothing else."""
+"""The README's agent as a process, with no other imports, for measuring its memory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.bench.children import answer_lines
 
 
 async def main(endpoints: list[str], tls: str) -> None:
-    """Allocate when asked to, and give it back."""
+    """Allocate and release on request."""
     manager = ResourceManager(endpoints=endpoints, tls=tls)
     await manager.initialize()
 

@@ -1,10 +1,9 @@
-"""Allocations in batches of columns, each given back with the next message: 1,000 and 100 requests a message.
+"""Batches of 1,000 and 100 allocations in columns, each released by the caller's next message.
 
-`messages` is 1,000 in an AllocateBatch, each request and each answer a message of its own.
-
-`large` is messages of 1,000 with leases, on ten times the nodes, beside 500,000 allocations that stay. As in all cases
-quotas are checked on four levels, and every message is kept for retries. The caller has an `agent` binding that is
-confined to a quota subtree, and every replica runs its rollup worker.
+`messages` sends 1,000 in an `AllocateBatch`, with a protobuf message per request and response.
+`large` sends batches of 1,000 with leases, on ten times the nodes, alongside 500,000 live
+allocations. Every case checks quotas on four levels and keeps outcomes for retries. The caller has
+an `agent` binding that is confined to a quota subtree, and every replica runs its rollup worker.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ LARGE_LIVE: Final = 500_000
 LEASE_MS: Final = 3_600_000
 FILLED: Final = 1_000
 FILLED_EACH: Final = 5
-"""Messages of so many allocations, by each who is under way: an answer comes within ANSWER_SECONDS."""
+"""Messages per caller in one fill step, which must finish within ANSWER_SECONDS."""
 
 
 async def measure(context: Context) -> None:
-    """So many messages under way, from one process."""
+    """Measure each batch size and number of messages in flight, from one process."""
     for run in range(context.runs):
         await floor.measure_once(context)
         async with ours.started(context.directory / f"batch-{run}") as group:
@@ -56,7 +55,7 @@ async def measure(context: Context) -> None:
 
 
 async def _measure_large(context: Context, run: int) -> None:
-    """Messages of 1,000 to a group that has many nodes, and many allocations whose leases go on."""
+    """Send batches of 1,000 to a cluster with many nodes and many live leases."""
     async with (
         ours.started(context.directory / f"batch-large-{run}", LARGE_NODES) as group,
         _caller(group, FILLED, await _prepare(group)) as caller,
@@ -76,7 +75,7 @@ async def _prepare(group: ours.Group) -> TlsFiles | None:
 
 @asynccontextmanager
 async def _caller(group: ours.Group, size: int, tls: TlsFiles | None) -> AsyncIterator[Child]:
-    """Once every replica decides batches by compiled code."""
+    """Start a caller, once every replica uses the compiled fast path."""
     caller = await group.caller(f"batch-{size}", batch=size, tls=tls)
     try:
         while not group.decides_batches():
@@ -96,7 +95,7 @@ async def _load(
 
 
 def relate(figures: Figures) -> None:
-    """To others, and to the disk: how many allocations in the time of one sync."""
+    """Compare with the peers, and count the allocations per disk sync."""
     figures.relate(
         "10,000 nodes and 500,000 live / 1,000 and none",
         (NAME, "large_rate"),
@@ -112,4 +111,4 @@ def relate(figures: Figures) -> None:
         floor.relate_rate(figures, f"allocations in batches of {size}", NAME, f"{size}_rate")
 
 
-BENCH: Final = Bench(NAME, "allocations in batches of columns, and their releases", measure, relate)
+BENCH: Final = Bench(NAME, "allocations and releases in columnar batches", measure, relate)

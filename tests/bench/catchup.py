@@ -1,6 +1,6 @@
-"""A replica that was away while much happened, and comes back while the group goes on serving.
+"""A replica catches up on many missed events while the cluster keeps serving.
 
-Each allocation that is given back is four events: two of what happened, two that keep its outcome for retries.
+A released allocation is four events: two state changes, and two outcomes kept for retries.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ QUICK_EVENTS: Final = 40_000
 EVENTS_EACH: Final = 4
 TOGETHER: Final = 50_000
 SERVED: Final = 2_000
-"""Allocations that are asked for, and given back, again and again while it catches up."""
+"""Allocations that are repeatedly requested and released during the catch-up."""
 _POLL_SECONDS: Final = 0.02
 
 
 async def measure(context: Context) -> None:
-    """Kill a follower, have the others work, start it."""
+    """Kill a follower, load the other replicas, then restart it."""
     count = (QUICK_EVENTS if context.quick else EVENTS) // EVENTS_EACH
     async with ours.started(context.directory / NAME, kind=LocalCluster) as running:
         group = running.group
@@ -81,9 +81,7 @@ async def _reach(group: LocalCluster, replica: str, index: int) -> None:
 
 
 def relate(_figures: Figures) -> None:
-    """Nothing beside it."""
+    """This benchmark has no ratios."""
 
 
-BENCH: Final = Bench(
-    NAME, "a replica that missed 1,000,000 events, while the group serves", measure, relate
-)
+BENCH: Final = Bench(NAME, "a replica catching up on 1,000,000 events under load", measure, relate)

@@ -1,4 +1,4 @@
-"""A process of a bench, spoken to in lines of JSON: what it is asked on stdin, what it answers on stdout."""
+"""Benchmark child processes, which read commands from stdin and answer on stdout in JSON lines."""
 
 from __future__ import annotations
 
@@ -23,22 +23,21 @@ _READY: Final = "ready"
 
 
 class ChildFailed(Exception):
-    """A process of a bench ended, or answered an error."""
+    """A child process exited or did not answer."""
 
 
 class Child:
-    """One process. Not for several questions at once."""
+    """A child process that handles one command at a time."""
 
     def __init__(self, process: asyncio.subprocess.Process, log: Path) -> None:
-        """See `start`."""
         self._process = process
         self._log = log
 
     @classmethod
     async def start(cls, module: str | Sequence[str], log: Path, **options: Any) -> Child:
-        """Run `python -m module OPTIONS`, options as JSON; what it says on stderr goes to `log`.
+        """Run `python -m module OPTIONS` with the options as JSON, appending its stderr to `log`.
 
-        module: may have arguments before the options.
+        `module` may be a list that includes further arguments.
         """
         program = [module] if isinstance(module, str) else module
         with log.open("ab") as errors:
@@ -58,11 +57,10 @@ class Child:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
         return self._process.pid
 
     async def ask(self, what: str, **arguments: Any) -> Any:
-        """Its answer. Raises ChildFailed where there is none in ANSWER_SECONDS."""
+        """Send a command and return the answer. Raises ChildFailed after ANSWER_SECONDS."""
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         try:
@@ -74,22 +72,22 @@ class Child:
         if not line:
             end = self._log.read_text(encoding="utf-8", errors="replace")[-2000:]
             raise ChildFailed(
-                f"process {self.pid} gave no answer to {what!r}; {self._log} says:\n{end}"
+                f"process {self.pid} did not answer {what!r}; {self._log} ends with:\n{end}"
             )
         return json.loads(line)
 
     async def ready(self) -> None:
-        """Until it has loaded what it needs, so that nothing of that is measured. Raises ChildFailed."""
+        """Wait until the child has started, so that startup is not measured. Raises ChildFailed."""
         await self.ask(_READY)
 
     async def kill(self) -> None:
-        """SIGKILL, and wait until it is gone."""
+        """Send SIGKILL and wait for the exit."""
         with contextlib.suppress(ProcessLookupError):
             self._process.send_signal(signal.SIGKILL)
         await self._process.wait()
 
     async def stop(self) -> None:
-        """Close its stdin, wait, kill it where it will not end."""
+        """Close stdin and wait for the exit, killing the child if it takes too long."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         try:
@@ -99,7 +97,7 @@ class Child:
 
 
 async def answer_lines(answer: Any) -> None:
-    """The child's side: `await answer(what, arguments)` for each line of stdin, until its end."""
+    """In the child, reply to each line of stdin with `await answer(what, arguments)`."""
     reader = asyncio.StreamReader(limit=_LINE_BYTES_MAX)
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
@@ -110,5 +108,5 @@ async def answer_lines(answer: Any) -> None:
 
 
 def own_cpu_seconds() -> float:
-    """User and system time of this process, all threads."""
+    """Return the user and system time of all threads of this process."""
     return time.process_time()

@@ -1,4 +1,4 @@
-"""Others at the same job in the same run, each alone on the machine as we were."""
+"""Run the same job on other systems, one at a time, within the same benchmark run."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Case(NamedTuple):
-    """So many callers at a time, who ask one by one (`batch` 0) or for so many together."""
+    """Concurrent callers and their batch size. A `batch` of 0 means single requests."""
 
     name: str
     callers: int
@@ -27,7 +27,7 @@ class Case(NamedTuple):
 
 
 async def measure(context: Context, bench: str, run: int, cases: Sequence[Case]) -> None:
-    """Each case with each who can do it; the figures are of `BENCH, PEER`."""
+    """Run each case on each peer that supports it, recording the figures under `BENCH, PEER`."""
     for name, peer in PEERS.items():
         missing = peer.missing()
         if not missing and name not in BATCHES and any(case.batch for case in cases):

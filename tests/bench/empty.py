@@ -1,4 +1,4 @@
-"""A server of grpc.aio that answers empty calls at once, with our certificates: the least a call costs in Python."""
+"""A grpc.aio server with TLS that answers empty calls: the minimum cost of a call in Python."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.bench.children import answer_lines, own_cpu_seconds
 
 
 async def main(options: dict[str, Any]) -> None:
-    """Serve until stdin ends; answers its port, or its CPU."""
+    """Serve until stdin closes, reporting the port or the CPU time on request."""
 
     async def call(request: bytes, _context: Any) -> bytes:
         return request

@@ -1,4 +1,4 @@
-"""A process with one Replica of ours and nothing above it, for the Raft bench. Started by raft.py."""
+"""A process that runs one Raft replica without the service layer. Started by raft.py."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.raft.support.replicas import Group
 
 
 class _Member(Group):
-    """One of a group whose others are other processes: certificates are made before, by who starts them all."""
+    """A member whose peers are separate processes. The parent creates the certificates."""
 
     def __init__(self, options: dict[str, Any]) -> None:
         super().__init__(
@@ -31,14 +31,14 @@ class _Member(Group):
 
 
 class _Count(list[tuple[int, bytes]]):
-    """How many were applied, and not which: a bench must not grow."""
+    """Counts applied entries without keeping them, so that memory stays constant."""
 
     def append(self, _item: tuple[int, bytes]) -> None:
-        """It is enough to have been called."""
+        """Count the entry."""
 
 
 async def main(options: dict[str, Any]) -> None:
-    """Join the group; answer until stdin ends."""
+    """Join the cluster, and answer commands until stdin closes."""
     me = options["me"]
     group = _Member(options)
     group.applied[me] = _Count()
@@ -63,10 +63,10 @@ async def main(options: dict[str, Any]) -> None:
 
 
 class _Heard(list[int]):
-    """Heartbeats are heard and not kept."""
+    """Discards heartbeats."""
 
     def append(self, _item: int) -> None:
-        """It is enough to have been called."""
+        """Discard the value."""
 
 
 if __name__ == "__main__":

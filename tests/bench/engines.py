@@ -1,4 +1,4 @@
-"""Three processes of an engine on loopback: ours or stock pysyncobj, through the same eyes."""
+"""Run three processes of a Raft engine on loopback: raftalloc's or stock pysyncobj."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _POLL_SECONDS: Final = 0.005
 
 
 class Engines:
-    """`async with` starts three and ends them."""
+    """An async context manager that starts and stops the three processes."""
 
     def __init__(self, module: str, directory: Path, **options: Any) -> None:
-        """`module`: of the child; `options`: for each of them."""
+        """Run `module` in each child process, with `options`."""
         self._module = module
         self._directory = directory
         self._options = options
@@ -55,7 +55,7 @@ class Engines:
         await asyncio.gather(*(child.stop() for child in self._children.values()))
 
     async def leader(self, among: Iterable[str] = MEMBERS) -> Child:
-        """The one that leads and can be proposed to. Raises ChildFailed."""
+        """Wait for a leader that accepts proposals. Raises ChildFailed."""
         loop = asyncio.get_running_loop()
         give_up = loop.time() + LEADER_SECONDS
         while loop.time() < give_up:
@@ -66,11 +66,11 @@ class Engines:
         raise ChildFailed(f"no leader after {LEADER_SECONDS:g} s in {self._directory}")
 
     async def cpu_seconds(self) -> float:
-        """Of all members so far."""
+        """Return the total CPU time of all members."""
         return float(sum([await child.ask("cpu") for child in self._children.values()]))
 
     async def measure(self, context: Context, bench: str, cases: Iterable[Case] = CASES) -> None:
-        """Every case once."""
+        """Run every case once."""
         for case in cases:
             leader = await self.leader()
             arguments = {"size": case.size * case.requests, "outstanding": case.outstanding}
@@ -80,14 +80,14 @@ class Engines:
             record(context.figures, bench, case, found, await self.cpu_seconds() - before)
 
     async def idle_percent(self, seconds: float) -> float:
-        """CPU of one member on average, while nothing is proposed."""
+        """Return a member's average CPU use while nothing is proposed."""
         await self.leader()
         before = await self.cpu_seconds()
         await asyncio.sleep(seconds)
         return (await self.cpu_seconds() - before) / seconds / len(MEMBERS) * 100
 
     async def failover_ms(self) -> float:
-        """From SIGKILL of the leader until another can be proposed to, and has committed an entry."""
+        """Return the time from killing the leader until its successor has committed an entry."""
         leader = await self.leader()
         killed = next(name for name, child in self._children.items() if child is leader)
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""The leader killed: how long until a client's writes are taken again. scripts/chaos without its scenarios."""
+"""The write outage after the leader is killed. This is scripts/chaos without its scenarios."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ QUICK_AGENTS: Final = 10
 
 
 async def measure(context: Context) -> None:
-    """Whole replicas, agents at work, kill -9; then etcd in the same way."""
+    """Kill the leader of a cluster under load, then do the same with etcd."""
     rounds, agents = (QUICK_ROUNDS, QUICK_AGENTS) if context.quick else (ROUNDS, AGENTS)
     plan, report = Plan(("kill",), rounds, 1, agents, scenarios=False), Report(1)
     directory = context.directory / "failover"
@@ -40,10 +40,12 @@ async def measure(context: Context) -> None:
 
 
 def relate(figures: Figures) -> None:
-    """To etcd's."""
+    """Compare with etcd."""
     for setting in etcd.SETTINGS:
         under = [(f"{NAME}, etcd {setting}", "writes_taken_again", 1.0)]
         figures.relate(f"failover / etcd {setting}", (NAME, "writes_taken_again"), under)
 
 
-BENCH: Final = Bench(NAME, "leader killed under load: writes taken again", measure, relate)
+BENCH: Final = Bench(
+    NAME, "the write outage after the leader is killed under load", measure, relate
+)

@@ -1,4 +1,4 @@
-"""What was measured: several values of each figure, what a reader wants of them, and ratios within one run."""
+"""Collect benchmark results, and report their medians and the ratios within one run."""
 
 from __future__ import annotations
 
@@ -13,22 +13,20 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Figure:
-    """The values of some runs, in one unit."""
+    """One measurement's values across runs."""
 
     unit: str
     values: list[float] = field(default_factory=list)
 
     def add(self, value: float) -> None:
-        """One more."""
         self.values.append(round(value, 3))
 
     @property
     def median(self) -> float:
-        """Of the runs."""
         return statistics.median(self.values)
 
     def plain(self) -> dict[str, Any]:
-        """As JSON has it."""
+        """Return the JSON form."""
         return {
             "min": min(self.values),
             "median": self.median,
@@ -38,33 +36,31 @@ class Figure:
 
 
 class Figures:
-    """Figures by bench and name. Ratios are of medians, and only of what was measured in this run."""
+    """Figures by benchmark and name. Ratios use only medians from the same invocation."""
 
     def __init__(self) -> None:
-        """Nothing was measured yet."""
         self.ratios: dict[str, float] = {}
         self._by_bench: dict[str, dict[str, Figure]] = defaultdict(dict)
         self._costs: dict[tuple[str, str], dict[tuple[str, str], Figure]] = defaultdict(dict)
 
     def add(self, bench: str, name: str, value: float, unit: str) -> None:
-        """One more value."""
         figure = self._by_bench[bench].setdefault(name, Figure(unit))
         assert figure.unit == unit, f"{bench} {name} is in {figure.unit}, not in {unit}"
         figure.add(value)
 
     def add_cost(self, bench: str, case: str, who: str, part: str, value: float, unit: str) -> None:
-        """One more value of what a process spends on a part of the work: figure `case who_part`, in a table apart."""
+        """Add a process's cost for one part of the work. Costs are shown in a separate table."""
         self._costs[bench, case].setdefault((who, part), Figure(unit)).add(value)
 
     def median(self, bench: str, name: str) -> float | None:
-        """Of the runs so far; None where it was not measured."""
+        """Return the median so far, or None if the figure was not measured."""
         figure = self._by_bench.get(bench, {}).get(name)
         return None if figure is None else figure.median
 
     def relate(
         self, name: str, over: tuple[str, str], under: Sequence[tuple[str, str, float]]
     ) -> None:
-        """ratios[name] = the figure `over` (bench, name) / the sum of factor x each of `under`, if all are there."""
+        """Record the ratio of `over` to the weighted sum of `under`, if all of them were measured."""
         top = self.median(*over)
         parts = [(self.median(bench, figure), factor) for bench, figure, factor in under]
         bottom = sum(value * factor for value, factor in parts if value is not None)
@@ -72,7 +68,7 @@ class Figures:
             self.ratios[name] = round(top / bottom, 3)
 
     def plain(self) -> dict[str, Any]:
-        """As JSON has it, without the machine."""
+        """Return the JSON form."""
         benches: dict[str, Any] = {
             bench: {name: figure.plain() for name, figure in figures.items()}
             for bench, figures in self._by_bench.items()
@@ -83,7 +79,7 @@ class Figures:
         return {**benches, "ratios": self.ratios}
 
     def table(self) -> Iterator[str]:
-        """For people."""
+        """Yield the lines of the text report."""
         for bench, figures in self._by_bench.items():
             yield f"{bench:<44} {'min':>12} {'median':>12} {'max':>12}"
             for name, figure in figures.items():
@@ -97,7 +93,7 @@ class Figures:
 
 
 def _table_of_costs(title: str, costs: dict[tuple[str, str], Figure]) -> Iterator[str]:
-    """Parts of the work below each other, processes beside each other, medians; the whole last."""
+    """Yield a table of medians, with a row per part, a column per process and a total."""
     processes, parts = (list(dict.fromkeys(column)) for column in zip(*costs, strict=True))
     unit = next(iter(costs.values())).unit
     yield f"{f'{title}, {unit}':<44} {' '.join(f'{who:>12}' for who in processes)}"
@@ -108,7 +104,7 @@ def _table_of_costs(title: str, costs: dict[tuple[str, str], Figure]) -> Iterato
 
 
 def quantiles_ms(seconds: Iterable[float]) -> tuple[float, float]:
-    """Median and 99th percentile of some times, in milliseconds; 0 of none."""
+    """Convert seconds to the median and 99th percentile in milliseconds, or zeros if empty."""
     ordered = sorted(seconds)
     if not ordered:
         return 0.0, 0.0

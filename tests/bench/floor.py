@@ -1,4 +1,4 @@
-"""What nothing can be faster than: one fdatasync, and a round trip over loopback, bare and in TLS."""
+"""Lower bounds on latency: one fdatasync, and a loopback round trip with and without TLS."""
 
 from __future__ import annotations
 
@@ -26,13 +26,12 @@ _MESSAGE: Final = bytes(100)
 
 
 async def measure(context: Context) -> None:
-    """Each once for every run."""
     for _ in range(context.runs):
         await measure_once(context)
 
 
 async def measure_once(context: Context) -> None:
-    """One value of each figure; other benches call it too, so that theirs stand beside those of the same minute."""
+    """Measure each figure once. Other benchmarks call this to get a baseline from the same minute."""
     seconds = min(context.seconds, 1.0)
     for name, size in SYNC_BYTES.items():
         p50, p99 = quantiles_ms(_syncs(context.directory / "floor", size, seconds))
@@ -54,7 +53,7 @@ async def measure_once(context: Context) -> None:
 
 
 def _syncs(path: Path, size: int, seconds: float) -> list[float]:
-    """Write `size` bytes behind one another into a file whose blocks are there, and sync each time."""
+    """Write `size` bytes at a time to a preallocated file, syncing after each write."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
     content, taken, at = bytes(size), [], 0
     try:
@@ -73,7 +72,7 @@ def _syncs(path: Path, size: int, seconds: float) -> list[float]:
 
 
 class _Echo(asyncio.Protocol):
-    """Sends back what comes."""
+    """Echoes its input."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -84,7 +83,7 @@ class _Echo(asyncio.Protocol):
 
 
 class _Asker(asyncio.Protocol):
-    """Asks again when everything has come back, until the time is over."""
+    """Sends the next message when the previous one has been echoed, until the time is up."""
 
     def __init__(self, seconds: float) -> None:
         self.taken: list[float] = []
@@ -125,7 +124,7 @@ async def _round_trips(port: int, seconds: float, tls: TlsFiles | None) -> list[
 
 
 def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
-    """TLS 1.3 with certificates both ways, as members have it, in asyncio's own way."""
+    """Create a context for mutual TLS 1.3, as replicas use it."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -136,7 +135,7 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
 
 
 async def main(options: dict[str, Any]) -> None:
-    """The process that echoes."""
+    """Run the echo server."""
     loop = asyncio.get_running_loop()
     tls = _context(ssl.PROTOCOL_TLS_SERVER, TlsFiles(*options["tls"]))
     servers = [
@@ -152,7 +151,7 @@ async def main(options: dict[str, Any]) -> None:
 
 
 def relate_rate(figures: Figures, what: str, bench: str, figure: str) -> None:
-    """How many of what comes at this rate come in the time of one sync, and of one round trip."""
+    """Express a rate as operations per sync and per round trip."""
     for name, least in (
         ("fdatasync of 64 KB", "fdatasync_64KB_p50"),
         ("round trip in TLS", "round_trip_tls_p50"),
@@ -165,7 +164,7 @@ def relate_rate(figures: Figures, what: str, bench: str, figure: str) -> None:
 def relate_time(
     figures: Figures, what: str, over: tuple[str, str], *, syncs: int, trips: int
 ) -> None:
-    """A time beside what has to happen in it, one after the other."""
+    """Compare a latency with the sum of the steps that it must include."""
     least = (
         (syncs, "fdatasync", "fdatasync_200B_p50"),
         (trips, f"round trip{'s' if trips > 1 else ''} in TLS", "round_trip_tls_p50"),
@@ -175,7 +174,7 @@ def relate_time(
 
 
 def relate(_figures: Figures) -> None:
-    """It is what others are related to."""
+    """These figures are baselines, and have no ratios of their own."""
 
 
 BENCH: Final = Bench(NAME, "one fdatasync, and a round trip over loopback", measure, relate)

@@ -1,10 +1,11 @@
-"""Says where the hot paths have grown, on any machine, however busy it is.
+"""Detect regressions in the hot paths, on any machine and under any load.
 
-`instructions` are those of the interpreter, counted in this package's own functions, for one operation: the same in
-every run. What libraries and compiled code do is not in them; `ratios` have it: processor time of a path by that of
-plain work of Python and numpy in the same run, the best of some tries. Both are compared with `baselines.json`, and
-never a time with one of another day. `python -m tests.bench.guard` writes the baselines anew, after a change that is
-worth what it costs.
+`instructions` counts the bytecode instructions per operation in this package's functions, which is
+deterministic. It omits libraries and compiled code, so `ratios` compares each path's CPU time with
+a reference workload in the same run, taking the best of several tries. Both are checked against
+`baselines.json`; absolute times never are.
+
+After a change that justifies its cost, update the baselines with `python -m tests.bench.guard`.
 """
 
 from __future__ import annotations
@@ -32,20 +33,20 @@ if TYPE_CHECKING:
 NAME: Final = "guard"
 BASELINES: Final = Path(__file__).with_name("baselines.json")
 INSTRUCTIONS_MORE: Final = 1.2
-"""So many times the baseline is too many: small things are paid for by what they do."""
+"""The allowed multiple of the baseline, which leaves room for small features."""
 RATIO_MORE: Final = 2.0
-"""A busy machine takes half as much again from one and not from the other."""
+"""On a busy machine, a path can slow down by half while the reference workload does not."""
 _PACKAGE: Final = str(Path(raftalloc.__file__).parent)
 _TRIES: Final = 7
 VERSION: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
-"""Another Python has other instructions."""
+"""Instruction counts differ between Python versions."""
 
 Work = Callable[[], int]
-"""Does it, and answers of how many operations it was."""
+"""Runs a path and returns the number of operations."""
 
 
 def instructions(work: Work) -> float:
-    """Of the interpreter in this package, for one operation."""
+    """Count the bytecode instructions per operation in this package."""
     count = 0
 
     def each(_frame: FrameType, event: str, _argument: Any) -> Any:
@@ -70,7 +71,7 @@ def instructions(work: Work) -> float:
 
 
 def seconds(work: Work) -> float:
-    """Of processor time for one operation: the best of some tries, since others take of the processor too."""
+    """Return the CPU time per operation, as the best of several tries."""
 
     def once() -> float:
         began = time.process_time()
@@ -81,7 +82,7 @@ def seconds(work: Work) -> float:
 
 
 def yardstick() -> int:
-    """Plain work of the sort that the hot paths do: small objects, dictionaries, short and long arrays."""
+    """Run a reference workload like the hot paths: small objects, dictionaries and arrays."""
     counts: dict[int, tuple[int, str]] = {}
     for number in range(20_000):
         counts[number % 997] = (number, str(number))
@@ -92,19 +93,19 @@ def yardstick() -> int:
 
 
 def counted() -> dict[str, float]:
-    """Instructions by path."""
+    """Return the instruction count of each path."""
     return {name: instructions(work) for name, work in _warm().items()}
 
 
 def related() -> dict[str, float]:
-    """Processor time by path, in millionths of the yardstick's."""
+    """Return each path's CPU time, in millionths of the reference workload's."""
     found = {name: seconds(work) for name, work in _warm().items()}
     unit = seconds(yardstick)
     return {name: round(taken / unit * 1e6, 1) for name, taken in found.items()}
 
 
 def exceeded(kind: str, found: Mapping[str, float], more: float) -> list[str]:
-    """What is above its baseline by more than it may be, in words."""
+    """Describe each figure that exceeds the allowed multiple of its baseline."""
     known = json.loads(BASELINES.read_text(encoding="utf-8"))[kind]
     return [
         f"{name}: {value:g}, and {known[name]:g} when it was last looked at"
@@ -114,7 +115,7 @@ def exceeded(kind: str, found: Mapping[str, float], more: float) -> list[str]:
 
 
 def _warm() -> dict[str, Work]:
-    """Each path, done once: what is made with the first call is not counted."""
+    """Run each path once, so that initialization is not counted."""
     works = paths.made_ready()
     for work in works.values():
         work()
@@ -122,7 +123,7 @@ def _warm() -> dict[str, Work]:
 
 
 async def measure(context: Context) -> None:
-    """In a thread: the paths have event loops of their own."""
+    """Measure in a thread, because the paths run their own event loops."""
     for _ in range(context.runs):
         found = await asyncio.to_thread(related)
         for name, value in found.items():
@@ -137,7 +138,7 @@ async def measure(context: Context) -> None:
 
 
 def relate(figures: Figures) -> None:
-    """To the baselines."""
+    """Compare with the baselines."""
     known = json.loads(BASELINES.read_text(encoding="utf-8"))
     for kind, what in (("ratios", "of the yardstick"), ("instructions", "instructions")):
         for name, value in known[kind].items():
@@ -146,7 +147,7 @@ def relate(figures: Figures) -> None:
                 figures.ratios[f"{name}, {what} / baseline"] = round(found / value, 3)
 
 
-BENCH: Final = Bench(NAME, "the hot paths beside what they were, on any machine", measure, relate)
+BENCH: Final = Bench(NAME, "the hot paths against their recorded baselines", measure, relate)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""One who fills a group: many small allocations in batches, which are kept, or are given back with the next message."""
+"""A client process that fills a cluster with small allocations, or cycles them in batches."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ UNDER_WAY: Final = 4
 
 
 class Holder:
-    """Asks for SIZE allocations a message."""
+    """Requests SIZE allocations per message."""
 
     def __init__(self, client: Client) -> None:
-        """So small that a thousand nodes have room for a million."""
+        """Use allocations small enough for a million to fit on a thousand nodes."""
         self._allocator = client.allocator
         self._batches = Batches(client, SIZE, small=True)
 
     async def hold(self, count: int) -> int:
-        """Ask for so many and keep them; the id of one, or 0."""
+        """Allocate and keep the allocations. Return the id of one, or 0."""
         left, held = count, 0
 
         async def one() -> None:
@@ -45,7 +45,7 @@ class Holder:
         return held
 
     async def turn(self, count: int) -> None:
-        """Ask for so many, and give each back."""
+        """Allocate, and release each allocation again."""
         left = count
 
         async def one() -> None:
@@ -59,7 +59,7 @@ class Holder:
 
 
 async def main(options: dict[str, Any]) -> None:
-    """Do what it is asked to."""
+    """Answer commands until stdin closes."""
     endpoints: Sequence[str] = options["endpoints"]
     async with Client(
         endpoints, tls=TlsFiles(*options["tls"]), timeout=50, attempt_timeout=25

@@ -1,4 +1,4 @@
-"""What a whole group costs while nobody asks for anything: CPU of each replica, its store process included."""
+"""The CPU use of each replica of an idle cluster, including its store process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CALM_SECONDS: Final = 2.0
 
 
 async def measure(context: Context) -> None:
-    """A group that has just been started, and is left alone."""
+    """Start a cluster and leave it idle."""
     seconds = 1.0 if context.quick else SECONDS
     async with LocalCluster.create(context.directory / "idle", any_ports=True) as group:
         group.start()
@@ -55,7 +55,7 @@ async def _etcd(context: Context, seconds: float) -> None:
 
 
 def relate(_figures: Figures) -> None:
-    """A percentage says enough."""
+    """This benchmark has no ratios."""
 
 
-BENCH: Final = Bench(NAME, "CPU of a whole replica while nobody asks", measure, relate)
+BENCH: Final = Bench(NAME, "the CPU use of an idle replica", measure, relate)

@@ -1,7 +1,7 @@
-"""The job that we and others are measured at, the same for all.
+"""The common job on which raftalloc and other systems are measured.
 
-Of 1,000 nodes choose one with room for some cores and memory, check the agent's quota, record the allocation, answer
-when that is durable; later give it back. Callers do so one after the other: allocate, release, again.
+Choose one of 1,000 nodes with enough CPU and memory, check the agent's quota, record the allocation
+and answer once it is durable. Each caller repeatedly allocates and releases.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ MEMORY: Final = (1_024, 2_048, 4_096, 8_192)
 NODE_CPU: Final = (8_000, 64_000)
 NODE_MEMORY: Final = (16_384, 262_144)
 QUOTA: Final = 1_000_000_000
-"""Of each kind for each agent: checked, and never in the way."""
+"""Each agent's limit for each resource: always checked, never reached."""
 WARM_SECONDS: Final = 0.5
 _SAMPLE: Final = 5_000
 
 
 def nodes(count: int = NODES) -> list[tuple[int, int]]:
-    """Cores and memory of each, in thousandths and MiB: the same fleet for all."""
+    """Return each node's millicores and MiB of memory. Every system gets the same fleet."""
     dice = SplitMix64(1)
     return [(dice.randint(*NODE_CPU), dice.randint(*NODE_MEMORY)) for _ in range(count)]
 
 
 def sizes(agent: int) -> tuple[int, int]:
-    """Cores and memory that an agent asks for again and again, where many ask together."""
+    """Return the CPU and memory that an agent requests in batches."""
     return CPU[agent % len(CPU)], MEMORY[agent // len(CPU) % len(MEMORY)]
 
 
 def together(count: int, agents: Sequence[int]) -> dict[tuple[int, int], list[int]]:
-    """What these agents ask for in a batch of so many, in turns: the agents by the size that they want."""
+    """Fill a batch from these agents in turn, and group them by requested size."""
     asked = defaultdict(list)
     for row in range(count):
         agent = agents[row % len(agents)]
@@ -54,40 +54,41 @@ def together(count: int, agents: Sequence[int]) -> dict[tuple[int, int], list[in
 
 
 def shares(callers: int) -> list[range]:
-    """The agents, shared out among the callers."""
+    """Divide the agents among the callers."""
     share = AGENTS // callers
     return [range(number * share, (number + 1) * share) for number in range(callers)]
 
 
 class Job(Protocol):
-    """One who does it. `number`: the caller's, 0 to `callers` - 1; what a call answers is what `release` is given."""
+    """A system that performs the job. `number` identifies the caller, from 0 to `callers` - 1."""
 
     async def allocate(self, number: int, agent: int, cpu: int, memory: int) -> Any:
-        """Answers when it is durable."""
+        """Allocate durably, and return the value to pass to `release`."""
 
     async def release(self, number: int, held: Any) -> None:
-        """Likewise."""
+        """Release durably."""
 
 
 class Batched(Protocol):
-    """One who does it for many at a time."""
+    """A system that performs the job in batches."""
 
     async def turn(self, number: int, held: Any, *, last: bool = False) -> Any:
-        """Give back what this caller's turn before was granted, None at first, and unless it is the last ask for as
-        many. Answers what is held when it is durable.
+        """Release `held`, which is None at first, and allocate another batch unless `last` is set.
+
+        Return the new allocations once they are durable.
         """
 
 
 @dataclass(slots=True)
 class _Count:
-    """Until when it counts, and since when."""
+    """The measured interval."""
 
     since: float
     until: float
 
 
 async def drive(job: Job, callers: int, seconds: float) -> dict[str, Any]:
-    """`callers` at a time for so long: how many allocations in which time, how long some of them took, our own CPU."""
+    """Run concurrent callers, and return the grant count, sampled latencies and client CPU time."""
     clock = time.perf_counter
     taken: list[float] = []
     began = clock() + min(WARM_SECONDS, seconds)
@@ -115,9 +116,10 @@ async def drive(job: Job, callers: int, seconds: float) -> dict[str, Any]:
 
 
 async def drive_batches(job: Batched, size: int, callers: int, seconds: float) -> dict[str, Any]:
-    """As drive, with turns of `size` allocations; the times are those of turns.
+    """Run like `drive`, with batches of `size` allocations. Latencies are per batch.
 
-    What is answered in time counts, whenever it was asked: a turn takes long, and else the slower would lose more.
+    A batch counts if it finishes within the interval. Requiring it to start there too would
+    penalize slower systems.
     """
     clock = time.perf_counter
     taken: list[float] = []
@@ -141,7 +143,7 @@ async def drive_batches(job: Batched, size: int, callers: int, seconds: float) -
 def record(
     figures: Figures, bench: str, case: str, found: dict[str, Any], cpu: dict[str, float]
 ) -> None:
-    """Add what came of it. cpu: seconds as `parts.record` takes them, of others than the caller, who warmed up too."""
+    """Record a result. `cpu` is the servers' time including warm-up, as `parts.record` takes it."""
     grants, seconds = found["grants"], found["seconds"]
     figures.add(bench, f"{case}_rate", grants / seconds, "1/s")
     if not grants:

@@ -1,9 +1,10 @@
-"""What a batch of plain requests costs a replica, by part, and the same decided one by one.
+"""The cost to a replica of a batch of simple requests, by stage, against single requests.
 
-`decision` is the compiled loop alone: the best of all nodes, with the quota of who asks. `decode`, `fold` and `encode`
-are the rest of an entry of 1,000: from its bytes to columns, into the tables of the state, to the bytes of its events.
-Nodes have eight kinds, many of them too little for most; each request asks for two or three kinds, in a session. It is
-processor time of one allocation, and of its release.
+`decision` is the compiled loop alone: the best of all nodes, with the quota check. `decode`, `fold`
+and `encode` are the other stages of an entry of 1,000: bytes to columns, the state update, and
+events to bytes. Nodes have eight resource kinds, and many are too small for most requests. Each
+request asks for two or three kinds, in a session. Figures are CPU time per allocation and per
+release.
 """
 
 from __future__ import annotations
@@ -42,16 +43,16 @@ TYPES: Final = 20
 
 
 class Clock:
-    """Processor time by part, of a number of commands."""
+    """Accumulates CPU time by stage."""
 
     def __init__(self, figures: Figures, what: str) -> None:
-        """`what`: the allocation, or its release, on so many nodes."""
+        """`what` names the operation and the fleet size."""
         self._figures = figures
         self._what = what
         self.in_kernel = 0.0
 
     def timed(self, part: str, run: Callable[[], Any]) -> Any:
-        """Do it; what the kernel takes of that counts apart."""
+        """Time a stage, counting the kernel's share separately."""
         self.in_kernel = 0.0
         start = time.process_time()
         answer = run()
@@ -65,7 +66,7 @@ class Clock:
 
 
 def measure(context: Context) -> None:
-    """Each fleet, in batches; and the smallest one by one."""
+    """Measure each fleet with batches, and the smallest also with single requests."""
     if not KERNEL.load():
         context.say("numba is not installed: run scripts/install")
         return
@@ -85,7 +86,7 @@ def measure(context: Context) -> None:
 
 
 def made(nodes: int) -> tuple[State, int]:
-    """A fleet of mixed sizes with quotas, and a session."""
+    """Create a fleet of mixed sizes, with quotas and a session."""
     state, dice = State.genesis(), SeededDice(nodes)
     registered = []
     for at in range(nodes):
@@ -104,7 +105,7 @@ def made(nodes: int) -> tuple[State, int]:
 
 
 def _round(state: State, session: int, figures: Figures, nodes: int, how: str = "") -> None:
-    """A batch of allocations, and one that gives them back."""
+    """Apply a batch of allocations, then a batch that releases them."""
     dice, first = SeededDice(state.index), state.index * BATCH
     asked, agents = [], []
     for at in range(BATCH):
@@ -136,7 +137,7 @@ def _demand(dice: SeededDice) -> Vector:
 
 
 def _entry(state: State, asked: list[CommandEnvelope], clock: Clock) -> Any:
-    """From bytes to bytes."""
+    """Decode and apply an entry, and encode its events."""
     data, compiled = entries.encode_entry(Entry(2, "bench", asked)), KERNEL.run
     KERNEL.run = _measured(compiled, clock) if compiled is not None else None
     try:
@@ -159,7 +160,7 @@ def _measured(run: KernelFunction, clock: Clock) -> KernelFunction:
 
 
 def relate(figures: Figures) -> None:
-    """What batches save."""
+    """Compare batches with single requests."""
     nodes = FLEETS[0]
     for what in ("allocation", "release"):
         parts = [
@@ -175,5 +176,5 @@ def relate(figures: Figures) -> None:
 
 
 BENCH: Final = Bench(
-    NAME, "a batch of plain requests by part: decode, decision, fold, encode", measure, relate
+    NAME, "a batch of simple requests by stage: decode, decision, fold, encode", measure, relate
 )

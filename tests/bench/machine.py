@@ -1,4 +1,4 @@
-"""Where it was measured: a figure without its machine says little."""
+"""Describe the benchmark machine, and read the resource use of its processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 
 def described(directory: Path) -> dict[str, Any]:
-    """Processor, memory, kernel, interpreter, the file system of `directory`, and how busy it is just now."""
+    """Return the processor, memory, kernel, interpreter, file system and current load."""
     return {
         "processor": _line("/proc/cpuinfo", "model name"),
         "cores": len(os.sched_getaffinity(0)),
@@ -23,7 +23,7 @@ def described(directory: Path) -> dict[str, Any]:
 
 
 def cpu_seconds(pid: int, *, children: bool = True) -> float:
-    """User and system time of a process, and of all below it; 0 where it has gone."""
+    """Return the CPU time of a process and its descendants, or 0 if it has exited."""
     try:
         _, own = _name_and_seconds(Path(f"/proc/{pid}/stat"))
         below = _children(pid)
@@ -33,17 +33,17 @@ def cpu_seconds(pid: int, *, children: bool = True) -> float:
 
 
 def thread_seconds(pid: int, name: str) -> float:
-    """User and system time of a process's threads of that name, as far as they run."""
+    """Return the CPU time of a process's live threads that have this name."""
     whole = 0.0
     for stat in Path(f"/proc/{pid}/task").glob("*/stat"):
-        with suppress(OSError):  # it has ended meanwhile
+        with suppress(OSError):  # The thread has exited.
             thread, seconds = _name_and_seconds(stat)
             whole += seconds if thread == name else 0.0
     return whole
 
 
 def resident_mb(pid: int, *, children: bool = True) -> float:
-    """What a process has in memory, libraries included, and all below it; 0 where it has gone."""
+    """Return the resident memory of a process and its descendants, or 0 if it has exited."""
     resident = _line(f"/proc/{pid}/status", "VmRSS").partition(" ")[0]
     if not resident.isdigit():
         return 0.0
@@ -52,7 +52,7 @@ def resident_mb(pid: int, *, children: bool = True) -> float:
 
 
 def _name_and_seconds(stat: Path) -> tuple[str, float]:
-    # The name stands in parentheses and may hold spaces; user and system ticks are fields 14 and 15 of proc(5).
+    # The name may contain spaces. User and system ticks are fields 14 and 15 of proc(5).
     head, _, rest = stat.read_text(encoding="utf-8", errors="replace").rpartition(")")
     fields = rest.split()
     return head.partition("(")[2], (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
@@ -75,7 +75,7 @@ def _line(path: str, key: str) -> str:
 
 
 def _file_system(directory: Path) -> str:
-    """Type and source of the mount that holds the directory: the longest mount point above it."""
+    """Return the type and source of the mount that holds the directory."""
     here, found = str(directory.resolve()), ("", "unknown")
     for line in Path("/proc/self/mounts").read_text(encoding="utf-8").splitlines():
         source, point, kind, *_ = line.split()

@@ -1,6 +1,7 @@
-"""What stays in memory of a replica that nobody asks for anything, its store process, and an agent's process.
+"""The resident memory of an idle replica, its store process and an agent's process.
 
-And what each live allocation adds to that, of a million that have two kinds, a duration and a lease.
+It also measures the memory per live allocation, among a million with two resource kinds, a duration
+and a lease.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ LIVE: Final = 1_000_000
 LIVE_QUICK: Final = 100_000
 CALLERS: Final = 5
 MESSAGES: Final = 10
-"""Of a thousand allocations each, in one go: an answer comes within ANSWER_SECONDS."""
+"""Messages of 1,000 allocations per fill step, which must finish within ANSWER_SECONDS."""
 
 
 async def measure(context: Context) -> None:
-    """A group that has just been started, and an agent that has allocated something and given it back."""
+    """Measure a new cluster, and an agent that has made and released an allocation."""
     directory = context.directory / NAME
     async with ours.started(directory, NODES, kind=LocalCluster) as running:
         group = running.group
@@ -53,7 +54,7 @@ async def measure(context: Context) -> None:
 
 
 async def _measure_live(context: Context, running: ours.Group) -> None:
-    """How much more each process has, once so many allocations are there."""
+    """Measure how much each process grows with the live allocations."""
     group, live = running.group, 0
     before = {name: _own_and_store(group.pid(name)) for name in group.replica_ids}
     caller = await running.caller("live", batch=1_000)
@@ -75,12 +76,12 @@ def _own_and_store(pid: int) -> Column:
 
 
 def relate(_figures: Figures) -> None:
-    """Megabytes say enough."""
+    """This benchmark has no ratios."""
 
 
 BENCH: Final = Bench(
     NAME,
-    "what an idle replica, a live allocation and an agent's process keep in memory",
+    "the memory of an idle replica, a live allocation and an agent's process",
     measure,
     relate,
 )

@@ -1,13 +1,11 @@
-"""All that happens to allocations, at the ratios of a production trace, in messages of columns.
+"""The whole allocation lifecycle in columnar batches, at the ratios of a production trace.
 
-Of 100 tasks in the trace of Google's fleet of 2011 2 never ran, 11 of 100 that ended were evicted or failed, and half
-ran for 19 minutes or longer. So 2 of 100 requests ask for what no node has, each grant is renewed 4 times, as a lease
-of 5 minutes would be, 89 of 100 are given back, and the holders of the others are gone: their leases run out. Only
-time is left out: an allocation lives for as long as its caller's next 5 messages take.
+In Google's 2011 cluster trace, 2% of tasks never ran, 11% of those that ended were evicted or
+failed, and half ran for 19 minutes or longer. So 2% of the requests here fit no node, and each
+grant is renewed 4 times, as a 5-minute lease would be. 89% are released, and the other leases
+expire. Time is compressed: an allocation lives for its caller's next 5 messages.
 
-    python -m tests.bench.mixed OPTIONS
-
-is the caller (see `main`).
+`python -m tests.bench.mixed OPTIONS` runs the caller.
 """
 
 from __future__ import annotations
@@ -33,20 +31,20 @@ if TYPE_CHECKING:
 
 NAME: Final = "mixed"
 ASKED: Final = 200
-"""Requests of a message; with what is renewed and given back it has some 1,200 rows."""
+"""Requests per message. With renewals and releases, a message has about 1,200 rows."""
 IMPOSSIBLE: Final = 2
 GONE: Final = 11
 RENEWED: Final = 4
 UNDER_WAY: Final = 4
 LEASE_MS: Final = 3_000
-"""The same load goes on for so long before it is measured: so that leases run out meanwhile."""
+"""Also the warm-up time, so that leases expire during the measurement."""
 _SORTS: Final = ("granted", "refused", "renewed", "released", "expired")
 Held = tuple[int, int, int]
-"""The holder's place among the agents, the allocation's id, its token."""
+"""The holder's index among the agents, the allocation id and the fencing token."""
 
 
 async def measure(context: Context) -> None:
-    """So many messages under way, from one process."""
+    """Run the load from one process."""
     for run in range(context.runs):
         await floor.measure_once(context)
         async with ours.started(context.directory / f"mixed-{run}") as group:
@@ -81,14 +79,14 @@ def _note(figures: Figures, found: dict[str, Any], spent: dict[str, float]) -> N
 
 
 def relate(figures: Figures) -> None:
-    """To batches that are only granted and given back, where these were measured, to the disk and to the wire."""
+    """Compare with the `batch` benchmark if it ran, and with the disk and network baselines."""
     under = [("batch", "1000_rate", 2.0)]
     figures.relate("mixed operations / plain ones", (NAME, "operations_rate"), under)
     floor.relate_rate(figures, "mixed operations", NAME, "operations_rate")
 
 
 class _Caller:
-    """Sends the messages, and counts what came of them."""
+    """Sends the messages and counts their outcomes."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -103,7 +101,7 @@ class _Caller:
         ]
 
     async def load(self, seconds: float) -> dict[str, Any]:
-        """UNDER_WAY messages at a time for so long. The next load goes on with what is held in the end."""
+        """Keep UNDER_WAY messages in flight. The next call continues with the allocations still held."""
         clock = time.perf_counter
         taken: list[float] = []
         counts: Counter[str] = Counter()
@@ -124,7 +122,7 @@ class _Caller:
         return {"counts": counts, "seconds": spent, "sample": taken, "cpu": cpu}
 
     async def wait_expired(self) -> None:
-        """Whoever is gone gives nothing back: it has to come back by itself. Raises AssertionError."""
+        """Wait until the abandoned allocations have expired. Raises AssertionError."""
         for _ in range(5):  # a new leader would have given them more time
             await asyncio.sleep(LEASE_MS / 1000 + 1)
             left = await self._client.usage.utilization(usage_pb2.UtilizationRequest())
@@ -133,7 +131,7 @@ class _Caller:
         assert not left.active_allocations, f"{left.active_allocations} leases have not run out"
 
     def _message(self, back: list[Held], waves: deque[list[Held]]) -> allocator_pb2.ApplyRequest:
-        """Gives back, asks, and renews all that is younger."""
+        """Build a message that releases old allocations, requests new ones and renews the rest."""
         renewed = [held for wave in waves for held in wave]
         nothing: list[Held] = [(0, 0, 0)] * ASKED
         agents, ids, tokens = zip(*back, *nothing, *renewed, strict=True)
@@ -148,7 +146,7 @@ class _Caller:
         )
 
     def _granted(self, answer: allocator_pb2.ApplyResponse, first: int) -> list[Held]:
-        """What the message whose requests begin at row `first` was granted."""
+        """Return the grants of a message whose requests begin at row `first`."""
         rows = len(answer.place)
         ids, tokens = (
             [*column] or [0] * rows for column in (answer.allocation_id, answer.fencing_token)
@@ -162,7 +160,7 @@ class _Caller:
 
 
 def _counted(answer: allocator_pb2.ApplyResponse) -> Counter[str]:
-    """How many rows came to what. Raises AssertionError for what should not be."""
+    """Count the rows by outcome. Raises AssertionError for an unexpected one."""
     places = answer.place[:]
     granted = len(places) - places.count(0) - len(answer.others)
     renewed = sum(map(bool, answer.fencing_token[:])) - granted
@@ -179,7 +177,7 @@ def _counted(answer: allocator_pb2.ApplyResponse) -> Counter[str]:
 
 
 async def main(options: dict[str, Any]) -> None:
-    """Call, as often as it is asked to."""
+    """Answer commands until stdin closes."""
     tls = TlsFiles(*options["tls"])
     async with Client(options["endpoints"], tls=tls, timeout=50, attempt_timeout=25) as client:
         caller = _Caller(client)

@@ -1,7 +1,7 @@
-"""The job as raftalloc does it: who calls, in a process of its own, and the group that is called.
+"""The common job on raftalloc: the caller process, and the cluster that it calls.
 
-`client` is our Python client, `plain` a stub of grpc.aio as any language has one, `empty` a call that a server of
-grpc.aio answers at once: what calls cost at least.
+`client` uses the Python client, and `plain` a generated grpc.aio stub. `empty` calls a server that
+answers at once, which gives the minimum cost of a call.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ _SERVICE: Final = "/raftalloc.api.v1.Allocator"
 _PRINCIPAL: Final = "alice"
 _TOGETHER: Final = 100
 _SMALL: Final = (10, 16)
-"""A thousand nodes have room for a million."""
+"""Small enough for a million to fit on a thousand nodes."""
 _DAY_MS: Final = 86_400_000
 
 
 class Gathered:
-    """Through our client."""
+    """Calls through the Python client, which batches concurrent calls."""
 
     def __init__(self, client: Client, _address: str, _tls: TlsFiles) -> None:
         self._allocator = client.allocator
@@ -58,7 +58,7 @@ class Gathered:
 
 
 class Plain:
-    """A call of its own for each, to the leader, with an idempotency as every caller should have one."""
+    """Makes one unary call to the leader per operation, with an idempotency value."""
 
     def __init__(self, client: Client, address: str, tls: TlsFiles) -> None:
         channel = SecureChannels(address, tls, ()).current()
@@ -99,7 +99,7 @@ class Plain:
 
 
 class Empty:
-    """Nothing is done: what comes back is empty."""
+    """Makes empty calls."""
 
     def __init__(self, _client: Client, address: str, tls: TlsFiles) -> None:
         channel = SecureChannels(address, tls, ()).current()
@@ -113,7 +113,7 @@ class Empty:
 
 
 class Batches:
-    """Columns: `size` requests in a message, and as many releases of what the caller's last message was granted."""
+    """Sends columnar batches of `size` requests, with the releases of the previous batch."""
 
     def __init__(
         self,
@@ -124,7 +124,7 @@ class Batches:
         *,
         small: bool = False,
     ) -> None:
-        """The forms are made once: each agent asks for its size again and again."""
+        """Build the request templates once, since each agent always asks for the same size."""
         self._allocator = client.allocator
         self._size = size
         forms = [request(agent, *(_SMALL if small else sizes(agent))) for agent in agents]
@@ -133,7 +133,7 @@ class Batches:
         self._asking = [1 + row % len(agents) for row in range(size)]
         self.first = allocator_pb2.ApplyRequest(forms=forms, form=self._asking)
         zeros, holders = [0] * size, [form - 1 for form in self._asking]
-        # What is the same in each message; columns that are merged grow longer.
+        # The constant parts of each message. Merging appends to the columns.
         self._giving_back = allocator_pb2.ApplyRequest(
             agents=[form.agent_id for form in forms], form=zeros, agent=holders
         ).SerializeToString()
@@ -144,12 +144,11 @@ class Batches:
     async def turn(
         self, _number: int, held: allocator_pb2.ApplyResponse | None, *, last: bool = False
     ) -> allocator_pb2.ApplyResponse:
-        """See job.Batched."""
         message = self.first if held is None else self.next(held, last=last)
         return await self._allocator.apply(message)
 
     async def fill(self, callers: int, messages: int) -> int:
-        """Have each caller ask so often for small allocations, with a lease, that nobody gives back; how many came."""
+        """Create small leased allocations that are never released, and return their number."""
         forms = [request(agent, *_SMALL) for agent in range(AGENTS)]
         for form in forms:
             form.duration_ms = form.lease_ttl_ms = _DAY_MS
@@ -166,11 +165,11 @@ class Batches:
     def next(
         self, held: allocator_pb2.ApplyResponse, *, last: bool = False
     ) -> allocator_pb2.ApplyRequest:
-        """Give back what is held, and ask for as much."""
+        """Build a message that releases `held` and, unless `last` is set, requests another batch."""
         size = self._size
         ids = held.allocation_id[-size:] or [0] * size
         tokens = held.fencing_token[-size:] or [0] * size
-        for other in held.others:  # the answer to an attempt that was made again
+        for other in held.others:  # Outcomes of a retried call.
             assert other.HasField("release") or other.allocate.HasField("granted"), other
             for granted in other.allocate.granted.allocations:
                 row = other.row - len(held.place)
@@ -181,7 +180,7 @@ class Batches:
 
 
 class Messages:
-    """AllocateBatch: a message for each request and each answer; given back by `release_many`."""
+    """Allocates with `AllocateBatch` and releases with `release_many`."""
 
     def __init__(self, client: Client, size: int) -> None:
         self._allocator = client.allocator
@@ -191,7 +190,6 @@ class Messages:
     async def turn(
         self, _number: int, held: allocator_pb2.AllocateBatchResponse | None, *, last: bool = False
     ) -> allocator_pb2.AllocateBatchResponse | None:
-        """See job.Batched."""
         if held is not None:
             await self._allocator.release_many(
                 [release(each.granted.allocations[0]) for each in held.responses]
@@ -207,29 +205,26 @@ JOBS: Final[dict[str, Callable[[Client, str, TlsFiles], Job]]] = {
 
 
 def request(agent: int, cpu: int, memory: int) -> allocator_pb2.AllocateRequest:
-    """Of one of the agents."""
     return allocator_pb2.AllocateRequest(
         agent_id=f"agent_{agent}", workflow_id="bench", resources={"cpu": cpu, "memory": memory}
     )
 
 
 def release(held: types_pb2.Allocation) -> allocator_pb2.ReleaseRequest:
-    """As its holder."""
     return allocator_pb2.ReleaseRequest(
         allocation_id=held.id, fencing_token=held.fencing_token, agent_id=held.agent_id
     )
 
 
 class Sampled(LocalCluster):
-    """Replicas that count what they spend their time on."""
+    """Replicas that sample their CPU time by part."""
 
     def program(self, replica_id: str) -> tuple[str, ...]:
-        """The same, run by who counts."""
         return counting(self.log(replica_id), *super().program(replica_id))
 
 
 class Group:
-    """Three replicas that run, with nodes and a quota."""
+    """A running cluster of three replicas, with nodes and a quota."""
 
     def __init__(self, group: LocalCluster, leader: str) -> None:
         self.leader = leader
@@ -237,9 +232,9 @@ class Group:
         self._callers: list[tuple[int, Path]] = []
 
     def cpu(self) -> dict[str, float]:
-        """Seconds so far of the leader's process, its store's, and the followers' with theirs.
+        """Return the CPU time of the leader, its store, and the followers with their stores.
 
-        Where they are counted (`Sampled`) the same once more by part, as `leader/decide`.
+        A `Sampled` cluster also reports it by part, such as `leader/decide`.
         """
         group = self.group
         followers = [name for name in group.replica_ids if name != self.leader]
@@ -253,7 +248,7 @@ class Group:
         }
 
     def _by_part(self, followers: Sequence[str]) -> dict[str, float]:
-        """`leader/decide` and so on, as `parts.record` takes them: all callers, the leader, both followers."""
+        """Return CPU time by part for the callers, the leader and the followers."""
         pid, log = self.group.pid, self.group.log
         kinds = {
             "client": self._callers,
@@ -268,14 +263,14 @@ class Group:
         return found
 
     def decides_batches(self) -> bool:
-        """Whether every replica has said that it has compiled code for batches, or cannot: that comes with many."""
+        """Return whether every replica has logged that its fast path is ready or unavailable."""
         logs = (self.group.log(name).read_text() for name in self.group.replica_ids)
         return all(
             "fast path is enabled" in log or "batches use the slow path" in log for log in logs
         )
 
     async def wait_compiled(self) -> None:
-        """Until then: compiling takes a processor."""
+        """Wait for compilation, which would take a core from the measurement."""
         while not self.decides_batches():  # noqa: ASYNC110 - in other processes
             await asyncio.sleep(0.1)
 
@@ -310,7 +305,7 @@ class Group:
         module: str = "tests.bench.ours",
         tls: TlsFiles | None = None,
     ) -> Child:
-        """A process that does the job in one of JOBS, or in batches. address: other than the leader's."""
+        """Start a caller process for one of JOBS, or for batches. `address` defaults to the leader's."""
         tls = tls or self.group.tls
         assert tls is not None, "groups are made with certificates"
         log = self.group.directory / f"{name}.log"
@@ -336,9 +331,9 @@ async def started(
     kind: type[LocalCluster] = Sampled,
     settings: Mapping[str, Mapping[str, int | str]] | None = None,
 ) -> AsyncIterator[Group]:
-    """A group on the disk, synced; every agent's type has a quota that is checked, and stands below two others.
+    """Start a cluster with synced storage, a fleet and a quota tree of three levels.
 
-    kind: how its replicas are run; by default they count what they spend their time on.
+    `kind` runs the replicas, by default with CPU sampling.
     """
     async with kind.create(directory, any_ports=True, settings=settings) as group:
         group.start()
@@ -363,9 +358,9 @@ def _node(row: int, cpu: int, memory: int) -> fleet_pb2.RegisterNodeRequest:
 
 
 async def main(options: dict[str, Any]) -> None:
-    """Call, as often as it is asked to."""
+    """Answer commands until stdin closes."""
     tls = TlsFiles(*options["tls"])
-    # Patient: what is tried again is not measured.
+    # Long timeouts avoid retries, which would distort the measurement.
     async with Client(options["endpoints"], tls=tls, timeout=50, attempt_timeout=25) as client:
 
         async def answer(what: str, arguments: dict[str, Any]) -> Any:

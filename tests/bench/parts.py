@@ -1,6 +1,7 @@
-"""What a process spends its processor time on: the table of parts, and how much each has had so far.
+"""Attribute a process's CPU time to parts of the program.
 
-The process counts by itself (`sampled`), in a file that others read while it runs.
+The process samples itself (`sampled`) and keeps the totals in a file, which others read while it
+runs.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ PARTS: Final = (
     "client", "gRPC", "convert", "gather", "raft", "transport", "journal", "codec", "decide", "fold", "store", "other",
 )  # fmt: skip
 CALLER: Final = ""
-"""Of a module that serves several parts: its time is that of whoever calls it."""
+"""Marks a shared module, whose time is attributed to its caller."""
 TABLE: Final = {
     # Who asks: our client, and the load of the bench itself.
     "raftalloc.client": "client",
@@ -69,7 +70,7 @@ TABLE: Final = {
     "raftalloc.core.fastpath.commit": "fold",
     "raftalloc.core.evolve": "fold",
     "raftalloc.storage": "store",
-    # The use cases around a decision: watchers, time, digests.
+    # Work around a decision: watchers, timers and digests.
     "raftalloc.service": "other",
     "raftalloc.analytics": "other",
     "raftalloc.audit": "other",
@@ -84,14 +85,14 @@ TABLE: Final = {
     "raftalloc.system": CALLER,
     "raftalloc.values": CALLER,
 }
-"""The longest name that a module, or a class of it, begins with counts; of what is not here, that of the caller."""
+"""The longest matching prefix of a module or class name wins. Other code counts for its caller."""
 _JOURNAL_THREAD: Final = "raft-log"
 COUNTS: Final = struct.Struct(f"={len(PARTS)}q")
-"""The file: nanoseconds of the main thread, in the order of PARTS."""
+"""The file format: nanoseconds of main thread time, in the order of PARTS."""
 
 
 def part_of(name: str) -> str | None:
-    """The part of `module.function`; None where the table does not know it."""
+    """Return the part of `module.function`, or None if the table has no entry for it."""
     while name:
         if name in TABLE:
             return TABLE[name]
@@ -100,12 +101,12 @@ def part_of(name: str) -> str | None:
 
 
 def counting(log: Path, module: str, *arguments: str) -> tuple[str, ...]:
-    """The same program, which counts meanwhile, in a file beside its log: a module and its arguments."""
+    """Return the module and arguments that run a program with sampling, into a file beside its log."""
     return "tests.bench.sampled", str(_beside(log)), module, *arguments
 
 
 def seconds_by_part(pid: int, log: Path) -> dict[str, float]:
-    """So far. Processes below it are its store. Other threads than the main one are gRPC's, but for the journal's."""
+    """Return CPU time by part. Child processes count as the store, and unnamed threads as gRPC."""
     counted = [spent / 1e9 for spent in COUNTS.unpack(_beside(log).read_bytes())]
     own, journal = cpu_seconds(pid, children=False), thread_seconds(pid, _JOURNAL_THREAD)
     found = dict(zip(PARTS, counted, strict=True))
@@ -118,10 +119,10 @@ def seconds_by_part(pid: int, log: Path) -> dict[str, float]:
 def record(
     figures: Figures, bench: str, case: str, cpu: Mapping[str, float], count: int, unit: str
 ) -> None:
-    """Add what each of `count` cost. cpu: seconds by who spent them (`leader`), or also on what (`leader/decide`)."""
+    """Record the cost per operation. `cpu` is keyed by process (`leader`) or part (`leader/decide`)."""
     for name, seconds in cpu.items():
         who, _, part = name.partition("/")
-        each = max(0.0, seconds) / count * 1e6  # below 0 where clocks of 10 ms are compared
+        each = max(0.0, seconds) / count * 1e6  # 10 ms ticks can make it negative.
         if part:
             figures.add_cost(bench, case, who, part, each, unit)
         else:

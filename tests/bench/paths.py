@@ -1,4 +1,4 @@
-"""The hot paths of a grant and its release, in one process with neither network nor disk; for the guard."""
+"""The hot paths of a grant and its release, without network or disk. Used by `guard`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _PRINCIPAL: Final = "bench"
 
 
 def made_ready() -> dict[str, Callable[[], int]]:
-    """Each does its work, and answers how many allocations that were, each with its release."""
+    """Return the paths. Each returns the number of allocations that it made and released."""
     assert KERNEL.load(), "numba is not installed: run scripts/install"
     many, single, group = Load(*made(_NODES)), Load(*made(_NODES)), _Group()
 
@@ -59,7 +59,7 @@ def made_ready() -> dict[str, Callable[[], int]]:
 
 
 async def _calls(group: _Group) -> int:
-    """Through our client."""
+    """Allocate and release through the Python client."""
     caller = Caller(
         Router(["here"], lambda _: cast("Transport", group), loop_time),
         timeout=60,
@@ -80,7 +80,7 @@ async def _calls(group: _Group) -> int:
 
 
 class _Group:
-    """A Transport to a machine of this process."""
+    """A transport to an in-process state machine."""
 
     def __init__(self) -> None:
         self._state, _ = made(_NODES)
@@ -89,7 +89,7 @@ class _Group:
     async def unary(
         self, _method: str, message: Any, _answer: type[Any], **_options: Any
     ) -> tuple[Any, dict[str, str]]:
-        """Allocator's OpenSession and Apply."""
+        """Serve `OpenSession` and `Apply`."""
         if isinstance(message, allocator_pb2.OpenSessionRequest):
             _, applied = self._applied([CommandEnvelope(OpenSession(), Origin(_PRINCIPAL))])
             session = applied.outcomes[0].subject

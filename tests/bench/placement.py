@@ -1,9 +1,9 @@
-"""How long the general path of placement takes for one decision: every policy, over 1,000 and over 10,000 nodes.
+"""The CPU time of one general placement decision, for every policy, on 1,000 and 10,000 nodes.
 
-Nodes are of a few sorts with GPUs and a third full; requests are of 24 shapes, shares of GPUs among them. A decision is
-filters, scorers and choice over all nodes (`placement.place`), then the grant goes through the machine, so that every
-decision sees another state. `first` is the first request of each shape, for which nothing is kept yet. What is counted
-is processor time: other programs take their share of the clock.
+There are a few types of GPU node, each a third full. Requests have 24 shapes, including fractional
+GPUs. A decision filters and scores all nodes (`placement.place`). The grant is then applied, so
+that every decision sees a different state. `first` is the first request of each shape, for which
+nothing is cached.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _BLOCK: Final = 1_000
 
 
 def measure(context: Context) -> None:
-    """Each policy over each size."""
+    """Measure each policy on each fleet size."""
     sizes = SIZES[:1] if context.quick else SIZES
     decisions = 120 if context.quick else 480
     for _ in range(context.runs):
@@ -115,9 +115,9 @@ def _request(at: int, policy: int) -> Allocate:
 
 
 def relate(figures: Figures) -> None:
-    """Nothing to compare with."""
+    """This benchmark has no ratios."""
 
 
 BENCH: Final = Bench(
-    NAME, "one decision of placement by every policy, 1,000 and 10,000 nodes", measure, relate
+    NAME, "one placement decision per policy, on 1,000 and 10,000 nodes", measure, relate
 )

@@ -1,8 +1,8 @@
-"""How long the search for victims takes for one request, by how many candidates each node has.
+"""The CPU time of the victim search for one request, by the number of candidates per node.
 
-1,000 nodes full of low priority; the request takes a third of a node,
-or of as many nodes as it has members (`gang`: 8). Up to 10 candidates a node all sets are compared, beyond that one is
-built. Processor time; nothing is evicted.
+1,000 nodes are full of low-priority work. The request needs a third of a node for each member
+(`gang` has 8). With up to 10 candidates per node, all sets are compared; with more, one set is
+built. Nothing is evicted.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _HOUR_MS: Final = 3_600_000
 
 
 def measure(context: Context) -> None:
-    """Each number of candidates, one member and a gang."""
+    """Measure each number of candidates, for one member and for a gang."""
     nodes = 20 if context.quick else NODES
     for _ in range(1 if context.quick else context.runs):
         for candidates in CANDIDATES:
@@ -61,7 +61,7 @@ def _search(context: Context, state: State, members: int, name: str) -> None:
 
 
 def _full(nodes: int, candidates: int) -> State:
-    """Every node full, with so many allocations."""
+    """Create a state in which every node is full."""
     state = State.genesis()
     capacity = (("cpu", _CPU // candidates * candidates),)
     # Without a budget: all of them belong to one agent type.
@@ -91,7 +91,7 @@ def _request(priority: int, cpu: int, members: int) -> Allocate:
 
 
 def relate(figures: Figures) -> None:
-    """Nothing to compare with."""
+    """This benchmark has no ratios."""
 
 
-BENCH: Final = Bench(NAME, "the search for victims, by candidates a node", measure, relate)
+BENCH: Final = Bench(NAME, "the victim search, by candidates per node", measure, relate)

@@ -1,4 +1,4 @@
-"""The load of the Raft benches, the same for every engine: so many proposals under way, for so long."""
+"""The load of the Raft benchmarks, for every engine: a fixed number of proposals in flight."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """`outstanding` proposals of `size` bytes at a time; an entry carries `requests` of them."""
+    """Keep `outstanding` proposals of `size` bytes in flight. An entry stands for `requests` requests."""
 
     name: str
     size: int
@@ -38,7 +38,7 @@ CASES: Final = (
 async def load(
     propose: Callable[[bytes], Awaitable[object]], size: int, outstanding: int, seconds: float
 ) -> dict[str, Any]:
-    """Entries acknowledged, seconds that passed, and the time of each in microseconds' tenths, sampled."""
+    """Return the number of acknowledged entries, the elapsed time and a sample of latencies."""
     payload = bytes(size)
     taken: list[float] = []
     clock = time.perf_counter
@@ -63,7 +63,7 @@ async def load(
 def record(
     figures: Figures, bench: str, case: Case, found: dict[str, Any], cpu_seconds: float
 ) -> None:
-    """Add what came of a case; cpu_seconds: of all members together, while it ran."""
+    """Record a case. `cpu_seconds` is the total of all members while it ran."""
     rate = found["entries"] / found["seconds"]
     p50, p99 = quantiles_ms(found["sample"])
     if case.requests > 1:

@@ -1,8 +1,9 @@
-"""What waiting requests cost those that are granted: an allocation and its release, beside those past an empty queue.
+"""The CPU time of an allocation and its release with a long queue, relative to an empty one.
 
-1,000 nodes, each with room for small requests only; what waits asks for more than any node has free, in some shapes.
-`lasting` runs have no duration, so no start can be promised to what waits; the others end, each at its own time, what
-waits has as many durations and deadlines, and whoever passes them keeps the starts that are promised. Processor time.
+Each of 1,000 nodes has room only for small requests, and the queued requests fit none of them.
+`lasting` allocations have no duration, so no start can be planned for the queue. In the other
+cases, allocations end at different times, queued requests have as many durations and deadlines, and
+backfill must preserve the planned starts.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _HOUR_MS: Final = 3_600_000
 
 
 def measure(context: Context) -> None:
-    """Each number of shapes, with and without durations."""
+    """Measure each number of shapes, with and without durations."""
     if not KERNEL.load():
         context.say("numba is not installed: run scripts/install")
     nodes, waiting = (100, 2_000) if context.quick else (NODES, WAITING)
@@ -56,10 +57,10 @@ def measure(context: Context) -> None:
 
 
 class _Group:
-    """One state, and what was asked of it."""
+    """A state and the operations on it."""
 
     def __init__(self, nodes: int, *, ends: bool) -> None:
-        """Nodes of 64 cores, of which 16 are free on each."""
+        """Create nodes of 64 cores, with 16 free on each."""
         self.state, self.ends = State.genesis(), ends
         self.granted: list[float] = []
         self.released: list[float] = []
@@ -70,7 +71,7 @@ class _Group:
         self.ask(self._request(at, 48_000) for at in range(nodes))
 
     def wait(self, count: int, shapes: int) -> None:
-        """So many requests that do not fit."""
+        """Queue requests that do not fit."""
         for begin in range(0, count, _BLOCK):
             applied = self.ask(
                 self._request(at, 20_000 + 100 * (at % shapes), wait_ms=10 * _HOUR_MS + at)
@@ -79,19 +80,18 @@ class _Group:
             assert all(outcome.status == QUEUED for outcome in applied.outcomes), "it is too large"
 
     def grant(self, at: int) -> int:
-        """A small request, which fits; its id."""
+        """Grant a small request and return its id."""
         outcome = self.ask([self._request(at, 1_000)]).outcomes[0]
         assert outcome.status == GRANTED, "there is room for it"
         return outcome.subject
 
     def release(self, allocation_id: int) -> None:
-        """Give it back."""
         row = self.state.allocations.row(allocation_id)
         token = self.state.allocations.get(row, "token")
         self.ask([Release(allocation_id, token, "bench")])
 
     def batch(self) -> float:
-        """Many small requests in one entry, given back by the next: microseconds of one of them."""
+        """Grant a batch of small requests and release it. Return the microseconds per request."""
         began = time.thread_time()
         granted = self.ask(self._request(at, 1_000) for at in range(_BLOCK)).outcomes
         assert granted[-1].status == GRANTED, "there is room for all"
@@ -99,7 +99,7 @@ class _Group:
         return (time.thread_time() - began) / _BLOCK * 1e6
 
     def ask(self, commands: Iterable[Command]) -> ApplyResult:
-        """One entry, in columns as it comes from the log."""
+        """Apply one entry, in columnar form as it comes from the log."""
         asked = CommandColumns.from_envelopes([CommandEnvelope(command) for command in commands])
         return apply(self.state, Entry(1_000, "bench", asked), self.state.index + 1)
 
@@ -116,7 +116,7 @@ class _Group:
 
 
 def _grants(figures: Figures, empty: _Group, group: _Group, count: int, name: str) -> None:
-    """In turns, so that what else the machine does slows both alike."""
+    """Alternate between the states, so that machine load affects both equally."""
     for at in range(count):
         for each, who in ((empty, f"{name}_empty"), (group, name)):
             began = time.thread_time()
@@ -140,7 +140,7 @@ def _grants(figures: Figures, empty: _Group, group: _Group, count: int, name: st
 
 
 def relate(figures: Figures) -> None:
-    """A grant beside the same with an empty queue."""
+    """Compare with a grant on an empty queue."""
     for sort in ("lasting", "ending"):
         for shapes in SHAPES:
             figures.relate(
@@ -155,4 +155,4 @@ def relate(figures: Figures) -> None:
             )
 
 
-BENCH: Final = Bench(NAME, "what a grant costs past 100,000 requests that wait", measure, relate)
+BENCH: Final = Bench(NAME, "the cost of a grant with 100,000 queued requests", measure, relate)

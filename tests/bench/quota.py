@@ -1,19 +1,14 @@
-"""What the quota tree costs at depth 6: charging a request of two kinds, asking whether it may be charged, and a grant.
+"""The CPU time of a quota tree of depth 6, for requests with two resource kinds.
 
-`charge` is all ancestors of a leaf in one step, one way and back; `charge, summed up` one of a thousand that are
-summed up by leaf before the tree is charged with them, as a state that is read does; `allowed` asks every rule from the
-leaf up. They are measured in a tree of plain limits, in one where every node has own quota, half of it lent, and in one
-that remembers what was used. `grant` is an allocate and its release through the machine, on a fleet of 100 nodes, also
-without any quota. Processor time, one at a time.
+`charge` updates all ancestors of a leaf and reverts that. `charge, summed up` is one of 1,000
+charges that are first summed by leaf. `allowed` checks every rule from the leaf up. Each is
+measured with plain limits, with a guarantee on every node of which half is lent, and with usage
+history. `grant` is an allocation and its release on 100 nodes, also without quotas.
 
-`ask and charge in a batch` is what the tree adds to a request of a batch of a thousand: what the compiled loop takes
-with the tree, without what it takes for the same requests with no quota above them.
-
-`batch` is a grant and its release among a thousand of a hundred agents, also where the team has a limit for each
-agent, or a budget.
-
-`a rule, an entry` is what each rule that adjusts a quota adds to an entry, and to the question when the next is wanted:
-of a hundred that are not due, on a fleet that is idle.
+`ask and charge in a batch` is the time that the tree adds to the compiled loop, per request in a
+batch of 1,000. `batch` is a grant and its release among 1,000 from 100 agents, also with a
+per-agent limit or a budget. `a rule, an entry` is the time that each of 100 adjustment rules adds
+to an entry and to the search for the next deadline, when none is due and the fleet is idle.
 """
 
 from __future__ import annotations
@@ -53,7 +48,7 @@ from tests.bench.registry import Bench, Context
 
 NAME: Final = "quota"
 LEVELS: Final = ("org", "division", "team", "project", "bench")
-"""Below root: six levels in all."""
+"""The levels below the root, for six in all."""
 BATCH: Final = 1_000
 ROUNDS: Final = 50
 RULES: Final = 100
@@ -69,7 +64,7 @@ METERS: Final = {
 
 
 def measure(context: Context) -> None:
-    """Each sort of tree."""
+    """Measure each type of tree."""
     if not KERNEL.load():
         context.say("numba is not installed, so nothing is decided in batches")
     times = 2_000 if context.quick else 20_000
@@ -132,7 +127,7 @@ def _measure_tree(figures: Figures, name: str, times: int) -> None:
 
 
 def _added_in_a_batch(state: State, compiled: KernelFunction) -> float:
-    """What a tree adds to each request of a batch: the loop runs with it and without, in turns; the best of each."""
+    """Return the tree's cost per request: the best time with it, minus the best without it."""
     best = {"with": inf, "without": inf}
 
     def compared(
@@ -176,7 +171,7 @@ def _added_in_a_batch(state: State, compiled: KernelFunction) -> float:
 
 
 def _in_batches(allowance: QuotaSpec, times: int) -> float:
-    """A grant and its release, in us, where the team has these rules."""
+    """Return the microseconds per grant and release when the team has these rules."""
     state, spent = _made("limits"), list[float]()
 
     def enter(commands: Sequence[Command]) -> ApplyResult:
@@ -203,7 +198,7 @@ def _in_batches(allowance: QuotaSpec, times: int) -> float:
 
 
 def _ticks(rules: int, times: int) -> float:
-    """An entry and the question what is due, in us, where so many quotas have a rule."""
+    """Return the microseconds per entry and deadline search when some quotas have a rule."""
     state = _made("none")
     conditions = Condition(OLDEST_WAIT, 3_600_000), Condition(FLEET, 700, below=True)
     busy = Adjustment("busy", conditions, LIMIT, 200, share=True)
@@ -259,7 +254,7 @@ def _grants(state: State, times: int) -> None:
 
 
 def relate(figures: Figures) -> None:
-    """What own quota adds to a grant."""
+    """Compute the cost that guarantees add to a grant."""
     without = (NAME, "grant and release, none", 1.0)
     for name in ("limits", "lent", "remembered"):
         figures.relate(
@@ -267,4 +262,4 @@ def relate(figures: Figures) -> None:
         )
 
 
-BENCH: Final = Bench(NAME, "charging a tree of quotas of depth 6, and asking it", measure, relate)
+BENCH: Final = Bench(NAME, "checking and charging a quota tree of depth 6", measure, relate)

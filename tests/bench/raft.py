@@ -1,4 +1,4 @@
-"""The engine alone: opaque commands through three replicas, beside the floor, stock pysyncobj and etcd."""
+"""Opaque commands through three Raft replicas, against `floor`, stock pysyncobj and etcd."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FAILOVERS: Final = 10
 
 
 async def measure(context: Context) -> None:
-    """Run after run everything in turn, so that a busy minute of the machine falls on all."""
+    """Alternate between the engines, so that machine load affects all of them."""
     for run in range(context.runs):
         context.say(f"run {run + 1} of {context.runs}: floor")
         await floor.measure_once(context)
@@ -38,7 +38,7 @@ async def measure(context: Context) -> None:
 
 
 async def _failovers(context: Context, run: int) -> None:
-    """The engine's part of a failover: no client, no state machine, no start."""
+    """Measure the Raft engine's share of a failover, without a client or a state machine."""
     for number in range(1 if context.quick else FAILOVERS // context.runs + 1):
         directory = context.directory / f"failover-{run}-{number}"
         async with Engines("tests.bench.engine_node", directory) as ours:
@@ -60,7 +60,7 @@ async def _peers(context: Context, run: int) -> None:
 
 
 async def _etcd(context: Context, run: int) -> None:
-    """Puts through its gRPC API to the leader: what a caller of etcd sees, and what its members cost."""
+    """Measure the latency and CPU cost of puts through the gRPC API of etcd's leader."""
     members = etcd.Members(context.directory / f"etcd-{run}", etcd.SETTINGS["default"])
     try:
         await members.start(*range(3))
@@ -83,7 +83,7 @@ async def _etcd(context: Context, run: int) -> None:
 
 
 def relate(figures: Figures) -> None:
-    """To the floor, and to the others."""
+    """Compare with the baselines and the other engines."""
     floor.relate_time(figures, "one at a time", (NAME, "100B_1_p50"), syncs=3, trips=2)
     for other in (*(f"stock {setting}" for setting in STOCK), "etcd"):
         for name in ("100B_1_entries", "100B_64_entries", "64KB_1_entries", "16x100_requests"):
@@ -92,5 +92,5 @@ def relate(figures: Figures) -> None:
 
 
 BENCH: Final = Bench(
-    NAME, "the Raft engine alone, beside stock pysyncobj and etcd", measure, relate
+    NAME, "the Raft engine alone, against stock pysyncobj and etcd", measure, relate
 )

@@ -1,8 +1,6 @@
-"""Reads that see every write acknowledged before them: calls of their own, and 10,000 allocations in each.
+"""Linearizable reads, of single allocations and of 10,000 per call.
 
-    python -m tests.bench.reads OPTIONS
-
-is the caller (see `main`).
+`python -m tests.bench.reads OPTIONS` runs the caller.
 """
 
 from __future__ import annotations
@@ -44,11 +42,11 @@ _CASES: Final = (
     ("get_many", MANY_UNDER_WAY, ROWS),
     ("list", MANY_UNDER_WAY, ROWS),
 )
-"""What is asked, by how many callers, and rows of an answer."""
+"""The type of read, the number of callers and the rows per response."""
 
 
 async def measure(context: Context) -> None:
-    """Every case in every run. `stale` asks a follower, all else the leader."""
+    """Run every case in every run. `stale` reads from a follower, and the others from the leader."""
     for run in range(context.runs):
         await floor.measure_once(context)
         async with ours.started(context.directory / f"reads-{run}", kind=LocalCluster) as group:
@@ -86,7 +84,7 @@ def _note(figures: Figures, case: str, rows: int, found: dict[str, Any]) -> None
 
 
 def relate(figures: Figures) -> None:
-    """To empty calls, and to the wire: the leader asks its followers for each, a follower nobody."""
+    """Compare with empty calls and with round trips, which only linearizable reads need."""
     for name in ("get", "stale", "client"):
         for callers in CALLERS:
             over, under = f"{name}_{callers}_rate", f"empty_{callers}_rate"
@@ -96,7 +94,7 @@ def relate(figures: Figures) -> None:
 
 
 class _Reader:
-    """Calls of each sort."""
+    """Makes each type of read."""
 
     def __init__(self, client: Client, tls: TlsFiles) -> None:
         self._client = client
@@ -104,14 +102,14 @@ class _Reader:
         self._ids: list[int] = []
 
     async def fill(self) -> None:
-        """LIVE allocations, as the agents of the other benches have them."""
+        """Create LIVE allocations like those of the other benchmarks."""
         batches = ours.Batches(self._client, 1_000)
         while len(self._ids) < LIVE:
             answer = await self._client.allocator.apply(batches.first)
             self._ids += [number for number in answer.allocation_id if number]
 
     def call(self, name: str, address: str) -> Callable[[], Awaitable[Any]]:
-        """One call of a sort."""
+        """Make one read of the given type."""
         ids = cycle(self._ids)
         channel = SecureChannels(address, self._tls, (_ANY_SIZE,)).current()
         if name == "empty":
@@ -134,7 +132,7 @@ class _Reader:
         return lambda: get(allocator_pb2.GetRequest(id=next(ids)), metadata=metadata)
 
     async def load(self, name: str, address: str, callers: int, seconds: float) -> dict[str, Any]:
-        """As often as it goes."""
+        """Read as fast as possible."""
         call, clock, taken = self.call(name, address), time.perf_counter, []
         since = clock() + min(WARM_SECONDS, seconds)
         until = since + seconds
@@ -162,7 +160,7 @@ def _stub(channel: Any, method: str, answer: Any) -> Any:
 
 
 async def main(options: dict[str, Any]) -> None:
-    """Read, as often as it is asked to."""
+    """Answer commands until stdin closes."""
     tls = TlsFiles(*options["tls"])
     async with Client(options["endpoints"], tls=tls, timeout=50, attempt_timeout=25) as client:
         reader = _Reader(client, tls)
@@ -173,7 +171,7 @@ async def main(options: dict[str, Any]) -> None:
         await answer_lines(answer)
 
 
-BENCH: Final = Bench(NAME, "reads, alone and of 10,000 allocations each", measure, relate)
+BENCH: Final = Bench(NAME, "reads of one allocation and of 10,000", measure, relate)
 
 if __name__ == "__main__":
     asyncio.run(main(json.loads(sys.argv[1])))

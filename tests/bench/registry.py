@@ -1,7 +1,8 @@
-"""The benches there are: a module each, which says in BENCH what it is called and how it is run.
+"""The interface of a benchmark.
 
-A new bench is a module beside these and its line in BENCHES. It measures `context.runs` times and adds every value to
-`context.figures`; what is the same for all (runs, report, machine, ratios, Ctrl-C) is the command's.
+To add one, define `BENCH` in a new module and list it in `BENCHES`. It measures `context.runs`
+times and adds each value to `context.figures`. The command handles arguments, signals and the
+report.
 """
 
 from __future__ import annotations
@@ -18,10 +19,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """What a bench is given.
+    """The inputs of a benchmark.
 
-    runs: how often each case is measured. seconds: how long, each time. peers: whether others are measured beside us,
-    where they are there. directory: for data, its own. say: a line of progress.
+    Each case is measured `runs` times, for `seconds` each. `peers` asks for other systems to be
+    measured too, if they are installed. `directory` is for the benchmark's data, and `say` prints a
+    line of progress.
     """
 
     figures: Figures
@@ -36,9 +38,10 @@ class Context:
 
 @dataclass(frozen=True, slots=True)
 class Bench:
-    """says: what it measures, in a line. relate: adds its ratios, when everything was measured.
+    """A benchmark with its one-line description, `says`. `relate` adds ratios after all runs.
 
-    measure: a plain function where it only computes; what never awaits would keep an event loop from hearing Ctrl-C.
+    `measure` is a plain function if it never awaits, because it would otherwise block the event
+    loop's handling of Ctrl-C.
     """
 
     name: str

@@ -88,4 +88,4 @@ def relate(figures: Figures) -> None:
         figures.relate(f"{trace.name} / plain requests", (NAME, f"{trace.name}, a task"), under)
 
 
-BENCH: Final = Bench(NAME, "published traces, where they are: the cost of a task", measure, relate)
+BENCH: Final = Bench(NAME, "the cost per task of public traces, if present", measure, relate)

@@ -1,7 +1,7 @@
-"""A replica that is killed and started again, with all its allocations: how long until its first answer.
+"""The time from restarting a killed replica with many allocations until its first answer.
 
-The answer is a linearizable read of one allocation, from that replica itself: so it has its state, and all that was
-decided meanwhile. Then the whole group is killed and started, and anybody may answer.
+The answer is a linearizable read from that replica, so it must have recovered and caught up. The
+second case kills and restarts the whole cluster, and accepts an answer from any replica.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _ANSWER_SECONDS: Final = 120.0
 
 
 async def measure(context: Context) -> None:
-    """Fill a group once; then a follower, and all."""
+    """Fill a cluster once, then restart a follower, then all replicas."""
     live = QUICK_LIVE if context.quick else LIVE
     async with ours.started(context.directory / NAME, kind=LocalCluster) as running:
         group = running.group
@@ -71,7 +71,7 @@ async def _restart(
 
 
 async def _first_answer(group: LocalCluster, replicas: Sequence[str], held: int) -> str:
-    """Who of them has answered a read; each is asked again and again."""
+    """Poll the replicas until one of them answers a read."""
 
     async def ask(name: str) -> str:
         request = allocator_pb2.GetRequest(id=held)
@@ -97,15 +97,15 @@ async def _first_answer(group: LocalCluster, replicas: Sequence[str], held: int)
 
 
 def _recovered_at(log: str) -> float:
-    """When it said so, in seconds of the epoch."""
+    """Return the Unix time at which the replica logged its recovery."""
     line = next(line for line in log.splitlines() if "recovered" in line)
     return datetime.fromisoformat(line.split()[0]).timestamp()
 
 
 def relate(_figures: Figures) -> None:
-    """Seconds say enough."""
+    """This benchmark has no ratios."""
 
 
 BENCH: Final = Bench(
-    NAME, "1,000,000 live allocations: from the start of a process to its first answer", measure, relate
+    NAME, "the restart time with 1,000,000 live allocations", measure, relate
 )  # fmt: skip

@@ -1,10 +1,10 @@
-"""Runs a module as `python -m` does, and counts meanwhile which part of the program spends the processor's time.
+"""Run a module like `python -m`, and sample its CPU time by part of the program.
 
     python -m tests.bench.sampled FILE MODULE ARGUMENT...
 
-A timer that runs only while the main thread does interrupts it after every 8 ms of its processor time, which costs
-about 1 %. The time since the last interruption goes to the innermost frame that the table of `parts` knows. A call into
-C is over by then, and counts for its caller.
+A timer interrupts the main thread after every 8 ms of its CPU time, which costs about 1%. The time
+since the last sample goes to the innermost frame that `parts` knows. Time in C counts for the
+caller.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ class _Event(ctypes.Structure):
 
 
 class Sampler:
-    """Counts from `start` to the end of the process. Needs the main thread."""
+    """Samples from `start` until the process exits. Must run in the main thread."""
 
     def __init__(self, counts: Path) -> None:
-        """counts: a new file, for `parts.seconds_by_part`."""
+        """Create the file `counts`, which `parts.seconds_by_part` reads."""
         counts.write_bytes(bytes(COUNTS.size))
         with counts.open("r+b") as file:
             self._counts = memoryview(mmap.mmap(file.fileno(), COUNTS.size)).cast("q")
@@ -57,7 +57,7 @@ class Sampler:
         self._until = 0
 
     def start(self) -> None:
-        """Not signal.setitimer: that counts other threads too, and interrupts this one while it waits."""
+        """Start a per-thread timer. `signal.setitimer` would count other threads too."""
         self._until = time.thread_time_ns()
         signal.signal(signal.SIGPROF, self._note)
         library = ctypes.CDLL(None, use_errno=True)
@@ -67,8 +67,8 @@ class Sampler:
         if library.timer_create(
             _CLOCK_THREAD_CPUTIME_ID, ctypes.byref(event), ctypes.byref(timer)
         ) or library.timer_settime(timer, 0, every, None):
-            raise OSError(ctypes.get_errno(), "no timer of this thread's processor time")
-        # Python gives signals back their defaults at its end, and the default of this one is to kill.
+            raise OSError(ctypes.get_errno(), "cannot create a thread CPU timer")
+        # Python restores default handlers at exit, and this signal's default kills the process.
         atexit.register(library.timer_delete, timer)
 
     def _note(self, _number: int, frame: FrameType | None) -> None:
@@ -80,12 +80,12 @@ class Sampler:
         self._until = now
 
     def _place(self, frame: FrameType) -> int | None:
-        """Of the frame's part among PARTS; None: look at the caller."""
+        """Return the index of the frame's part in PARTS, or None to use its caller's."""
         code = frame.f_code
-        # By its id: its hash would go over all that it holds.
+        # Key by id, because hashing a code object is slow.
         if id(code) not in self._places:
-            self._seen.append(code)  # or another would get its id, and its part
-            # A module that is run is called __main__; its spec knows better.
+            self._seen.append(code)  # Keeps its id from being reused.
+            # The main module is named __main__, but its spec has the real name.
             spec = frame.f_globals.get("__spec__")
             module = spec.name if spec else frame.f_globals.get("__name__", "")
             part = part_of(f"{module}.{code.co_qualname}")
@@ -94,20 +94,20 @@ class Sampler:
 
 
 def _name_thread(*_: object) -> None:
-    """Tell the system how Python calls a thread that begins: until 3.14 it does not."""
+    """Give a new thread its Python name in the kernel, which Python does only from 3.14."""
     sys.setprofile(None)
     Path("/proc/thread-self/comm").write_text(threading.current_thread().name, encoding="utf-8")
 
 
 def main(counts: str, module: str, *arguments: str) -> None:
-    """Replace this program by the module, in the same process."""
+    """Run the module in this process."""
     threading.setprofile(_name_thread)
     Sampler(Path(counts)).start()
     run_as_main(module, arguments)
 
 
 def run_as_main(module: str, arguments: Sequence[str]) -> None:
-    """As `python -m` would."""
+    """Run a module like `python -m`."""
     sys.argv = [module, *arguments]
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 

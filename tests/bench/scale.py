@@ -1,8 +1,8 @@
-"""How the cost of a grant grows: with the fleet, from 1,000 to 100,000 nodes, and with what lives on it, to 1,000,000.
+"""How the cost of a grant grows, up to 100,000 nodes and 1,000,000 live allocations.
 
-Processor time of a batch of plain requests and of their releases, from the bytes of its entry to those of its events,
-for one of a batch. What lives meanwhile are small allocations of the same agents, each with a lease. A ratio of 1 is
-growth as log n.
+Figures are CPU time per request for a batch of simple requests and their releases, from decoding
+the entry to encoding its events. The live allocations are small, leased and held by the same
+agents. A ratio of 1 means logarithmic growth.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ NAME: Final = "scale"
 FLEETS: Final = (1_000, 10_000, 100_000)
 LIVE: Final = (1_000, 10_000, 100_000, 1_000_000)
 LIVE_ON: Final = 10_000
-"""Nodes, while the number of live allocations grows."""
+"""The number of nodes while the number of live allocations varies."""
 _FILL: Final = 10_000
 _ROUNDS: Final = 5
 
 
 def measure(context: Context) -> None:
-    """Each fleet with as many live allocations, and one fleet with more and more."""
+    """Vary the fleet size, then the number of live allocations."""
     if not KERNEL.load():
         context.say("numba is not installed: run scripts/install")
         return
@@ -53,14 +53,14 @@ def measure(context: Context) -> None:
 
 
 def _measure(load: Load, live: int, figures: Figures, case: str) -> None:
-    """The best of some rounds is a value: what others took of the processor is none of ours."""
+    """Record the best of several rounds, to exclude interference from other processes."""
     load.fill(live)
     load.round()  # tables grow with the first
     figures.add(NAME, case, min(load.round() for _ in range(_ROUNDS)), "us/grant")
 
 
 class Load:
-    """Asks a machine of this process, in a session."""
+    """Sends requests to an in-process state machine, in a session."""
 
     def __init__(self, state: State, session: int) -> None:
         self._state = state
@@ -69,7 +69,7 @@ class Load:
         self._live = 0
 
     def fill(self, live: int) -> None:
-        """Until so many allocations live."""
+        """Allocate until the target number of allocations is live."""
         while self._live < live:
             count = min(_FILL, live - self._live)
             outcomes, _ = self._entry([_request(row) for row in range(count)])
@@ -77,7 +77,7 @@ class Load:
             self._live += count
 
     def round(self, count: int = BATCH) -> float:
-        """So many grants in an entry, and one that gives them back: microseconds of one of them."""
+        """Grant a batch and release it. Return the microseconds per request."""
         asked = [_request(row) for row in range(count)]
         outcomes, granting = self._entry(asked)
         assert all(outcome.status == GRANTED for outcome in outcomes), outcomes[0]
@@ -90,7 +90,7 @@ class Load:
         return (granting + releasing) / count * 1e6
 
     def _entry(self, commands: Sequence[Command]) -> tuple[Sequence[Outcome], float]:
-        """What became of them, and the seconds of a replica."""
+        """Apply an entry, and return its outcomes and CPU time."""
         first, self._sequence = self._sequence + 1, self._sequence + len(commands)
         asked = [
             CommandEnvelope(command, Origin("bench", self._session, sequence))
@@ -104,7 +104,7 @@ class Load:
 
 
 def _request(row: int) -> Allocate:
-    """Small, so that a million of them fit."""
+    """Build a request small enough for a million to fit."""
     kind = row % TYPES
     return Allocate(
         f"type{kind}_{row % 997}", f"type{kind}", f"flow{row % 30}", MEDIUM,
@@ -114,7 +114,7 @@ def _request(row: int) -> Allocate:
 
 
 def relate(figures: Figures) -> None:
-    """How much faster than log n it grows."""
+    """Compare the growth with log n."""
     for what, sizes in (("nodes", FLEETS), ("live", LIVE)):
         few = sizes[0]
         for many in sizes[1:]:

@@ -1,11 +1,12 @@
-"""How long a leader keeps everybody waiting: the longest steps of its event loop, with 1,000,000 live allocations.
+"""The longest event loop steps of a leader with 1,000,000 live allocations.
 
-`growing`: while they come, and its tables grow. `serving`: messages of 1,000 with leases, one at a time, beside them.
-`snapshot`: the same while its state is written down. `full`: eight at a time, so that entries are as long as may be.
+In `growing`, the allocations arrive and the tables grow. `serving` adds one batch of 1,000 leased
+allocations at a time, and `snapshot` does the same during a snapshot. `full` keeps eight batches in
+flight, so that entries reach their maximum size.
 
-`pause` is processor time; `pause_wall` has what the other replicas and the caller took of the same core meanwhile.
-`sync` is the journal's longest fdatasync. `even_work` is the same arithmetic again and again, while nobody calls: what
-its longest step has above its median is the machine's doing.
+`pause` is CPU time, and `pause_wall` includes time lost to other processes. `sync` is the journal's
+longest fdatasync. `even_work` repeats a fixed computation without load, to show the machine's own
+variation.
 """
 
 from __future__ import annotations
@@ -40,10 +41,10 @@ _SNAPSHOT_SECONDS: Final = 60.0
 
 
 class _Timed(LocalCluster):
-    """Replicas that write their pauses down."""
+    """Replicas that record their long event loop steps."""
 
     def program(self, replica_id: str) -> tuple[str, ...]:
-        """The same, run by the stopwatch."""
+        """Run the replica under `stopwatch`."""
         return "tests.bench.stopwatch", str(_file(self, replica_id)), *super().program(replica_id)
 
 
@@ -52,7 +53,7 @@ def _file(group: LocalCluster, replica_id: str) -> Path:
 
 
 async def measure(context: Context) -> None:
-    """Fill a group once."""
+    """Fill a cluster once, then run the cases."""
     live, nodes = (QUICK_LIVE, SIZE) if context.quick else (LIVE, LARGE_NODES)
     async with ours.started(context.directory / NAME, nodes, kind=_Timed) as group:
         await group.wait_compiled()
@@ -103,7 +104,7 @@ def _even_work(context: Context) -> None:
 
 @contextmanager
 def _watched(context: Context, group: ours.Group, case: str) -> Iterator[None]:
-    """Note the leader's longest steps meanwhile; `p99` is of those of more than a millisecond."""
+    """Record the leader's longest steps. `p99` covers only steps longer than a millisecond."""
     file = _file(group.group, group.leader)
     before = len(pauses(file))
     yield
@@ -119,7 +120,7 @@ def _watched(context: Context, group: ours.Group, case: str) -> Iterator[None]:
 
 
 def relate(figures: Figures) -> None:
-    """What a snapshot costs those who call."""
+    """Compute the cost of a snapshot to callers."""
     for name in ("rate", "p99", "pause"):
         under = [(NAME, f"serving_{name}", 1.0)]
         figures.relate(f"{name} during a snapshot / without", (NAME, f"snapshot_{name}"), under)

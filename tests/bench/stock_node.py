@@ -1,4 +1,4 @@
-"""A process with one pysyncobj as it comes, for the Raft bench: `default` settings, or the `best` we know."""
+"""A process that runs stock pysyncobj, with its `default` settings or the `best` known ones."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _TICK_SECONDS: Final = 0.001
 
 
 class Bytes(SyncObj):  # type: ignore[misc]  # it has no types
-    """Counts what it was given."""
+    """Counts the commands that it receives."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -39,12 +39,12 @@ class Bytes(SyncObj):  # type: ignore[misc]  # it has no types
 
     @replicated
     def put(self, _payload: bytes) -> None:
-        """An opaque command."""
+        """Apply an opaque command."""
         self.count += 1
 
 
 async def main(options: dict[str, Any]) -> None:
-    """Join the group; answer until stdin ends."""
+    """Join the cluster, and answer commands until stdin closes."""
     addresses = [f"127.0.0.1:{port}" for port in options["ports"]]
     row = "abc".index(options["me"])
     settings = SETTINGS[options["setting"]]
@@ -55,7 +55,7 @@ async def main(options: dict[str, Any]) -> None:
     loop = asyncio.get_running_loop()
 
     async def propose(payload: bytes) -> None:
-        """Asked again where it is refused: before there is a leader, or when a queue is full."""
+        """Propose, retrying while there is no leader or a queue is full."""
         error = 1
         while error:
             answered: asyncio.Future[int] = loop.create_future()

@@ -1,10 +1,10 @@
-"""Runs a module as `python -m` does, and writes down each step of its event loop that kept all others waiting for long.
+"""Run a module like `python -m`, and record its long event loop steps.
 
     python -m tests.bench.stopwatch FILE MODULE ARGUMENT...
 
-A line of FILE: the processor's milliseconds, those of the clock, and what it was. The second has what other processes
-took of the same core as well. The collector of garbage runs within steps, and so counts. Long syncs of the journal are
-written down too: the loop goes on meanwhile, but nobody is granted anything.
+Each line of FILE has the CPU milliseconds, the elapsed milliseconds and a description. Garbage
+collection runs within steps, and is included. Long journal syncs are recorded too: they do not
+block the loop, but they delay every grant.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SYNC: Final = "fdatasync"
 
 
 class Pause(NamedTuple):
-    """One step of the loop."""
+    """One event loop step."""
 
     cpu_ms: float
     wall_ms: float
@@ -31,13 +31,13 @@ class Pause(NamedTuple):
 
 
 def pauses(file: Path) -> list[Pause]:
-    """All that were written down so far, in order."""
+    """Return the steps recorded so far, in order."""
     lines = [line.split(" ", 2) for line in file.read_text(encoding="utf-8").split("\n")[:-1]]
     return [Pause(float(cpu), float(wall), what) for cpu, wall, what in lines]
 
 
 def main(file: str, module: str, *arguments: str) -> None:
-    """Replace this program by the module, in the same process."""
+    """Run the module in this process."""
     step, sync = asyncio.Handle._run, os.fdatasync
 
     def timed_sync(descriptor: Any, /) -> None:

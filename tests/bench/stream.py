@@ -1,8 +1,6 @@
-"""One AllocateStream of one process: columns in messages of 1,000, and requests as an agent's author writes them.
+"""One `AllocateStream` from one process, with batches of 1,000 and with single requests.
 
-    python -m tests.bench.stream OPTIONS
-
-is the caller (see `main`).
+`python -m tests.bench.stream OPTIONS` runs the caller.
 """
 
 from __future__ import annotations
@@ -32,11 +30,11 @@ NAME: Final = "stream"
 SIZE: Final = 1_000
 CASES: Final = ("columns", "requests")
 _GIVEN_BACK_MAX: Final = 4_096
-"""Calls under way that give something back: they are slower than the stream, and the fleet would fill up."""
+"""Releases in flight. They are slower than the stream, so without a limit the fleet would fill up."""
 
 
 async def measure(context: Context) -> None:
-    """Each case over a stream of its own; beside them the same columns as calls, as `batch` has them."""
+    """Run each case on its own stream, and the same batches as unary calls for comparison."""
     for run in range(context.runs):
         await floor.measure_once(context)
         async with ours.started(context.directory / f"stream-{run}") as group:
@@ -60,7 +58,7 @@ async def measure(context: Context) -> None:
 
 
 def relate(figures: Figures) -> None:
-    """To the same as calls of their own, and to the disk and the wire."""
+    """Compare with unary calls, and with the disk and network baselines."""
     for case in CASES:
         under = [(NAME, "calls_rate", 1.0)]
         figures.relate(f"stream of {case} / calls of columns", (NAME, f"{case}_rate"), under)
@@ -68,7 +66,7 @@ def relate(figures: Figures) -> None:
 
 
 class _Count:
-    """What was granted between the two moments, and how long it took. Times are of perf_counter."""
+    """The grants and their latencies within a `perf_counter` interval."""
 
     def __init__(self, seconds: float) -> None:
         self.since = time.perf_counter() + min(WARM_SECONDS, seconds)
@@ -89,7 +87,7 @@ class _Count:
             self.taken.append(now - asked)
 
     def found(self) -> dict[str, Any]:
-        """As job.drive has it."""
+        """Return the results in the format of `job.drive`."""
         spent = time.process_time() - self._cpu
         share = self.seconds / (time.perf_counter() - self.since + WARM_SECONDS)
         every = max(1, len(self.taken) // 5_000)
@@ -100,7 +98,7 @@ class _Count:
 
 
 async def columns(client: Client, seconds: float) -> dict[str, Any]:
-    """Each message asks for SIZE, and gives back what an earlier one was granted."""
+    """Request SIZE allocations per message, and release those of an earlier message."""
     count, batches = _Count(seconds), ours.Batches(client, SIZE)
     held: deque[allocator_pb2.ApplyResponse] = deque()
     asked: deque[float] = deque()
@@ -121,7 +119,7 @@ async def columns(client: Client, seconds: float) -> dict[str, Any]:
 
 
 async def requests(client: Client, seconds: float) -> dict[str, Any]:
-    """`allocate_stream` as it is written by hand; what was granted is given back meanwhile, call by call."""
+    """Stream single requests, and release the grants with unary calls."""
     count = _Count(seconds)
     asked: deque[float] = deque()
     releases: set[asyncio.Task[Any]] = set()
@@ -151,7 +149,7 @@ async def requests(client: Client, seconds: float) -> dict[str, Any]:
 
 
 async def main(options: dict[str, Any]) -> None:
-    """Stream, as often as it is asked to."""
+    """Answer commands until stdin closes."""
     tls = TlsFiles(*options["tls"])
     async with Client(options["endpoints"], tls=tls, timeout=50, attempt_timeout=25) as client:
 
@@ -161,7 +159,7 @@ async def main(options: dict[str, Any]) -> None:
         await answer_lines(answer)
 
 
-BENCH: Final = Bench(NAME, "one stream of columns, and one of requests", measure, relate)
+BENCH: Final = Bench(NAME, "a stream of batches, and a stream of single requests", measure, relate)
 
 if __name__ == "__main__":
     asyncio.run(main(json.loads(sys.argv[1])))

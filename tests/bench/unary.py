@@ -1,4 +1,4 @@
-"""One allocation at a time, each given back, by one caller and by 64: our client, plain gRPC, and others beside."""
+"""Single allocations and releases by 1 and 64 callers: the Python client, plain gRPC and peers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CALLERS: Final = (1, 64)
 
 
 async def measure(context: Context) -> None:
-    """Every caller in every run, so that the figures of a run are of the same minutes."""
+    """Measure every type of caller in every run, so that the figures are comparable."""
     for run in range(context.runs):
         await floor.measure_once(context)
         async with ours.started(context.directory / f"unary-{run}") as group:
@@ -57,7 +57,7 @@ async def _measure(context: Context, group: ours.Group, name: str) -> None:
 
 
 def relate(figures: Figures) -> None:
-    """To empty calls, and to the disk and the wire."""
+    """Compare with empty calls, and with the disk and network baselines."""
     for name in ("client", "plain"):
         for callers in CALLERS:
             under = [(NAME, f"empty_{callers}_rate", 1.0)]

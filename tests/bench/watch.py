@@ -1,12 +1,9 @@
-"""A thousand watchers, each of one agent with 10 events a second, beside other allocations: as many as the group can
-do, and at a pace.
+"""1,000 watchers that each receive 10 events per second, under full and paced allocation load.
 
-They are of one process: first they watch through its Client, which has one stream for all of them (`watched`), then by
-a stream each over all replicas (`apart`), as a thousand processes would.
+The watchers share one process. They first use its client's shared stream (`watched`), then one
+stream each across all replicas (`apart`), as separate processes would.
 
-    python -m tests.bench.watch OPTIONS
-
-is the process that asks for the allocations, or the one of the watchers (see `main`).
+`python -m tests.bench.watch OPTIONS` runs a load generator or the watchers.
 """
 
 from __future__ import annotations
@@ -36,20 +33,20 @@ if TYPE_CHECKING:
 NAME: Final = "watch"
 SIZE: Final = 1_000
 AGENTS: Final = 500
-"""Of each loader, who has two requests of each in a message."""
+"""Agents per loader. A message has two requests from each."""
 WATCHED_LOADERS: Final = 2
 EVERY_S: Final = 0.2
-"""Between their messages, so that each of their agents has 10 allocations a second; the others do not wait."""
+"""The message interval that gives each watched agent 10 allocations per second."""
 LOADERS: Final = 8
 WATCHED_PACE: Final = WATCHED_LOADERS * SIZE / EVERY_S
 PACE: Final = 20_000
-"""Allocations a second of all loaders where they go at a pace, or two thirds of what they can where that is less."""
+"""The paced rate of all loaders in allocations per second, capped at two thirds of their maximum."""
 WATCHERS: Final = AGENTS * WATCHED_LOADERS
 _WATCH: Final = "/raftalloc.api.v1.Events/Watch"
 
 
 async def measure(context: Context) -> None:
-    """The same load without watchers, and with them on one stream and on a thousand."""
+    """Run the same load without watchers, with a shared stream and with one stream each."""
     for run in range(context.runs):
         await floor.measure_once(context)
         async with ours.started(context.directory / f"watch-{run}", kind=LocalCluster) as group:
@@ -78,7 +75,7 @@ async def measure(context: Context) -> None:
 async def _load(
     context: Context, group: ours.Group, loader: Child, case: str, pace: float = 0.0
 ) -> float:
-    """Allocations a second that came of it."""
+    """Run the load and return the allocations per second."""
     before, began = group.cpu(), time.perf_counter()
     found = await loader.ask("load", seconds=context.seconds, pace=pace)
     spent = {part: total - before[part] for part, total in group.cpu().items()}
@@ -97,7 +94,7 @@ def _note(figures: Figures, case: str, found: dict[str, Any]) -> None:
 
 
 def relate(figures: Figures) -> None:
-    """To the same without watchers."""
+    """Compare with the same load without watchers."""
     for pace, how in (("", ""), ("paced_", ", at a pace")):
         for name in ("rate", "p50", "p99", "cpu_replicas"):
             under = [(NAME, f"{pace}alone_{name}", 1.0)]
@@ -108,7 +105,7 @@ def relate(figures: Figures) -> None:
 
 
 async def load(client: Client, seconds: float, pace: float = 0.0) -> dict[str, Any]:
-    """So many allocations a second, or with 0 as it goes, each given back with the next message of its agents."""
+    """Allocate at a fixed rate, or at full speed with 0. Each message releases the previous grants."""
     rest = (LOADERS - WATCHED_LOADERS) * SIZE / (pace - WATCHED_PACE) if pace else 0.0
     clock = time.perf_counter
     taken: list[float] = []
@@ -138,7 +135,7 @@ async def load(client: Client, seconds: float, pace: float = 0.0) -> dict[str, A
 
 
 class _Watchers:
-    """Through the client, or each with a stream of its own by a bare stub."""
+    """Watches through the client, or through a bare stub with one stream per watcher."""
 
     def __init__(self, client: Client, endpoints: list[str], tls: TlsFiles) -> None:
         self._client = client
@@ -150,7 +147,7 @@ class _Watchers:
         self._clock = SystemClock()
 
     async def begin(self, *, together: bool) -> None:
-        """All of them, until each has heard that it hears; those from before end."""
+        """Replace the previous watchers, and wait until each new one is subscribed."""
         for stream in self._streams:
             stream.cancel()
         await asyncio.gather(*self._streams, return_exceptions=True)
@@ -166,7 +163,7 @@ class _Watchers:
         self.seen()
 
     def seen(self) -> dict[str, Any]:
-        """What came since this was asked before, or since they began."""
+        """Return the results since the previous call, or since the watchers began."""
         every = max(1, len(self._late) // 5_000)
         found = {
             "events": self._events,
@@ -187,7 +184,7 @@ class _Watchers:
                 self._late.append((self._clock.wall_ms() - answer.events[0].at_ms) / 1000)
 
     def _by_stub(self, request: events_pb2.WatchRequest) -> Any:
-        """A call; the replicas take turns."""
+        """Open a watch through a stub, spreading the streams across the replicas."""
         self._channels.append(self._channels.pop(0))
         watch: Any = self._channels[0].unary_stream(
             _WATCH,
@@ -198,7 +195,7 @@ class _Watchers:
 
 
 async def main(options: dict[str, Any]) -> None:
-    """Do what is asked."""
+    """Answer commands until stdin closes."""
     tls = TlsFiles(*options["tls"])
     async with Client(options["endpoints"], tls=tls, timeout=50, attempt_timeout=25) as client:
         watchers = _Watchers(client, options["endpoints"], tls)
@@ -213,9 +210,7 @@ async def main(options: dict[str, Any]) -> None:
         await answer_lines(answer)
 
 
-BENCH: Final = Bench(
-    NAME, "1,000 watchers of an agent each beside as many allocations as it goes", measure, relate
-)
+BENCH: Final = Bench(NAME, "1,000 watchers under allocation load", measure, relate)
 
 if __name__ == "__main__":
     asyncio.run(main(json.loads(sys.argv[1])))

@@ -1,6 +1,6 @@
-"""What one allocation costs between the caller and the log, by part, in processor time: as a row of a batch and alone.
+"""The CPU time of an allocation between the caller and the log, by stage, batched and alone.
 
-Nothing has to run: requests go through the code of client and server, and a machine of this process decides them.
+No server runs. Requests pass through the client and server code to an in-process state machine.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _TRIES: Final = 5
 
 
 def measure(context: Context) -> None:
-    """The best of a few tries is a value: what others took of the processor is none of ours."""
+    """Record the best of several tries, to exclude interference from other processes."""
     KERNEL.load()  # as a replica does, where it can
     for _ in range(context.runs):
         for size in SIZES:
@@ -95,10 +95,12 @@ def _fleet() -> State:
 
 
 def relate(figures: Figures) -> None:
-    """To the same for a request that comes alone, and was not asked before."""
+    """Compare with a single request that is not cached."""
     for part in ("read", "answer"):
         under = [(NAME, f"1000_{part}", 1.0)]
         figures.relate(f"{part}: alone / in a batch", (NAME, f"1000_alone_{part}"), under)
 
 
-BENCH: Final = Bench(NAME, "an allocation between caller and log, by part", measure, relate)
+BENCH: Final = Bench(
+    NAME, "the cost of an allocation from caller to log, by stage", measure, relate
+)
