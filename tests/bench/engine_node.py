@@ -31,10 +31,10 @@ class _Member(Group):
 
 
 class _Count(list[tuple[int, bytes]]):
-    """Counts applied entries without keeping them, so that memory stays constant."""
+    """Discards applied entries, so that memory stays constant."""
 
     def append(self, _item: tuple[int, bytes]) -> None:
-        """Count the entry."""
+        """Discard the value."""
 
 
 async def main(options: dict[str, Any]) -> None:
