@@ -103,7 +103,7 @@ def test_without_names_the_standard_set_is_measured(capsys):
         with pytest.raises(SystemExit):
             main.parse([wrong])
     said = " ".join(capsys.readouterr().out.split())
-    assert f"without any: {' '.join(main.STANDARD)}" in said
+    assert f"default: {' '.join(main.STANDARD)}" in said
 
 
 def test_a_bench_that_fails_or_is_interrupted_loses_no_figures(tmp_path, monkeypatch, capsys):
