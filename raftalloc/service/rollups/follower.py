@@ -105,6 +105,7 @@ class RollupFollower:
         self._progress.set()
 
     def _on_applied(self, applied: AppliedEntry) -> None:
+        self._pacer.record_events(len(applied.events))
         if self._events_to_start > 0:
             self._events_to_start -= len(applied.events)
             if self._events_to_start <= 0:
@@ -162,7 +163,7 @@ class RollupFollower:
         if not worker.is_running:
             await worker.call("offer")
         while (after := worker.position.folded_index) < target:
-            await (self._fold_paced(after) if self._pacer.is_active else self._fold(after))
+            await (self._fold(after) if self._pacer.is_suspended else self._fold_paced(after))
         if self._retention.held_entries[HOLD]:
             await worker.call("checkpoint")
             await self._retention.prune(engine.now_ms)

@@ -2,9 +2,12 @@
 
 import asyncio
 
+import pytest
+
 from raftalloc.service.rollups import pacing
 from raftalloc.service.rollups.pacing import Pacer
 from raftalloc.system import CpuPressure, SystemClock
+from tests.service.support.fakes import FakeClock
 
 
 def test_a_pause_lasts_until_a_query_waits_or_the_machine_is_idle(run, monkeypatch):
@@ -24,6 +27,39 @@ def test_a_pause_lasts_until_a_query_waits_or_the_machine_is_idle(run, monkeypat
         assert not pause.done()
         is_busy = False
         await pause
+
+    run(story())
+
+
+@pytest.mark.parametrize(
+    ("load", "is_busy", "is_stopped"), [(1.5, True, True), (0.9, True, False), (1.5, False, False)]
+)
+def test_a_busy_machine_stops_folding_while_events_outpace_it(run, load, is_busy, is_stopped):
+    async def story():
+        clock = FakeClock()
+        pacer = Pacer(clock, lambda: is_busy)
+        pause = asyncio.create_task(pacer.pause(10, pacing.STEP_SECONDS))
+        for _ in range(40):
+            pacer.record_events(int(load * pacing.EVENTS_PER_SECOND_MAX / 4))
+            await clock.advance(0.25, step=0.25)
+        assert pause.done() != is_stopped
+        await clock.advance(2, step=0.25)
+        assert pause.done()
+
+    run(story())
+
+
+def test_a_query_restarts_a_stopped_fold(run):
+    async def story():
+        clock = FakeClock()
+        pacer = Pacer(clock, lambda: True)
+        pacer.record_events(2 * pacing.EVENTS_PER_SECOND_MAX)
+        pause = asyncio.create_task(pacer.pause(10, 0))
+        await clock.advance(0.5)
+        assert not pause.done()
+        with pacer.suspended():
+            await clock.advance(0.01)
+            assert pause.done()
 
     run(story())
 
