@@ -24,7 +24,7 @@ import msgpack
 from raftalloc.errors import DataDirectoryError, RaftallocError, ReplicaFailed
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from raftalloc.storage.key_pipe import KeyedSpawner, receive_keyring
-from raftalloc.storage.rocks import RocksStore
+from raftalloc.storage.rocks import RocksStore, lower_compaction_priority
 from raftalloc.system import SystemClock, SystemDisk, read_frame, write_frame
 
 if TYPE_CHECKING:
@@ -44,8 +44,8 @@ CHUNK_BYTES: Final = 1 << 20
 OPEN_SECONDS_MAX: Final = 10.0
 """Time to wait for an exiting store process to release the RocksDB lock."""
 NICENESS: Final = 5
-"""Makes flushes and compactions yield to the replica. On a busy machine the store still gets about a
-third of the replica's CPU share, so appends are not starved.
+"""Makes the store yield to the replica. On a busy machine it still gets about a third of the
+replica's CPU share, so appends and flushes are not starved.
 """
 _OPEN_RETRY_SECONDS: Final = 0.1
 _METHODS: Final = (
@@ -333,6 +333,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     os.nice(NICENESS)  # Before RocksDB starts its threads, which inherit it.
+    lower_compaction_priority()
     # Redirect stdout, so that library output cannot corrupt the frame stream.
     response_fd = os.dup(sys.stdout.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())

@@ -32,6 +32,7 @@ from rocksdict import (
     Checkpoint,
     DBCompressionType,
     DBRecoveryMode,
+    Env,
     Options,
     Rdict,
     WriteBatch,
@@ -307,6 +308,14 @@ class RocksStore:
             batch.put(db_key, self._seal(db_key, _encode_value(block, keys)))
             for key in keys:
                 batch.put(self._secondary_prefix(key) + encoded_index, b"")
+
+
+def lower_compaction_priority() -> None:
+    """Run all compactions in this process at niceness 19. Flushes keep their priority.
+
+    A compaction runs for seconds. At a higher priority, it makes commits wait for its time slices.
+    """
+    Env().lower_thread_pool_cpu_priority()
 
 
 def _encode_secondary(keyring: Keyring, key: str) -> bytes:

@@ -115,17 +115,26 @@ def test_appending_waits_while_the_child_is_behind(
 
 
 @pytest.mark.skipif(not Path("/proc/self/task").is_dir(), reason="needs Linux")
-def test_the_store_and_its_background_threads_run_at_a_lower_priority(tmp_path: Path, run: Run):
-    def read_priorities(pid: int) -> set[int]:
+def test_the_store_runs_at_a_low_priority_and_compactions_at_the_lowest(tmp_path: Path, run: Run):
+    def read_priorities(pid: int, pool: str) -> set[int]:
         tasks = Path(f"/proc/{pid}/task").iterdir()
-        threads = [int(task.name) for task in tasks if "rocksdb" in (task / "comm").read_text()]
-        assert threads
-        return {os.getpriority(os.PRIO_PROCESS, thread) for thread in (pid, *threads)}
+        threads = [int(task.name) for task in tasks if pool in (task / "comm").read_text()]
+        return {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads}
 
     async def scenario() -> None:
         store = await open_process_store(SystemSpawn(), str(tmp_path))
-        priorities = read_priorities(store.pid)
-        await store.close()
-        assert priorities == {min(os.nice(0) + process.NICENESS, 19)}
+        try:
+            # A thread lowers its priority at its first job. Each snapshot flushes a file to compact.
+            for index in range(1, 100):
+                await store.append(index, b"block", ["agent/a"])
+                await store.save_snapshot(index, b"state", b"manifest")
+                if 19 in read_priorities(store.pid, "rocksdb:low"):
+                    break
+            assert 19 in read_priorities(store.pid, "rocksdb:low")
+            niceness = min(os.nice(0) + process.NICENESS, 19)
+            assert read_priorities(store.pid, "rocksdb:high") == {niceness}
+            assert os.getpriority(os.PRIO_PROCESS, store.pid) == niceness
+        finally:
+            await store.close()
 
     run(scenario())
