@@ -19,7 +19,7 @@ PAGE_BLOCKS: Final = 256
 CPU_SHARE: Final = 0.02
 """The part of one core that paced folding may use."""
 STEP_SECONDS: Final = 0.03
-"""The CPU time that a page should take. A longer one would run on into a burst of load."""
+"""The CPU time that a page should take. A longer one would delay a sudden burst of calls."""
 RECHECK_SECONDS: Final = 1.0
 EVENTS_PER_SECOND_MAX: Final = 10_000
 """Above this rate a paced fold falls far behind anyway, so it stops instead of delaying commits."""
@@ -42,6 +42,7 @@ class Pacer:
 
     @property
     def is_suspended(self) -> bool:
+        """Whether pacing is off because a query is waiting for the rollups."""
         return self._waiters > 0
 
     @property
