@@ -31,6 +31,7 @@ from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.planned_starts import build_planned_start
 from raftalloc.core.state.quotas import DEFAULT, ROOT
 from raftalloc.core.state.root import State
+from raftalloc.core.state.tenancy import agent_of
 
 LISTED_MAX: Final = 100
 NAMED_MAX: Final = 5
@@ -155,6 +156,7 @@ class _Contest:
         own = feasibility.build_charge(queued, self._demand, self._members, end_ms)
         whole = replace(own, parts=tuple(self._all_needs.items()), members=members, is_total=True)
         found = np.zeros(len(self._slots), np.bool_)
+        agent = agent_of(state, queued)
         for charge in (own, whole):
             for rule in checks.find_shortfalls(state, charge):
                 shares = self._under_quotas([rule.row]) & ~found
@@ -162,7 +164,8 @@ class _Contest:
                     shares &= self._needs_any([rule.column])
                 if rule.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS):
                     for position in work.counted(np.flatnonzero(shares).tolist(), 1):
-                        shares[position] = self._head(position).agent_id == queued.agent_id
+                        head = self._head(position)
+                        shares[position] = agent.owns(state, head.agent_id, head.agent_type)
                 found |= shares
         return found
 

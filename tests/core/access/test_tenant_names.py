@@ -161,3 +161,25 @@ def test_draw_charged_elsewhere_takes_no_unreserved_kind_that_the_tenant_is_limi
     harness.submit(work("trading", **draw, wait_ms=HOUR), origin=TRADING)
     harness.advance(60_000)
     assert harness.values(Granted, "agent_type") == ["trading"]
+
+
+def grow_draw(harness, cpu, **fields):
+    harness.submit(work("risk", **fields), origin=RISK)
+    (draw,) = harness.last_events(Granted)
+    assert draw.reservation_id
+    resize = commands.Resize(draw.allocation_id, draw.token, draw.agent_id, (("cpu", cpu),))
+    return harness.submit(resize, origin=RISK)
+
+
+def test_resize_of_a_draw_counts_only_its_own_tenant():
+    shared = reserve("pot", cpu=8, start_ms=0, duration_ms=HOUR, shared_with=("risk",))
+    harness = two_tenants(AGENT_LIMIT, shared)
+    harness.submit(work("trading", 7), origin=TRADING)
+    assert grow_draw(harness, 4).rejection is None
+
+
+def test_resize_of_a_draw_is_bound_by_its_workflow_budget():
+    shared = reserve("risk", cpu=8, start_ms=0, duration_ms=HOUR, shared_with=("risk",))
+    harness = two_tenants(quota_with("root", workflow_budgets=(Budget("cpu", 100),)), shared)
+    assert grow_draw(harness, 2, duration_ms=30_000).rejection is None
+    assert code_of(grow_draw(harness, 6, duration_ms=30_000)) == "BUDGET_EXCEEDED"
