@@ -22,8 +22,8 @@ from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.model.throttle import SLOTS
 from raftalloc.core.query.reservations import ids_at_risk
+from raftalloc.core.query.throttle import most_used
 from raftalloc.core.state.quotas import NO_LIMIT, ROOT
-from raftalloc.core.throttle.buckets import current_limit
 from raftalloc.telemetry.gauge_tables import GaugeTable
 
 if TYPE_CHECKING:
@@ -148,11 +148,13 @@ def _queue_rows(scrape: Scrape) -> Iterator[Row]:
 
 def _rate_limit_rows(scrape: Scrape) -> Iterator[Row]:
     for name, provider in scrape.state.throttle.providers.items():
+        copies = provider.copies()
         for scope, limit in work.counted(provider.limits.items(), 1):
-            if not limit.spec.rates:
+            if not limit.is_configured:
                 continue
             work.spend()
-            current = current_limit(scrape.state, provider, scope, scrape.now_ms)
+            scopes = scope, *copies.get(scope, ())
+            current = most_used(scrape.state, provider, scopes, scrape.now_ms)
             for rate, bucket in zip(limit.spec.rates, current.buckets, strict=True):
                 period = "" if rate.dimension == SLOTS else format_period(ROLLING, rate.period_ms)
                 available = max(bucket.tokens - current.held_in(bucket), 0) / max(bucket.burst, 1)

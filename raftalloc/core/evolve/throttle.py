@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from raftalloc.core import work
 from raftalloc.core.evolve import circuits
 from raftalloc.core.model import throttle_events as events
 from raftalloc.core.model.throttle import (
+    AGENT_PREFIX,
     HOLD_MS,
     NO_LIMIT_SPEC,
     PROVIDER_SCOPE,
@@ -62,7 +64,7 @@ def _load(state: State, provider: Provider, scope: str) -> Limit:
 
 def _store(state: State, provider: Provider, limit: Limit) -> None:
     provider.limits[limit.scope] = limit
-    if not limit.spec.rates and not limit.sweep_ms:
+    if not limit.is_configured and not limit.sweep_ms:
         _schedule_sweep(state, provider, limit.scope, state.now_ms + SWEEP_MS)
 
 
@@ -75,6 +77,9 @@ def _configure(state: State, provider: Provider, scope: str, spec: LimitSpec) ->
     limit = _load(state, provider, scope)
     state.throttle.limit_count += bool(spec.rates) - bool(limit.spec.rates)
     _store(state, provider, reconfigure(provider, limit, spec)._replace(sweep_ms=0))
+    copies = provider.copies().get(scope, []) if scope.startswith(AGENT_PREFIX) else []
+    for each in work.counted(copies, 20):
+        _store(state, provider, reconfigure(provider, _load(state, provider, each), spec))
 
 
 def _apply_drawn(state: State, provider: Provider, event: events.RateDrawn) -> None:

@@ -23,6 +23,8 @@ UNRESERVED_SCOPE: Final = "unreserved"
 QUOTA_PREFIX: Final = "quota:"
 AGENT_PREFIX: Final = "agent:"
 ALLOCATION_PREFIX: Final = "allocation:"
+TENANT_PREFIX: Final = "tenant:"
+"""A tenant's copy of an agent's limit. It has the same settings and its own buckets."""
 
 SPEND_MS: Final = 1_000
 """How long a client may spend a grant. Must be well below `HOLD_MS`."""
@@ -93,6 +95,19 @@ class Circuit(NamedTuple):
 
 
 WHOLE_PROVIDER: Final = Circuit()
+
+
+def tenant_scope(tenant: str, scope: str) -> str:
+    """Return the scope of a tenant's copy of a limit, such as `tenant:risk, agent:worker_1`."""
+    return f"{TENANT_PREFIX}{tenant.replace(',', ',,')}, {scope}" if tenant else scope
+
+
+def split_tenant(scope: str) -> tuple[str, str]:
+    """Return a scope's tenant, if any, and the scope under which it is configured."""
+    if not scope.startswith(TENANT_PREFIX):
+        return "", scope
+    end = scope.replace(",,", "__").find(", ")
+    return scope[len(TENANT_PREFIX) : end].replace(",,", ","), scope[end + 2 :]
 
 
 def cost_dimension(dimension: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -101,8 +101,13 @@ def limit_statuses(
     now_ms: int,
     scopes: tuple[str, ...] | None = None,
     is_visible: Callable[[Circuit], bool] | None = None,
+    *,
+    with_copies: bool = True,
 ) -> list[LimitStatus]:
-    """Return a provider's configured limits among `scopes`, or all of them."""
+    """Return a provider's configured limits among `scopes`, or all of them.
+
+    With `with_copies`, an agent's limit has the levels of the tenant that has used it most.
+    """
     provider = state.throttle.provider(name)
     waiters: dict[str, int] = {}
     for record in work.counted(provider.waiters(now_ms), 1):
@@ -118,18 +123,35 @@ def limit_statuses(
                 *(throttle.QUOTA_PREFIX + each for each in quotas),
             ):
                 stopped.setdefault(scope, []).append((circuit, found))
-    return [
-        LimitStatus(
+    copies = provider.copies() if with_copies else {}
+
+    def status(scope: str) -> LimitStatus:
+        configured, included = throttle.split_tenant(scope)[1], (scope, *copies.get(scope, ()))
+        return LimitStatus(
             name,
-            current_limit(state, provider, scope, now_ms),
-            _health_under(provider, scope, stopped.get(scope, []), now_ms),
+            most_used(state, provider, included, now_ms)._replace(scope=configured),
+            _health_under(provider, configured, stopped.get(configured, []), now_ms),
             reserved_rate(state, name) if scope == throttle.PROVIDER_SCOPE else 0,
-            waiters.get(scope, 0),
-            stopped.get(scope, []),
+            sum(waiters.get(each, 0) for each in included),
+            stopped.get(configured, []),
         )
-        for scope in (sorted(provider.limits) if scopes is None else scopes)
-        if provider.spec(scope).rates
-    ]
+
+    if scopes is None:
+        scopes = tuple(sorted(key for key, each in provider.limits.items() if each.is_configured))
+    return [status(scope) for scope in scopes if provider.spec(scope).rates]
+
+
+def most_used(state: State, provider: Provider, scopes: Iterable[str], now_ms: int) -> Limit:
+    """Return the limit that has the smallest share of a bucket left."""
+
+    def share_left(limit: Limit) -> int:
+        return min(
+            (each.tokens - limit.held_in(each)) * throttle.COST_MAX // max(each.burst, 1)
+            for each in limit.buckets
+        )
+
+    limits = (current_limit(state, provider, each, now_ms) for each in work.counted(scopes, 10))
+    return min(limits, key=share_left)
 
 
 def _health_under(
@@ -179,9 +201,8 @@ def explain(
         .take(cost, cost, wait=False)
         .throttled
     )
-    return Explanation(
-        name, throttled, limit_statuses(state, name, now_ms, route.scopes, is_visible)
-    )
+    statuses = limit_statuses(state, name, now_ms, route.scopes, is_visible, with_copies=False)
+    return Explanation(name, throttled, statuses)
 
 
 def describe(state: State, name: str, throttled: Throttled) -> str:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, assert_never
 
+from raftalloc.core import work
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttle import (
     CLOSED,
@@ -18,9 +19,11 @@ from raftalloc.core.model.throttle import (
     PROVIDER_SCOPE,
     REQUESTS,
     SLOTS,
+    TENANT_PREFIX,
     WHOLE_PROVIDER,
     Circuit,
     LimitSpec,
+    split_tenant,
 )
 from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.state import deadlines
@@ -89,7 +92,7 @@ class Limit(NamedTuple):
         held: The sum of the holds on this scope, less their prepaid parts, and of the slots in use.
         leases: (lessee, end time) for each fallback share in use.
         leased_spec: The configuration under which those shares were issued.
-        sweep_ms: When to check whether a deleted or derived limit can be removed.
+        sweep_ms: When to check whether a deleted, derived or copied limit can be removed.
         prepaid: The sum of the prepaid parts, which may yet be refunded.
     """
 
@@ -103,6 +106,11 @@ class Limit(NamedTuple):
     leased_spec: LimitSpec = NO_LIMIT_SPEC
     sweep_ms: int = 0
     prepaid: Vector = ()
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether an operator set this limit. Any other is removed once its buckets are full."""
+        return bool(self.spec.rates) and not self.scope.startswith(TENANT_PREFIX)
 
     def held_in(self, bucket: Bucket) -> int:
         held = dict(self.held)
@@ -238,8 +246,16 @@ class Provider:
         return any(self.spec(scope).concurrency for scope in scopes)
 
     def spec(self, scope: str = PROVIDER_SCOPE) -> LimitSpec:
-        limit = self.limits.get(scope)
+        limit = self.limits.get(scope) or self.limits.get(split_tenant(scope)[1])
         return limit.spec if limit else NO_LIMIT_SPEC
+
+    def copies(self) -> dict[str, list[str]]:
+        """Return the scopes of the tenants' copies, by the scope that they copy."""
+        found: dict[str, list[str]] = {}
+        for scope in work.counted(self.limits, 1):
+            if scope.startswith(TENANT_PREFIX):
+                found.setdefault(split_tenant(scope)[1], []).append(scope)
+        return found
 
     def waiters(self, now_ms: int) -> list[RateDrawn]:
         """Return the holders in line whose last draw got nothing."""

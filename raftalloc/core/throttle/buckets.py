@@ -27,7 +27,9 @@ from raftalloc.core.throttle.grants import MINUTE_MS, granted_rates, reserved_ra
 
 def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> Limit:
     """Return a scope's state, refilled up to `now_ms`."""
-    limit = provider.limits.get(scope) or Limit(scope, updated_ms=now_ms)
+    limit = provider.limits.get(scope) or reconfigure(
+        provider, Limit(scope, updated_ms=now_ms), provider.spec(scope)
+    )
     if _is_as_configured(provider, limit):
         buckets = [_carry_over(each, limit, now_ms) for each in limit.buckets]
         return Limit(scope, limit.spec, now_ms, tuple(buckets), *limit[4:])

@@ -14,6 +14,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttle import Caller, describe_limit
 from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.state.root import State
+from raftalloc.core.state.tenancy import tenant_of
 from raftalloc.core.state.throttle import Limit, Provider
 from raftalloc.core.throttle.buckets import current_limit, max_cost
 from raftalloc.core.throttle.grants import PLAIN_KINDS, granted_rates, list_grants, reserved_rate
@@ -57,7 +58,8 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
     provider = state.throttle.provider(name)
     if caller.allocation_id:
         return _allocation_route(state, provider, caller, principal)
-    scopes = _configured_scopes(state, provider, caller.agent_id, caller.agent_type)
+    scopes = _agent_scopes(state, provider, principal, caller.agent_id, caller.agent_type)
+    scopes += _shared_scopes(state, provider, caller.agent_type)
     if not scopes:
         return Rejection(rejections.UNKNOWN_RATE_LIMIT, "caller.name", name)
     if provider.spec().rates and reserved_rate(state, name):
@@ -126,15 +128,26 @@ def _allocation_route(
         return Rejection(rejections.NO_RATE_GRANTED, field, ", ".join(sorted(rates)), numbers)
     agent_id = state.strings.text(table.get(row, "agent"))
     quota = state.quotas.names[table.get(row, "quota")]
-    scopes = _configured_scopes(state, provider, agent_id, quota)
+    agent_type = state.strings.text(table.get(row, "agent_type"))
+    scopes = _agent_scopes(state, provider, principal, agent_id, agent_type)
+    scopes += _shared_scopes(state, provider, quota)
     own = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
     workflow = state.strings.text(table.get(row, "workflow")) or caller.workflow_id
     return Route(provider, (own, *scopes), agent_id, ALLOCATION_RANK, quota, workflow, caller.model)
 
 
-def _configured_scopes(state: State, provider: Provider, agent_id: str, quota: str) -> list[str]:
+def _agent_scopes(
+    state: State, provider: Provider, principal: str, agent_id: str, agent_type: str
+) -> list[str]:
+    scope = throttle.AGENT_PREFIX + agent_id
+    if not provider.spec(scope).rates:
+        return []
+    return [throttle.tenant_scope(tenant_of(state, principal, agent_type), scope)]
+
+
+def _shared_scopes(state: State, provider: Provider, quota: str) -> list[str]:
     chain = (state.quotas.names[row] for row in state.quotas.chain(state.quotas.charged_row(quota)))
     # A deleted quota is not in the chain, but its limit still covers that agent type.
     quotas = (throttle.QUOTA_PREFIX + name for name in dict.fromkeys((quota, *chain)))
-    scopes = (throttle.AGENT_PREFIX + agent_id, *quotas, throttle.PROVIDER_SCOPE)
+    scopes = (*quotas, throttle.PROVIDER_SCOPE)
     return [scope for scope in scopes if provider.spec(scope).rates]

@@ -44,7 +44,7 @@ class Membership:
 
     @property
     def account(self) -> Circuit:
-        if self.account_scope.startswith(throttle.AGENT_PREFIX):
+        if self.account_scope.startswith((throttle.AGENT_PREFIX, throttle.TENANT_PREFIX)):
             return self.own._replace(model="")
         return Circuit(self.account_scope.removeprefix(throttle.QUOTA_PREFIX))
 

@@ -172,7 +172,7 @@ def _count_sleep(previous: RateDrawn | None, now_ms: int) -> Iterator[CallThrott
 
 def _throttled_event(record: RateDrawn, wait_ms: int) -> CallThrottled:
     """Attribute a refusal or a wait to its cause."""
-    scope = record.limiting_scope
+    _, scope = throttle.split_tenant(record.limiting_scope)
     if scope.startswith(throttle.ALLOCATION_PREFIX):
         scope = throttle.ALLOCATION_PREFIX  # One blocker for all allocations keeps rollups small.
     name = blockers.SCOPE_SEPARATOR.join(filter(None, (record.name, scope)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.throttle import HALF_OPEN, OPEN, add_costs
+from raftalloc.core.model.throttle import HALF_OPEN, OPEN, add_costs, split_tenant
 from raftalloc.core.state.sleepers import Sleepers
 from raftalloc.core.state.throttle import Provider, Throttle
 from raftalloc.core.throttle.buckets import occupied
@@ -15,7 +15,7 @@ def check_throttle(throttle: Throttle) -> Iterator[str]:
     """Yield one message per violated invariant."""
     configured = 0
     for name, provider in throttle.providers.items():
-        configured += sum(bool(limit.spec.rates) for limit in provider.limits.values())
+        configured += sum(limit.is_configured for limit in provider.limits.values())
         for check in (_check_holds, _check_limits, _check_health):
             yield from (f"rate limit {name}: {problem}" for problem in check(provider))
     if configured != throttle.limit_count:
@@ -54,7 +54,9 @@ def _check_limits(provider: Provider) -> Iterator[str]:
             yield f"scope {scope!r} is above its burst"
         if len(limit.leases) > limit.leased_spec.fallback_clients:
             yield f"scope {scope!r} has more fallback leases than shares"
-        if bool(limit.spec.rates) == bool(limit.sweep_ms):
+        if limit.spec != provider.spec(split_tenant(scope)[1]):
+            yield f"scope {scope!r} differs from the limit that it copies"
+        if limit.is_configured == bool(limit.sweep_ms):
             yield f"scope {scope!r} must be either configured or due for a sweep"
 
 

@@ -46,7 +46,7 @@ def fire(state: State, timer_type: int, subject: str) -> ThrottleEvent:
 
 
 def _sweep(state: State, provider: Provider, scope: str) -> RateLimitSwept:
-    """Remove a deleted or derived limit once starting afresh would add no tokens."""
+    """Remove a deleted, derived or copied limit once starting afresh would add no tokens."""
     limit = current_limit(state, provider, scope, state.now_ms)
     wait_ms = max((b.wait_ms(b.burst) for b in (*limit.buckets, *limit.retired)), default=0)
     if scope == PROVIDER_SCOPE:

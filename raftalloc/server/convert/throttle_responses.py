@@ -86,7 +86,7 @@ def throttled_to_proto(
         reason=throttled.reason,
         retry_after_ms=throttled.retry_after_ms,
         message=describe(state, name, throttled),
-        scope=throttled.scope,
+        scope=throttle.split_tenant(throttled.scope)[1],
         dimension=throttled.dimension,
         earliest_ms=throttled.earliest_ms,
     )

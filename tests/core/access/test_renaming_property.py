@@ -26,6 +26,7 @@ class Run:
         self.rng, self.suffix = SeededRandom(seed), suffix
         pick = self.pick
         rate = throttle.LimitSpec((throttle.Rate("requests", 2, MINUTE, 2),))
+        own = throttle.LimitSpec((throttle.Rate("requests", 1, pick(1, 5) * MINUTE, 1),))
         per_workflow = (
             set_quota("q", workflow_budgets={"tokens": 3}).nodes[0].allowance.workflow_budgets
         )
@@ -45,6 +46,7 @@ class Run:
             ),
             c.SetQueue(backfill=pick(*c.BACKFILLS), preemption=pick(*c.PREEMPTIONS), min_run_ms=0),
             throttle.SetRateLimit("llm", "", rate),
+            *(throttle.SetRateLimit("llm", f"agent:agent1{end}", own) for end in ("", MARK)),
             reserve(
                 "pot", cpu=3, start_ms=0, duration_ms=pick(1, 60) * MINUTE, shared_with=TENANTS
             ),
