@@ -345,6 +345,7 @@ class Workload:
             shared_with=self.pick((), ("team",), (booking.agent_type,), TYPES),
             idle_ms=self.period() * self.uses("idle", 0.15),
             name=self._reservation_name(),
+            limited_protection=self.has_tenants and self.state.rules.strict_delegation,
         )
         return self.pick(
             booking,

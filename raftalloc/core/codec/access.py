@@ -16,7 +16,9 @@ from raftalloc.core.state.access import Access
 
 def encode_access(tables: Access) -> Iterator[bytes]:
     """Capture the state now, and return an iterator that encodes one record per step."""
-    optional = [tables.node_owners] if tables.node_owners else []
+    optional = [tables.node_owners, tables.protected_time]
+    while optional and not optional[-1]:
+        optional.pop()
     header = pack([tables.version, tables.default_role, list(tables.bindings), *optional])
     lists: list[Sequence[Any]] = [tables.all_bindings()]
     lists += (
@@ -33,7 +35,8 @@ def decode_access(packed: Sequence[Any]) -> Access:
     )
     tables = Access()
     tables.version, tables.default_role = int(version), str(default_role)
-    tables.node_owners = dict(*optional)
+    tables.node_owners, protected_time = dict(*optional[:1]), dict(*optional[1:])
+    tables.protected_time = {name: list(map(tuple, each)) for name, each in protected_time.items()}
     tables.bindings = dict.fromkeys(principals, ())
     for binding in _decode(access.RoleBound, bindings):
         tables.bindings[binding.principal] += (binding,)

@@ -11,7 +11,13 @@ from dataclasses import replace
 
 from raftalloc.core.decide import reservation_templates as templates
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.decide.reservations import book, build_planner, end_group, plan_overdue_starts
+from raftalloc.core.decide.reservations import (
+    book,
+    build_planner,
+    end_group,
+    limit_protection,
+    plan_overdue_starts,
+)
 from raftalloc.core.model import rejections
 from raftalloc.core.model.access import LOCAL
 from raftalloc.core.model.audit import CONFIG_PRINCIPAL
@@ -28,7 +34,7 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
     """Make a reservation match its definition. After a rejection it holds what it held before."""
     template = state.templates.by_name.get(command.name, {}).get(command.agent_type)
     old = template.event if template else None
-    if old and templates.to_command(old) == replace(command, overrides_owner=False):
+    if old and _definition(templates.to_command(old)) == _definition(command):
         return Outcome(DONE, old.reservation_id, 1)
     # Nobody can act as the configuration file, so its reservations go to the first administrator.
     creator = LOCAL if origin.principal == CONFIG_PRINCIPAL else origin.principal
@@ -60,6 +66,11 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
     if plan is not None:
         yield from book(state, command, plan, owner, reservation_id)
     return Outcome(DONE, reservation_id, 1)
+
+
+def _definition(command: Reserve) -> Reserve:
+    """Clear the fields that describe the caller's rights."""
+    return replace(command, overrides_owner=False, limited_protection=False)
 
 
 def _outdated_bookings(state: State, old: ReservationDefined, new: Reserve) -> list[Reservation]:
@@ -97,11 +108,12 @@ def _plan_window(state: State, command: Reserve, owner: str) -> Plan | Rejection
     planner, start_ms = build_planner(state, command, owner), max(command.start_ms, state.now_ms)
     if isinstance(planner, Rejection):
         return planner
-    return (
+    plan = (
         planner.earliest(start_ms)
         if command.earliest
         else planner.at(start_ms, _fixed_end_ms(command))
     )
+    return limit_protection(state, command, plan, owner)
 
 
 def _rebook(state: State, bookings: list[Reservation]) -> Iterator[Event]:

@@ -11,7 +11,7 @@ from raftalloc.core import work
 from raftalloc.core.access.scope import Scope
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.guarantees import retry_delay_ms
-from raftalloc.core.decide.reservations import book, build_planner
+from raftalloc.core.decide.reservations import book, build_planner, limit_protection
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Origin, Reserve
 from raftalloc.core.model.events import (
@@ -193,11 +193,12 @@ def _book_occurrences(state: State, template: Template, starts: list[int]) -> Ev
 
 def _book(state: State, template: Template, start_ms: int, plan: Plan | Rejection) -> Events:
     """Book a plan, or report a new rejection. `start_ms` is 0 for a conditional reservation."""
-    event = template.event
+    event, command = template.event, to_command(template.event)
+    plan = limit_protection(state, command, plan, event.principal)
     if isinstance(plan, Plan) and (hold := _give_way(state, template, start_ms, plan)):
         yield hold
     elif isinstance(plan, Plan):
-        yield from book(state, to_command(event), plan, event.principal, event.reservation_id)
+        yield from book(state, command, plan, event.principal, event.reservation_id)
     elif template.unbooked.get(start_ms) != plan.code:
         yield ReservationNotBooked(
             event.reservation_id, start_ms, plan.code, event.agent_id, event.workflow_id

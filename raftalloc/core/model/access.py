@@ -58,6 +58,9 @@ REVOCATIONS_MAX: Final = 65_536
 
 PROTECTED_DAYS_MAX: Final = 7
 """How long a reservation shields the work of a caller who lacks `NON_PREEMPTIBLE`."""
+COVERED_DAYS_MAX: Final = 31
+PROTECTION_PERIOD_DAYS: Final = 42
+"""Together, such a caller's reservations cover at most `COVERED_DAYS_MAX` of any period this long."""
 
 
 def describe_scope(quota: str, pool: str) -> str:

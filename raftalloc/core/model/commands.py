@@ -247,6 +247,7 @@ class Reserve:
     name: str = ""
     overrides_owner: bool = False
     tentative: bool = False
+    limited_protection: bool = False
 
 
 @dataclass(frozen=True, slots=True)

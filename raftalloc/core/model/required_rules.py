@@ -79,7 +79,7 @@ ADDED_FIELDS: Final[dict[int, dict[type[Command], tuple[str, ...]]]] = {
             "renews_wait", "reservation", "terms.roles", "terms.unplaced", "terms.has_subpriority",
             "terms.subpriority",
         ),
-        Reserve: ("name", "overrides_owner", "tentative"),
+        Reserve: ("name", "overrides_owner", "tentative", "limited_protection"),
         reservation_templates.ExtendSeries: ("defined_index", "schedule"),
         pools.SetPool: ("preference", "consolidate"),
         commands.SetQuota: ("within",),

@@ -20,6 +20,7 @@ from raftalloc.core.model.access import (
     TokenIssued,
 )
 from raftalloc.core.model.commands import CRITICAL
+from raftalloc.core.state.protected_time import Window
 
 INITIAL_BINDING: Final = RoleBound(LOCAL, ADMIN, "", "", CRITICAL)
 _NO_LIMITS: Final = PrincipalLimitsSet("")
@@ -34,6 +35,7 @@ class Access:
             binding does not give it the default role.
         default_role: Empty until it is set; the configuration file decides until then.
         tokens: By digest. Expired tokens remain until the next one is issued.
+        protected_time: The recently ended reservation windows of principals with strict bindings.
     """
 
     def __init__(self) -> None:
@@ -45,6 +47,7 @@ class Access:
         self.revoked: dict[str, CertificateRevoked] = {}
         self.limits: dict[str, PrincipalLimitsSet] = {}
         self.node_owners: dict[str, str] = {}
+        self.protected_time: dict[str, list[Window]] = {}
         self._lenient = 0, 0
 
     def permissions(self, role: str) -> tuple[str, ...]:

@@ -15,7 +15,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.server import validation
-from raftalloc.server.auth.reservations import check_protection
+from raftalloc.server.auth.reservations import confine_reservation
 from raftalloc.server.convert import requests, reservations
 from raftalloc.server.status import rejection_to_error
 from raftalloc.service import series
@@ -41,7 +41,7 @@ class ReservationsServicer:
         command = match_agent_type(
             self._engine.state, command, request.agent_type, call.scope.confined_to
         )
-        check_protection(self._engine.state, call.authority, command)
+        command = confine_reservation(self._engine.state, call.authority, command)
         if command.name and call.authority.also_has(
             self._engine.state, TERMINATE, Target("name", command.agent_type)
         ):

@@ -228,6 +228,15 @@ LATER: dict[str, tuple[list[Any], int, tuple[str, str]]] = {
         1000,
         ("name", "night"),
     ),
+    "PROTECTION_LIMIT": (
+        [
+            access.Bind("root", "admin", "", "", commands.CRITICAL),
+            access.Unbind("local", "admin"),
+            reserve("z", start_ms=0, duration_ms=32 * 86_400_000, cpu=1, limited_protection=True),
+        ],
+        1000,
+        ("duration_ms", "local"),
+    ),
     "RESERVATION_AT_RISK": (
         [commands.Cordon("n2"), commands.Drain("n1"), allocate("a", cpu=1, reservation_id=2)],
         5000,

@@ -160,14 +160,25 @@ def test_unlimited_protection_needs_the_permission():
                 await reserve(agent, **fields)
             await reserve(risk, **fields)
         await reserve(agent, cron="@daily", duration_ms=12 * HOUR_MS)
+        with pytest.raises(Forbidden, match=r"^cron: .* 31 of 42 .* non-preemptible"):
+            await reserve(agent, cron="0 12 * * *", duration_ms=12 * HOUR_MS)
+        await reserve(agent, cron="0 6 * * *", duration_ms=8 * HOUR_MS)
+
+    run(scenario)
+
+
+def test_concurrent_bookings_share_the_limit_on_protected_time():
+    async def scenario(harness):
+        await two_tenants(harness)
+        agent = await harness.as_principal("alice", "agent", quota="risk")
         now_ms = (await agent.usage.utilization()).at_ms
-        weeks = [
-            {"start_ms": now_ms + (1 + 7 * n) * DAY_MS, "duration_ms": 7 * DAY_MS} for n in range(5)
-        ]
-        for week in weeks[:4]:
-            await reserve(agent, **week)
-        with pytest.raises(Forbidden, match="31 days in total"):
-            await reserve(agent, **weeks[4])
+        starts = (now_ms + (1 + 7 * week) * DAY_MS for week in range(5))
+        replies = await asyncio.gather(
+            *(reserve(agent, start_ms=each, duration_ms=7 * DAY_MS) for each in starts),
+            return_exceptions=True,
+        )
+        codes = [each.code for each in replies if isinstance(each, Exception)]
+        assert codes == ["PROTECTION_LIMIT"]
 
     run(scenario)
 

@@ -87,10 +87,11 @@ class ReservationDefined:
         trigger_on: 0 for a name, 1 for the start of a workflow, 2 for its end.
         expires_ms: Time when a conditional reservation expires unless it has been booked.
         tenant: The quota within which the awaited workflow resolves; empty for the cluster.
-        name: Name within its quota, if any. The fields below are recorded only with a name.
+        name: Name within its quota, if any. The next two fields are recorded only with a name.
         earliest: Whether it books the first window that fits.
         wait_ms: Time that a conditional reservation was given until it expires.
         tentative: Whether it may be accepted over work that has no end.
+        limited_protection: Whether the caller lacked the permission `non-preemptible`.
     """
 
     reservation_id: int
@@ -118,6 +119,7 @@ class ReservationDefined:
     earliest: bool = False
     wait_ms: int = 0
     tentative: bool = False
+    limited_protection: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftalloc.core.model.rejections.codes import (
+    PROTECTION_LIMIT,
     RESERVATION_AT_RISK,
     RESERVATION_EXHAUSTED,
     RESERVATION_IN_USE,
@@ -96,6 +97,16 @@ SPECS: Final = (
         meaning="The change would end allocations that draw from the reservation's open window.",
         message="cannot change reservation {subject}: it is used by {allocations} allocations",
         remedy="try again once they have ended, or cancel the reservation, which ends them",
+    ),
+    RejectionSpec(
+        code=PROTECTION_LIMIT,
+        category="FAILED_PRECONDITION",
+        meaning="Together, a principal's reservations would amount to a standing one.",
+        message="the reservations of {subject} would cover over {limit} of {period} consecutive days",
+        remedy=(
+            "shorten, postpone or cancel one, "
+            "or bind {subject} to a role with the permission non-preemptible"
+        ),
     ),
     RejectionSpec(
         code=WINDOW_PAST,
