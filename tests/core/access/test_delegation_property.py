@@ -21,7 +21,7 @@ from raftalloc.core.model.records import DONE
 from raftalloc.errors import Forbidden
 from raftalloc.server.auth.quotas import confine_change
 from tests.core.support.budgets import set_prices, set_quota
-from tests.core.support.commands import allocate, node
+from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import Harness
 from tests.marks import campaign, slow_after_first
 from tools.support.choices import SeededRandom
@@ -136,6 +136,10 @@ def held(harness, kind="cpu", principal="lead"):
     return sum(dict(each.demand).get(kind, 0) for each in grants)
 
 
+def cores_in_use(state):
+    return state.fleet.matrix.used[:, state.kinds.column("cpu")].sum()
+
+
 def check_rights(harness):
     types, brief = (*CHILDREN, "risk"), {"duration_ms": 60_000}
 
@@ -157,6 +161,21 @@ def check_rights(harness):
     assert held(harness) <= NOMINAL + BORROWING
     run(theirs=greedy(["trading"], FLEET - NOMINAL, wait_ms=4_000))
     assert held(harness, principal="local") == FLEET - NOMINAL, "the lender cannot reclaim"
+    harness.advance(120_000)
+
+    window = {"start_ms": 0, "shared_with": ("risk",), "duration_ms": 100_000}
+    run(
+        [
+            reserve(f"booker{n}", agent_type=name, cpu=2, **window)
+            for n, name in enumerate(types * 2)
+        ]
+    )
+    run(greedy(types, 1))
+    grants = [each for each in harness.live_grants() if each.demand == cpu(1)]
+    for size in (2, PER_AGENT + 1):
+        run([c.Resize(each.allocation_id, each.token, each.agent_id, cpu(size)) for each in grants])
+    run(greedy(types, 10))
+    assert 0 < cores_in_use(harness.state) <= NOMINAL + BORROWING
     harness.advance(120_000)
 
     run(theirs=greedy(["trading"], FLEET))

@@ -102,11 +102,8 @@ SPECS: Final = (
         code=PROTECTION_LIMIT,
         category="FAILED_PRECONDITION",
         meaning="Together, a principal's reservations would amount to a standing one.",
-        message="the reservations of {subject} would cover over {limit} of {period} consecutive days",
-        remedy=(
-            "shorten, postpone or cancel one, "
-            "or bind {subject} to a role with the permission non-preemptible"
-        ),
+        message="reservations by {subject} would cover more than {limit} of {period} consecutive days",
+        remedy="shorten, postpone or cancel one, or bind a role with the permission non-preemptible",
     ),
     RejectionSpec(
         code=WINDOW_PAST,
