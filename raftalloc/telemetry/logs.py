@@ -52,7 +52,10 @@ class Logger(Protocol):
 _Fields = MutableMapping[str, Any]
 _request: Final[ContextVar[Mapping[str, object]]] = ContextVar("request", default={})  # noqa: B039 - never written to
 _package_logger: Final = logging.getLogger(ROOT)
-_package_logger.addHandler(logging.NullHandler())
+_DISCARD: Final = logging.NullHandler()
+# Not on the package's logger: that would also hide the client's warnings, which are for the user.
+for _name in ("raft", "storage"):
+    _package_logger.getChild(_name).addHandler(_DISCARD)
 
 
 def _add_request(_: object, __: str, fields: _Fields) -> _Fields:
@@ -78,8 +81,10 @@ _PACKAGE_PROCESSORS: Final[list[structlog.typing.Processor]] = [
 def get_logger(name: str) -> Logger:
     """Return a logger, prefixing its name with `raftalloc.` if necessary."""
     full = name if name.partition(".")[0] == ROOT else f"{ROOT}.{name}"
+    target = logging.getLogger(full)
+    target.addHandler(_DISCARD)
     logger = structlog.wrap_logger(
-        logging.getLogger(full),
+        target,
         processors=_PACKAGE_PROCESSORS,
         wrapper_class=structlog.stdlib.BoundLogger,
     )

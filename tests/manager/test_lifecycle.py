@@ -98,6 +98,20 @@ def run_script(script):
 
 
 @pytest.mark.slow
+def test_embedded_manager_prints_its_warnings_without_logging_configuration():
+    printed = run_script("""
+from raftalloc.telemetry.logs import get_logger
+
+sys.stderr = sys.stdout
+with SyncResourceManager() as manager:
+    get_logger("service.example").warning("a replica's record")
+    manager.create_pool("secure", dedicated_to=["missing"])
+""")
+    assert "pool secure is dedicated to missing, which has no quota yet" in printed
+    assert not any("record" in line for line in printed)
+
+
+@pytest.mark.slow
 def test_embedded_fork_and_exit():
     inherited, second = run_script("""
 manager = SyncResourceManager()
