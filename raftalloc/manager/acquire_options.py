@@ -8,7 +8,13 @@ from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from raftalloc.agent.registration import find_node
-from raftalloc.client.handles.pinning import HOSTNAME_KEY, needs_node, pin, unknown_host
+from raftalloc.client.handles.pinning import (
+    HOSTNAME_KEY,
+    check_host_size,
+    needs_node,
+    pin,
+    unknown_host,
+)
 from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.placement import Terms
@@ -105,6 +111,7 @@ async def check_pins(
         hosts = [node.attributes.get(HOSTNAME_KEY) async for node in client.fleet.list_all_nodes()]
         if hostname not in hosts:
             raise unknown_host(hostname) from None
+        check_host_size(message, error)
     if node_id := options.get("node_id"):
         if await find_node(client, node_id) is None:
             raise Rejected(

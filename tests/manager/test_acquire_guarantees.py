@@ -237,6 +237,15 @@ class TestPlacement:
             manager.acquire(cpu=1, agent_id="a", wait="1h", **option)
         assert raised.value.code == "UNKNOWN_NODE"
 
+    def test_small_machine_is_named_instead_of_a_constraint(self, manager):
+        manager.register_node("here", {"cpu": 1}, attributes={"hostname": os.uname().nodename})
+        with pytest.raises(Rejected, match=r"this machine .* cpu=2 .* cpu=1") as raised:
+            manager.acquire(cpu=2, agent_id="a", local=True)
+        assert (raised.value.code, raised.value.field) == ("UNSATISFIABLE", "resources.cpu")
+        with pytest.raises(Rejected) as raised:
+            manager.acquire(cpu=1, agent_id="a", local=True, constraints="zone=eu")
+        assert raised.value.field == "constraints"
+
     def test_provider_resources_need_no_local_node(self, manager):
         manager.register_node("gateway", {"api_quota": 10}, provider=True)
         assert manager.acquire(api_quota=1, agent_id="a", local=True)

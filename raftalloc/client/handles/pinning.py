@@ -1,11 +1,11 @@
-"""Pin a request to one machine, and explain a pin that matches no node."""
+"""Pin a request to one machine, and explain a rejection that the pin causes."""
 
 from __future__ import annotations
 
 from typing import Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.quantities import NODE, format_quantity, kind_scope
 from raftalloc.errors import Rejected
 
 HOSTNAME_KEY: Final = "hostname"
@@ -19,6 +19,25 @@ def needs_node(request: allocator_pb2.AllocateRequest) -> bool:
 def pin(request: allocator_pb2.AllocateRequest, key: str, value: str) -> None:
     for constraints in (request.constraints, *(each.constraints for each in request.terms.roles)):
         constraints.add(key=key, operator=types_pb2.Constraint.OPERATOR_IN, values=[value])
+
+
+def check_host_size(request: allocator_pb2.AllocateRequest, error: Rejected) -> None:
+    """Raise a clearer error if `error` blames the constraints, and the pin is the only one."""
+    if error.field != "constraints" or not error.numbers.get("nodes_matching"):
+        return
+    if [each.key for each in request.constraints] != [HOSTNAME_KEY] or request.terms.roles:
+        return
+    for name, asked in error.numbers.items():
+        if (kind := name.removeprefix("asked.")) != name:
+            largest = error.numbers[f"largest.{kind}"]
+            message = (
+                f"this machine is too small: {kind}={format_quantity(kind, asked)} requested, "
+                f"but its node has {kind}={format_quantity(kind, largest)}"
+            )
+            remedy = "request less, or use a larger machine"
+            raise Rejected(
+                error.code, message, f"resources.{kind}", remedy, error.numbers
+            ) from None
 
 
 def unknown_host(hostname: str) -> Rejected:

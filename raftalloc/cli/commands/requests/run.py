@@ -31,7 +31,13 @@ from raftalloc.cli.job.supervisor import Supervisor, notify
 from raftalloc.cli.job.use_meter import UseMeter
 from raftalloc.cli.request_options import DEFAULT_AGENT, OnPreempt, RequestOptions, build_request
 from raftalloc.client.handles.nesting import ENCLOSING_ID, enclosing_tokens
-from raftalloc.client.handles.pinning import HOSTNAME_KEY, needs_node, pin, unknown_host
+from raftalloc.client.handles.pinning import (
+    HOSTNAME_KEY,
+    check_host_size,
+    needs_node,
+    pin,
+    unknown_host,
+)
 from raftalloc.client.handles.session import DEFAULT_LEASE_TTL_S, Session
 from raftalloc.errors import InvalidRequest, Rejected
 
@@ -234,7 +240,11 @@ class _Runner:
     async def _acquire(self, session: Session) -> tuple[Allocation, str]:
         """Return the allocation and its GPUs."""
         nodes = await _pin_to_host(session.client, self._request, self._hostname)
-        allocation = await _acquire_unless_deadlocked(session, self._request)
+        try:
+            allocation = await _acquire_unless_deadlocked(session, self._request)
+        except Rejected as error:
+            check_host_size(self._request, error)
+            raise
         devices = ""
         if allocation.node_id:
             if allocation.node_id not in nodes:  # It was registered during the wait.

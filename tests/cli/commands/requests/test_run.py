@@ -36,7 +36,7 @@ def cluster(tmp_path_factory):
 @pytest.fixture(scope="module")
 def manager(cluster):
     with SyncResourceManager(config_path=cluster.config.path, timeout=WAIT_TIMEOUT_S) as manager:
-        manager.register_node("elsewhere", {"cpu": 1})
+        manager.register_node("elsewhere", {"cpu": 1, "disk": 1})
         attributes = {"hostname": os.uname().nodename, "gpu.indices": "40,41"}
         manager.register_node(
             "here", {"cpu": 4, "memory": 2}, devices=["T4"] * 2, attributes=attributes
@@ -113,6 +113,11 @@ class TestProcess:
         assert line == f"40,41 {held.id} {held.fencing_token}\n"
         process.communicate("42\n")  # Returns only when `sleep` has closed the pipe too.
         assert process.returncode == 42
+
+    def test_kind_that_only_another_machine_has(self, start):
+        process = start("disk=1", "true", stderr=subprocess.PIPE)
+        assert "this machine is too small" in process.communicate()[1]
+        assert process.returncode == 1
 
     def test_use_is_reported(self, start, manager):
         burn = (
