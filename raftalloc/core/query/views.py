@@ -520,7 +520,7 @@ def utilization(state: State) -> Utilization:
         allocations_live=state.live_count(),
         requests_waiting=state.pending_count(),
         nodes_ready=int((fleet.is_ready & fleet.is_node).sum()),
-        nodes_total=fleet.node_count,
+        nodes_total=state.node_count(),
         providers_total=fleet.provider_count,
     )
 

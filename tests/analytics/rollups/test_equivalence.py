@@ -140,9 +140,10 @@ def allocations_of(log) -> dict[int, dict]:
             if isinstance(event, Granted):
                 rows[event.allocation_id] = {
                     "grant": event, "index": index, "from": now_ms, "to": 0, "demand": event.demand, "reason": "",
+                    "node": event.node_id,
                 }  # fmt: skip
             elif isinstance(event, Resized):
-                rows[event.allocation_id]["demand"] = event.demand
+                rows[event.allocation_id].update(demand=event.demand, node=event.node_id)
             elif isinstance(event, Preempting | Spared):
                 rows[event.allocation_id]["notice"] = isinstance(event, Preempting)
             elif isinstance(event, Ended):
@@ -187,3 +188,4 @@ def test_history_pages_list_every_overlapping_allocation_once(walk):
             (row.index, row.allocation_id, row.demand, row.granted_ms, row.ended_ms, row.reason)
             for row in found
         ] == sorted(expected, reverse=True)
+        assert all(row.node_id == everything[row.allocation_id]["node"] for row in found)
