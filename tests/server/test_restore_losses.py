@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from typer.testing import CliRunner
 
-from raftalloc.api.v1 import access_pb2, audit_pb2, events_pb2, ledger_pb2
+from raftalloc.api.v1 import access_pb2, analytics_pb2, audit_pb2, events_pb2, ledger_pb2
 from raftalloc.audit.archive import Archive, archive_key_ids
 from raftalloc.cli.commands.cluster.live_backup import back_up_cluster
 from raftalloc.cli.main import app
@@ -75,6 +75,8 @@ def test_restored_cluster_states_the_lost_period_and_repeats_revocations(run, tm
             for answer in (report, history):
                 assert answer.lost[0].from_ms == lost.from_ms
                 assert answer.complete_from_ms >= lost.until_ms
+            cost = await client.analytics.cost(analytics_pb2.CostRequest())
+            assert cost.period.complete_from_ms == report.complete_from_ms
 
     result = restore_later(tmp_path)
     assert [each.split()[:2] for each in result.revocations] == [

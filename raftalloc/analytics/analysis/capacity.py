@@ -208,5 +208,5 @@ def hourly_means(history: History, measures: Group, kind: str = "") -> dict[str,
 
 
 def _incomplete_hours(history: History, start_ms: int, known_ms: int) -> int:
-    complete_ms = max(history.start_ms, history.period().complete_from_ms, known_ms)
+    complete_ms = max(history.start_ms, history.kept_from_ms, known_ms)
     return max(0, -((start_ms - complete_ms) // HOUR_MS))

@@ -113,7 +113,7 @@ class _Search:
     def __init__(self, model: CapacityModel) -> None:
         history, tracker, inventory = model.history, model.tracker, model.inventory
         self._model, self._inventory, self._fleet = model, inventory, inventory.fleet
-        self._from_ms = from_ms = max(history.start_ms, history.period().complete_from_ms)
+        self._from_ms = from_ms = max(history.start_ms, history.kept_from_ms)
         skipped = history.reader.skipped(from_ms, history.now_ms)
         self.evidence_ms = history.now_ms - from_ms
         self.evidence_ms -= sum(each.until_ms - max(from_ms, each.from_ms) for each in skipped)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli import charts, output
@@ -321,4 +322,4 @@ def _signed(value: float) -> str:
 
 def _money(amount: float) -> str:
     """Format to cents, but never show a cost as zero."""
-    return f"{amount:.2g}" if 0 < amount < 0.01 else f"{amount:,.2f}"
+    return f"{Decimal(f'{amount:.2g}'):f}" if 0 < amount < 0.01 else f"{amount:,.2f}"

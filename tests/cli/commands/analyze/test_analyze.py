@@ -47,6 +47,11 @@ def test_every_analysis_has_text_json_and_csv_with_its_period(cli, busy):
     assert (replay["rank"], replay["increase"], replay["after"]["granted"]) == (1, 2, 2)
 
 
+def test_tiny_cost_has_no_exponent(cli, busy):
+    cli("price set cpu=0.001")
+    assert "Total: 0.000" in cli("analyze cost").stdout
+
+
 def test_every_analysis_selects_a_pool(cli, replica, busy):
     replica.register_node("t4", {"cpu": 2}, devices=["T4"], attributes={"pool": "infer"})
     request = ResourceRequest(agent_id="b", resources={"gpu": 1}, gpu_models=["A100"])
