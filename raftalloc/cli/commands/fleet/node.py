@@ -369,7 +369,7 @@ def _print_node(node: fleet_pb2.Node) -> None:
         output.print_line(f"throttled: {kind} use exceeded {percent}%, only critical work starts")
     if node.drain_deadline_ms:
         output.print_line(f"drain deadline: {output.format_time(node.drain_deadline_ms)}")
-    output.print_line(f"{node.allocations_count} allocations live")
+    output.print_line(f"{output.pluralize(node.allocations_count, 'allocation')} live")
     rows = [
         (
             kind,

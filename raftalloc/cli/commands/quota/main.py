@@ -230,7 +230,7 @@ def apply_file(
 
 def apply_quota_file(connection: Connection, file: Path, *, yes: bool) -> None:
     request, rows = _plan_file_change(connection, file)
-    if not (request.nodes or request.deleted):
+    if not (rows or (yes and request.nodes)):  # There is nothing to confirm.
         empty = quotas_pb2.ApplyQuotasResponse()
         return connection.show(empty, lambda: _print_file_diff(file, request, rows))
     if not yes:
@@ -240,7 +240,7 @@ def apply_quota_file(connection: Connection, file: Path, *, yes: bool) -> None:
     return connection.show(
         response,
         lambda: output.print_line(
-            f"{response.changed} quotas changed", note=f"index {response.index}"
+            f"{output.pluralize(response.changed, 'quota')} changed", note=f"index {response.index}"
         ),
     )
 
@@ -385,7 +385,8 @@ def _summarize_usage(quota: quotas_pb2.QuotaUsage) -> str:
 def _print_quota(quota: quotas_pb2.QuotaUsage) -> None:
     parent_text = f" under {quota.parent}" if quota.parent else ""
     output.print_line(
-        f"{quota.agent_type}{parent_text}, {quota.allocations_count} allocations live"
+        f"{quota.agent_type}{parent_text}, "
+        f"{output.pluralize(quota.allocations_count, 'allocation')} live"
     )
     if quota.burst_until_ms:
         output.print_line(f"bursting until {output.format_time(quota.burst_until_ms)}")

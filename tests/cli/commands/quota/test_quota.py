@@ -205,6 +205,13 @@ def test_file_is_diffed_and_applied_with_version_checks(fake_cluster, raftalloc,
     assert [n.name for n in request.deleted] == ["old"]
 
 
+def test_applying_an_unchanged_file_needs_no_confirmation(cli, tmp_path):
+    file = tmp_path / "tree.toml"
+    file.write_text("[quotas.team]\nlimits = {cpu = 4}")
+    assert "1 quota changed" in cli(f"quota apply {file} --yes").stdout
+    assert "no changes" in cli(f"quota apply {file}").stdout
+
+
 def test_invalid_file_error_names_the_key(fake_cluster, raftalloc, tmp_path):
     for text, field in (
         ("[quotas.a]\nlimit = 3", "quotas.a.limit"),
