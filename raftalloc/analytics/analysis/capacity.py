@@ -130,11 +130,11 @@ class CapacityModel:
         for each in sorted(CapacityModel(recent).blocked(), key=lambda each: -each.rejections):
             if each.rejections and each.form.need:
                 by_cause[each.cause].append(each.form)
-        is_booked = self.inventory.mask(self.tracker.booked_nodes())
+        booked = self.tracker.upcoming.at(reader.now_ms)
         for cause, forms in by_cause.items():
             for form in forms[:REVIEWED_MAX]:
                 reader.check_deadline()
-                if verdict := self.tracker.shortages.retry(form, Blocker.decode(cause), is_booked):
+                if verdict := self.tracker.shortages.retry(form, Blocker.decode(cause), booked):
                     yield self._hide_verdict(verdict)
 
     def hourly_demand(self, wanted: Iterable[Series]) -> dict[Series, Floats]:

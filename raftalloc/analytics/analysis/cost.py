@@ -140,7 +140,12 @@ def analyze(
             )
             for (name, model, detail, unit), amount in sorted(unpriced.items())
         ],
-        savings=[each for each in savings[:SAVINGS_MAX] if each.amount > 0],
+        # The spare nodes were checked as one set, so none is left out.
+        savings=[
+            each
+            for rank, each in enumerate(savings)
+            if each.amount > 0 and (rank < SAVINGS_MAX or each.nodes)
+        ],
         warnings=history.warnings(),
     )
 

@@ -116,12 +116,14 @@ class Remedies:
             return self._add_amount(cause, rows, members)
         if not sees_nodes or cause.type not in (causes.RESERVED, causes.OUT_OF_SERVICE):
             return Bottleneck(suggestion=describe_remedy(cause))
-        fleet, booked = inventory.fleet, set(self._model.tracker.booked_nodes())
+        fleet = inventory.fleet
         suitable = np.unique(np.concatenate([self._find(cause, each).rows for each in rows]))
         if cause.type == causes.RESERVED:
-            named = [
-                row for row in suitable if inventory.reserved[row].any() or fleet.ids[row] in booked
-            ]
+            booked = self._model.tracker.upcoming.at(self._model.history.now_ms)
+            is_held = inventory.reserved.any(axis=1)
+            for duration_ms in {each.need.duration_ms for each in rows}:
+                is_held |= booked(duration_ms).any(axis=1)
+            named = list(suitable[is_held[suitable]])
             over = "none: the reservations have ended or are in use"
         else:
             named = list(suitable[~(fleet.is_ready | inventory.is_template)[suitable]])

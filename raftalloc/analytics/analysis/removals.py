@@ -1,22 +1,27 @@
 """Find the whole nodes that the fleet can do without.
 
 A node is spare if no work ran on it, or if the other nodes would have had room for every request at
-the peak however the work was placed. No node is spare while a shortage or the forecast has a use for it.
+the peak however the work was placed. No node is spare while a shortage or the forecast has a use for it,
+or if its removal would repack work that has no room to spare.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+import math
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
+from itertools import count
 from typing import Final
 
 import numpy as np
 
-from raftalloc.analytics.analysis.capacity import DEFAULT_HORIZON_MS, CapacityModel
+from raftalloc.analytics.analysis.capacity import DEFAULT_HORIZON_MS, Blocked, CapacityModel
 from raftalloc.analytics.analysis.forecaster import HISTORY_MIN, Forecaster
 from raftalloc.analytics.analysis.history import History, View
+from raftalloc.analytics.analysis.packing import Packing
+from raftalloc.analytics.analysis.share_order import ShareOrder
 from raftalloc.analytics.analysis.wording import count_of, describe_names
 from raftalloc.analytics.rollups.capacity.inventory import (
     ANY,
@@ -41,8 +46,11 @@ EVIDENCE_MS_MIN: Final = HOUR_MS
 SEGMENTS_MAX: Final = 20
 """The segments that are checked: those whose candidates cost most."""
 _HELD_BACK_MAX: Final = 500
-SHRINK_MAX: Final = 1 / 9
-"""The scheduler weighs kinds by the fleet's totals, but ignores a change of up to this share."""
+MARGIN: Final = 0.1
+"""The unused nodes, per used one, that give work room to be packed differently."""
+_COUNTS_MAX: Final = 16
+_TRIALS_MAX: Final = 100
+"""Bounds on the smaller removals that are tried: for one shape of node, and in all."""
 
 Price = Callable[[str, str, int], float]
 """Returns the cost of unit-milliseconds of a kind in a price class."""
@@ -62,8 +70,10 @@ def idle_savings(
             "no node is suggested for removal: the history before the upgrade has no peaks"
         )
         return
+    if not (costs and model.inventory.segments):
+        return
     search = _Search(model)
-    if not costs or search.evidence_ms < EVIDENCE_MS_MIN:
+    if search.evidence_ms < EVIDENCE_MS_MIN:
         return
     days, hours = divmod(search.evidence_ms // HOUR_MS, 24)
     evidence = count_of(days, "day") if days else count_of(hours, "hour")
@@ -91,9 +101,10 @@ def idle_savings(
         )
     if search.unchecked > 0:
         history.warn("not every pool was checked for spare nodes; select a pool to check it")
-    if search.is_cut_short:
+    if search.withheld:
         history.warn(
-            "more nodes are idle, but relieve the shortages in `analyze bottlenecks` first"
+            "some idle nodes are not suggested, because without them the scheduler would place or "
+            "order other work differently, and could delay it: " + describe_names(search.withheld)
         )
 
 
@@ -128,11 +139,11 @@ class _Search:
             for each, amount in self._capacity.items()
             if self._peaks.get(each, 0) > amount
         }
-        self._totals = {each: amount for each, amount in self._capacity.items() if each.pool == ANY}
-        self._has_shortage = self.is_cut_short = False
+        self._has_roaming = any(trait == ROAMING for _, trait in self._traits)
+        self._packing = Packing(history, self._traits)
+        self.withheld: list[str] = []
         self._pools = {ANY}
         self.unchecked = 0
-        self._shrunk: set[Segment] = set()
         self._forecasts: dict[Series, float] = {}
         self._stays = self._fleet.is_node & self._fleet.is_ready
         self._is_used: Array = (inventory.allocated + inventory.reserved).sum(axis=1) > 0
@@ -143,8 +154,8 @@ class _Search:
     def run(self, costs: Mapping[str, float]) -> Iterator[tuple[Segment, list[str]]]:
         """Yield the spare nodes among those that have a cost."""
         inventory, ids = self._inventory, self._fleet.ids
-        is_needed = self._find_wanted() | self._inventory.mask(self._model.tracker.booked_nodes())
-        is_needed |= self._find_stand_ins()
+        is_needed = self._find_wanted() | self._find_stand_ins()
+        is_needed[self._model.tracker.upcoming.rows()] = True
         is_candidate = self._stays & self._is_settled & self._inventory.mask(costs) & ~is_needed
         by_segment: dict[Segment, list[int]] = defaultdict(list)
         for row in np.flatnonzero(is_candidate).tolist():
@@ -170,9 +181,7 @@ class _Search:
                 continue
             if not self._try_remove(row):
                 kept.add(shape)
-        if self._is_skewed(self._capacity, shrink_max=0):
-            for segment in segments:
-                self._keep_margin(segment, by_segment[segment])
+        self._keep_packing([row for row in rows if not self._stays[row]])
         for segment in segments:
             if spare := [ids[row] for row in by_segment[segment] if not self._stays[row]]:
                 yield segment, sorted(spare)
@@ -190,42 +199,87 @@ class _Search:
             and (not self._is_used[row] or self._always_fits(segment))
             and not any(self._would_run_out(each, left[each]) for each in left)
         )
-        is_further = is_spare and self._has_shortage and segment in self._shrunk
-        if is_further and self._is_skewed(self._capacity | left, SHRINK_MAX):
-            is_spare, self.is_cut_short = False, True
         self._stays[row] = not is_spare
         if is_spare:
-            self._shrunk.add(segment)
             self._capacity |= left
         return is_spare
 
-    def _is_skewed(self, capacity: Mapping[Series, int], shrink_max: float) -> bool:
-        """Return whether the kinds shrink unequally, and one by more than `shrink_max`."""
-        ratios = [
-            capacity[each] / total
-            for each, total in self._totals.items()
-            if capacity[each] and quantities.kind_scope(each.kind) == quantities.NODE
-        ]
-        return bool(ratios) and min(ratios) < min(max(ratios), 1 - shrink_max)
+    def _keep_packing(self, spare: Sequence[int]) -> None:
+        """Put spare nodes back until the removal of the others is safe.
 
-    def _keep_margin(self, segment: Segment, rows: Sequence[int]) -> None:
-        """Keep the largest spare node if the segment's work might not fit when packed differently."""
+        Prefer a removal that is also safe if the cluster is set up anew, which gives other weights.
+        """
+        removed = self._select(spare, if_rebuilt=True) if spare and self._packing.is_short else []
+        removed = removed or self._select(spare, if_rebuilt=False)
+        self._stays[list(spare)] = True
+        self._stays[removed] = False
+        ids = self._fleet.ids
+        self.withheld = sorted(
+            ids[row] for row in spare if self._stays[row] and not self._is_used[row]
+        )
+
+    def _select(self, spare: Sequence[int], *, if_rebuilt: bool) -> list[int]:
+        """Return all the spare nodes, all but the margins, or else as many of each shape as is safe."""
+        trials = count()
+
+        def is_safe(rows: list[int]) -> bool:
+            if not rows or next(trials) >= _TRIALS_MAX:
+                return False
+            self._stays[list(spare)] = True
+            self._stays[rows] = False
+            return not (
+                self._share_order.is_changed(rows)
+                or any(self._find_endangered(rows, if_rebuilt=if_rebuilt))
+            )
+
+        if not spare or is_safe(list(spare)):
+            return list(spare)
+        margins = set()
+        for segment in self._find_endangered(spare, if_rebuilt=if_rebuilt):
+            unused, needed = self._find_margin(segment)
+            lacking = max(0, needed - int(self._stays[unused].sum()))
+            margins.update(unused[~self._stays[unused]][:lacking].tolist())
+        if is_safe(removed := [row for row in spare if row not in margins]):
+            return removed
+        by_shape: dict[object, list[int]] = defaultdict(list)
+        for row in spare:
+            by_shape[self._inventory.departure(row)[:2]].append(row)
+        removed, size = [], -1
+        # One shape's removal can restore the ratio between kinds, and so allow more of another.
+        while size < (size := len(removed)):
+            for rows in sorted(filter(None, by_shape.values()), key=len, reverse=True):
+                counts = np.linspace(len(rows), 1, min(len(rows), _COUNTS_MAX)).round().astype(int)
+                taken = next((each for each in counts if is_safe(removed + rows[:each])), 0)
+                removed += rows[:taken]
+                del rows[:taken]
+        return removed
+
+    def _find_endangered(self, removed: Sequence[int], *, if_rebuilt: bool) -> Iterator[Segment]:
+        """Yield the segments whose work a removal may repack, and that could then be delayed."""
+        self._model.history.reader.check_deadline()
+        packing, is_removed = self._packing, np.zeros_like(self._stays)
+        is_removed[list(removed)] = True
+        zones = set(packing.changed_zones(is_removed, if_rebuilt=if_rebuilt))
+        zones.update(packing.zone_of[is_removed & self._is_used].tolist())
+        for segment in self._sizes:
+            if (zone := packing.zones.get(segment)) not in zones:
+                continue
+            unused, needed = self._find_margin(segment)
+            has_margin = self._stays[unused].sum() >= needed
+            if zone in self._contended or not (has_margin or self._has_room(segment)):
+                yield segment
+
+    def _find_margin(self, segment: Segment) -> tuple[Array, int]:
+        """Return the unused nodes that fit a segment's largest request, and the number for a margin."""
         inventory = self._inventory
-        is_member = self._stays & (inventory.segment_of == inventory.segments[segment])
-        spare = [row for row in rows if not self._stays[row]]
-        is_tight = is_member.sum() > 1 and self._is_used[is_member].all()
-        if (
-            spare
-            and is_tight
-            and len(self._sizes.get(segment, ())) > 1
-            and not self._has_room(segment, segment.pool)
-        ):
-            self._stays[max(spare, key=lambda row: inventory.node(row).capacity)] = True
+        rows, _ = self._find_fitting(segment, self._fleet.is_ready & ~self._is_used)
+        used = self._is_used[inventory.segment_of == inventory.segments[segment]].sum()
+        return rows, math.ceil(MARGIN * used)
 
     def _find_wanted(self) -> Array:
         """Select the nodes that a shortage concerns, and one for each request that a rule blocked."""
         inventory, is_wanted = self._inventory, np.zeros_like(self._stays)
-        past = sorted(self._model.blocked(), key=lambda each: (-each.wait_ms, -each.rejections))
+        past = sorted(self._blocked, key=lambda each: (-each.wait_ms, -each.rejections))
         blocked = [(each.form, each.fleet) for each in past if each.form.need]
         groups = self._model.tracker.shortages.groups.values()
         blocked += [(each.form, each.labels[FLEET]) for each in groups]
@@ -243,7 +297,6 @@ class _Search:
                 short.add((any_size, form.path, cause.kind))
             elif kinds and len(held_back) < _HELD_BACK_MAX:
                 held_back[need, form.path] = kinds[0]
-        self._has_shortage = bool(short or held_back)
         for need, path, kind in short:
             is_wanted |= inventory.accepted(need, kind) & inventory.open_to(path)
         for (need, path), kind in held_back.items():
@@ -253,6 +306,38 @@ class _Search:
             order = np.lexsort((~is_wanted[rows], self._is_used[rows]))
             is_wanted[rows[order[: need.members]]] = True
         return is_wanted
+
+    @cached_property
+    def _blocked(self) -> list[Blocked]:
+        return self._model.blocked()
+
+    @cached_property
+    def _share_order(self) -> ShareOrder:
+        tracker, grants = self._model.tracker, self._packing.grants or ()
+        wait_ms = Counter[tuple[str, ...]]()
+        for each in self._blocked:
+            wait_ms[each.form.path] += each.wait_ms
+        for grant in grants:
+            wait_ms[grant.path] -= grant.waited_ms
+        return ShareOrder(tracker, grants, list(+wait_ms))
+
+    @cached_property
+    def _contended(self) -> set[int]:
+        """The zones that were full or had a queue. Backfill follows placement, even under a quota."""
+        inventory, is_contended = self._inventory, np.zeros_like(self._stays)
+        forms = {each.form for each in self._blocked if each.wait_ms or each.fleet}
+        wanted = set()
+        for form in forms.union(self._model.tracker.shortages.groups):
+            need = Need.decode(form.need)
+            kinds = [
+                kind for kind, _ in need.demand if quantities.kind_scope(kind) == quantities.NODE
+            ]
+            if kinds:
+                kind = quantities.GPU if quantities.GPU in kinds else kinds[0]
+                wanted.add((replace(need, demand=((kind, 1),)), kind))
+        for need, kind in wanted:
+            is_contended |= inventory.accepted(need, kind)
+        return set(self._packing.zone_of[is_contended].tolist())
 
     def _find_stand_ins(self) -> Array:
         """Select unused nodes to take the place of those that ran work and are out of service or gone."""
@@ -278,30 +363,40 @@ class _Search:
 
     def _always_fits(self, changed: Segment) -> bool:
         """Return whether every segment that the displaced work could reach has room at its peak."""
-        if any(trait == ROAMING for _, trait in self._traits):
-            return all(self._has_room(segment, ANY) for segment in self._sizes)
-        pool = changed.pool
-        return all(self._has_room(each, pool) for each in self._sizes if each.pool == pool)
+        zones = self._packing.zones
+        zone = zones[changed]
+        return zone not in self._contended and all(
+            self._has_room(each) for each in self._sizes if zones.get(each, zone) == zone
+        )
 
-    def _has_room(self, segment: Segment, pool: str) -> bool:
-        """Return whether no placement of a pool's peak leaves a segment's largest request unplaced.
+    def _has_room(self, segment: Segment) -> bool:
+        """Return whether no placement of the peak leaves a segment's largest request unplaced.
 
         A node turns that request away only if it holds more than its capacity less the request, in
-        some kind. The peak of each kind suffices to fill only so many nodes that far.
+        some kind. The peak of each kind suffices to fill only so many nodes that far, and each
+        takes at least one other allocation.
         """
-        inventory, sizes = self._inventory, self._sizes[segment]
         if (segment, PARTICULAR) in self._traits or "+" in segment.gpu_model:
             return False
-        if not (segment in inventory.segments and all(kind in inventory.kinds for kind in sizes)):
-            return False
-        is_usable = self._stays & self._is_settled & (self._fleet.count_untolerated_taints(()) == 0)
-        rows = np.flatnonzero(is_usable & (inventory.segment_of == inventory.segments[segment]))
-        columns = [inventory.kinds[kind] for kind in sizes]
-        slack = self._fleet.matrix.capacity[rows[:, None], columns] - np.array([*sizes.values()])
-        slack = slack[(slack >= 0).all(axis=1)]
-        peaks = [self._peaks.get(Series(kind, pool), 0) for kind in sizes]
+        _, slack = self._find_fitting(segment, self._stays & self._is_settled)
+        pool = ANY if self._has_roaming else segment.pool
+        peaks = [self._peaks.get(Series(kind, pool), 0) for kind in self._sizes[segment]]
         filled = (np.sort(slack + 1, axis=0).cumsum(axis=0) <= peaks).sum()
-        return bool(filled < len(slack))
+        zone = self._packing.zones.get(segment, -1)
+        return bool(
+            filled < len(slack) or self._packing.concurrency.get(zone, math.inf) <= len(slack)
+        )
+
+    def _find_fitting(self, segment: Segment, allowed: Array) -> tuple[Array, Array]:
+        """Return a segment's nodes that fit its largest request, and their capacity beyond it."""
+        inventory, sizes = self._inventory, self._sizes[segment]
+        allowed = allowed & (inventory.segment_of == inventory.segments.get(segment, -1))
+        allowed &= self._fleet.count_untolerated_taints(()) == 0
+        rows = np.flatnonzero(allowed & all(kind in inventory.kinds for kind in sizes))
+        columns = [inventory.kinds.get(kind, 0) for kind in sizes]
+        slack = self._fleet.matrix.capacity[rows[:, None], columns] - np.array([*sizes.values()])
+        fits = (slack >= 0).all(axis=1)
+        return rows[fits], slack[fits]
 
     def _would_run_out(self, series: Series, capacity: int) -> bool:
         """Return whether the default forecast exceeds a capacity. Another pool's shortage is no reason."""

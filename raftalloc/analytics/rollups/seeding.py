@@ -27,6 +27,7 @@ from raftalloc.core.model.events import (
     QuotaSet,
     ReservationEnded,
     ReservationOpened,
+    WeightsSet,
 )
 from raftalloc.core.model.pools import PoolDeleted, PoolSet
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
@@ -87,7 +88,9 @@ def adopt_inventory(fold: Fold, events: Sequence[Event]) -> None:
     fold.add_gpu_models({each.node_id: each.devices for each in nodes if each.devices})
     fold.review()
     capacity, at_ms = fold.capacity, fold.now_ms
-    capacity.start(at_ms, (each for each in events if isinstance(each, QuotaSet | PoolSet)))
+    capacity.start(
+        at_ms, (each for each in events if isinstance(each, QuotaSet | PoolSet | WeightsSet))
+    )
     for event in events:
         if isinstance(event, NodeRegistered) and event.node_id in fold.supply.suppliers:
             capacity.apply(at_ms, event, fold.facts)
@@ -129,8 +132,11 @@ def _opening_events(state: State, index: int) -> Iterator[Event]:
             quotas.names[parent] if parent >= 0 else "",
             tuple(sorted((state.kinds.names[column], amount) for column, amount in limits)),
             bool(quotas.implicit[row]),
+            weight=quotas.weights[row],
             allowance=quotas.specs.get(row, NO_QUOTA_SPEC),
         )
+    weights = fleet.matrix.weights[: len(state.kinds)].tolist()
+    yield WeightsSet(state.kinds.vector(dict(enumerate(weights))))
     yield from state.pools.by_name.values()
     for row in fleet.rows_in_order():
         registered = fleet.registered[row]

@@ -135,10 +135,10 @@ def test_advice_is_safe_and_finds_what_was_planted(seeds):
 
 
 @pytest.mark.slow
-def test_removal_from_a_running_cluster_does_not_reorder_a_full_pool():
-    # The first four have close placements, which a change in the weights of kinds would tip.
-    for seed in (85, 112, 213, 322, *range(400, 400 + campaign(short=0, long=300))):
+def test_removal_delays_nothing_in_a_running_or_a_rebuilt_cluster():
+    # The first five have close placements or fair shares, which other fleet totals would tip.
+    for seed in (29, 85, 112, 213, 322, *range(400, 400 + campaign(short=0, long=300))):
         scenario = Scenario(seed)
-        spare = removals(scenario.record())
-        before, after = scenario.delays(), scenario.delays(*map(RemoveNode, spare))
-        assert [job for job in before if after[job] > before[job]] == [], (seed, spare)
+        spare, before = removals(scenario.record()), scenario.delays()
+        for after in scenario.delays(*map(RemoveNode, spare)), scenario.delays(removed=spare):
+            assert [job for job in before if after[job] > before[job]] == [], (seed, spare)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftalloc.analytics.analysis import trends
+from raftalloc.analytics.analysis import packing, trends
 from raftalloc.analytics.analysis.history import View
 from raftalloc.analytics.rollups.fold import Fold
 from raftalloc.analytics.rollups.frames import pack, unpack
@@ -100,6 +100,40 @@ def test_a_node_that_the_forecast_needs_stays():
     assert not outlook(log, "cpu").kinds[0].exhausted_ms
 
 
+@pytest.mark.parametrize(
+    ("sizes", "is_long", "spare"),
+    [
+        ([(5, 5), (5, 5), (1, 1)], False, 20),
+        ([(5, 5), (5, 5), (1, 1)], True, 2),
+        ([(6, 3), (3, 7), (1, 1)], False, 19),
+    ],
+)
+def test_idle_nodes_go_unless_that_would_repack_a_full_pool(sizes, is_long, spare, monkeypatch):
+    if is_long:
+        monkeypatch.setattr(packing, "GRANTS_MAX", 2)
+    full = nodes(2, memory=8 * GB, **in_pool("full"))
+    idle = [node(f"idle{number}", cpu=8000, memory=32 * GB) for number in range(20)]
+    jobs = [
+        allocate(cpu=cores * 1000, memory=gb * GB, **for_pool("full"))
+        for cores, gb in (*sizes, (8, 8))
+    ]
+
+    def placements(log):
+        return log.fold.allocations.history().decode("node_id")
+
+    log = held(idle + full, *jobs)
+    restart(log)
+    removed = removals(log)
+    assert len(removed) == spare
+    assert any("idle0" in each for each in costs(log).warnings) == (spare < 20)
+    assert placements(held(idle + full, *map(RemoveNode, removed), *jobs)) == placements(log)
+
+
+def test_the_spare_nodes_of_every_pool_are_listed():
+    fleet = [node(f"n{number}", cpu=8000, **in_pool(f"p{number}")) for number in range(12)]
+    assert len(removals(held(fleet))) == 12
+
+
 BLOCKED = {
     "fragmented": (nodes(8), allocate(cpu=1000, count=8, policy=WORST_FIT)),
     "out_of_service": (nodes(2), allocate(cpu=8000), Cordon("n1")),
@@ -126,6 +160,28 @@ def test_capacity_that_exists_is_neither_added_nor_removed(case, waits):
     assert found.nodes == ([] if case in ("fragmented", "scaling") else ["n1"])
     assert removals(log) == []
     assert outlook(log, "cpu").kinds[0].shortages == [found.description]
+
+
+@pytest.mark.parametrize("waits", [WAITS, {}], ids=["waits", "rejected"])
+@pytest.mark.parametrize(("duration", "booked"), [(0, 8000), (DAY, 8000), (9 * DAY, 1000)])
+def test_a_reservation_that_is_too_late_or_too_small_is_not_the_cause(duration, booked, waits):
+    booking = reserve("b", cpu=booked, start_ms=EPOCH_MS + 5 * DAY * 1000, duration_ms=60_000)
+    running = allocate(cpu=4000, duration_ms=3 * HOUR * 1000)
+    ahead = allocate(cpu=8000, duration_ms=60_000, **WAITS)
+    log = held(nodes(1), booking, running, ahead, until=2)
+    restart(log)
+    (behind,) = log.at(2, allocate(cpu=2000, duration_ms=duration * 1000, **waits))
+    assert behind.rejection is not None
+    log.at(HOUR)
+    assert [each.cause for each in causes(log)] == ["resource"]
+
+
+def test_only_the_reservation_in_the_way_is_named():
+    now = reserve("b", cpu=8000, start_ms=0, duration_ms=9 * DAY * 1000)
+    later = reserve("b", cpu=8000, start_ms=EPOCH_MS + 5 * DAY * 1000, duration_ms=60_000)
+    job = allocate(cpu=8000, duration_ms=DAY * 1000)
+    (found,) = causes(held(nodes(2), now, later, job, job))
+    assert (found.cause, found.nodes) == ("reserved", ["n0"])
 
 
 def test_rejections_are_demand_until_capacity_is_added():

@@ -18,12 +18,15 @@ from raftalloc.core.model.events import (
     NodeRegistered,
     NodeRemoved,
     NodeStateChanged,
+    WeightsSet,
 )
 from raftalloc.core.model.pools import POOL_ATTRIBUTE, PoolDeleted, PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, KINDS_MAX, NODE, Vector, kind_scope
 from raftalloc.core.state.fleet import Fleet
 
-InventoryEvent = NodeRegistered | NodeStateChanged | NodeRemoved | PoolSet | PoolDeleted
+InventoryEvent = (
+    NodeRegistered | NodeStateChanged | NodeRemoved | PoolSet | PoolDeleted | WeightsSet
+)
 ANY: Final = "\n"
 """Stands for all pools or all GPU models. Names cannot contain control characters."""
 _TEMPLATE_PREFIX: Final = "\t"
@@ -74,6 +77,7 @@ class Inventory:
         ready_ms: The time from which each row has been in service as it is now.
         used_ms: The last time that its use changed.
         is_template: The rows that stand for an elastic pool's next node. They are never ready.
+        weights: The weight of each kind in the scheduler's ranking of nodes.
     """
 
     def __init__(self) -> None:
@@ -82,6 +86,7 @@ class Inventory:
         self.fleet.enable_id_matching()
         self.kinds, self.segments = Names(), Names()
         self.pools: dict[str, PoolSet] = {}
+        self.weights: Vector = ()
         self.departed: dict[str, Departure] = {}
         self._leaving: dict[str, None] = {}
         rows = len(self.fleet.is_node)
@@ -92,6 +97,8 @@ class Inventory:
     def apply(self, at_ms: int, event: InventoryEvent) -> None:
         if isinstance(event, PoolSet | PoolDeleted):
             self._set_pool(at_ms, event)
+        elif isinstance(event, WeightsSet):
+            self.weights = event.weights
         elif isinstance(event, NodeRegistered):
             self._register(at_ms, event)
         elif (row := self.fleet.row(event.node_id)) < 0:
@@ -179,6 +186,7 @@ class Inventory:
 
     def events(self) -> Iterator[Event]:
         """Yield the events that rebuild the pools and nodes."""
+        yield WeightsSet(self.weights)
         yield from self.pools.values()
         for row in self.fleet.rows_in_order():
             if not self.is_template[row]:

@@ -21,7 +21,10 @@ _EXACT_COMMANDS: Final = 32
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """One member's requirements. `members` must start together. Stored: only append fields."""
+    """One member's requirements. `members` must start together. Stored: only append fields.
+
+    `duration_ms` is set only in the samples of requests that a reservation blocked.
+    """
 
     demand: Vector = ()
     pool: str = ""
@@ -29,6 +32,7 @@ class Need:
     members: int = 1
     constraints: tuple[Constraint, ...] = ()
     tolerations: tuple[Toleration, ...] = ()
+    duration_ms: int = 0
 
     @classmethod
     def of(cls, request: Allocate | Queued) -> Need:

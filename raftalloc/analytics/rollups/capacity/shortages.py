@@ -7,8 +7,8 @@ fleet and quota limits, for all equal requests at once.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +24,7 @@ from raftalloc.analytics.rollups.capacity.inventory import (
 )
 from raftalloc.analytics.rollups.capacity.limits import QuotaLimits
 from raftalloc.analytics.rollups.capacity.needs import Need
+from raftalloc.analytics.rollups.capacity.upcoming import Booked
 from raftalloc.analytics.rollups.facts import Facts
 from raftalloc.analytics.rollups.frames import Array, Value
 from raftalloc.analytics.rollups.labels import Labels
@@ -65,13 +66,14 @@ class Verdict(NamedTuple):
 
 @dataclass(slots=True)
 class Group:
-    """The pending members of one form. `queued_ms` is the time of the latest arrival."""
+    """The pending members of one form. `queued_ms` and `duration_ms` are the latest arrival's."""
 
     form: Form
     verdict: Verdict
     labels: Mapping[str, Value]
     queued_ms: int = 0
     members: int = 0
+    duration_ms: int = 0
 
 
 class Shortages:
@@ -88,7 +90,7 @@ class Shortages:
         self.epoch = ""
         self.groups: OrderedDict[Form, Group] = OrderedDict()
         self.requests: dict[int, Group] = {}
-        self.rejections: dict[Form, list[tuple[int, str]]] = {}
+        self.rejections: dict[Form, list[tuple[int, str, int]]] = {}
         self.backlog: Counter[Series] = Counter()
         self.changed_ms: dict[str, int] = {}
         self._stored_needs: dict[Blocker, dict[str, int]] = {}
@@ -108,7 +110,7 @@ class Shortages:
             self.groups[form] = Group(form, verdict, self._label(form, verdict))
             self.groups.move_to_end(form, last=False)
         group = self.requests[event.request_id] = self.groups[form]
-        group.queued_ms = at_ms
+        group.queued_ms, group.duration_ms = at_ms, event.duration_ms
 
     def change(self, at_ms: int, request_id: int, members: int, left: int, facts: Facts) -> None:
         """Add or remove members of a request, of which `left` then wait."""
@@ -126,13 +128,10 @@ class Shortages:
 
     def reject(self, at_ms: int, event: Refused, command: Allocate) -> None:
         form = self._form(command, blockers.refused_blocker(event))
-        self.rejections.setdefault(form, []).append((at_ms, event.agent_id))
+        self.rejections.setdefault(form, []).append((at_ms, event.agent_id, command.duration_ms))
 
-    def review(self, at_ms: int, booked: Iterable[str], facts: Facts) -> Counter[Series]:
-        """Update the causes, and return the demand that was rejected since the last review.
-
-        `booked` names the nodes that have an upcoming reservation.
-        """
+    def review(self, at_ms: int, booked: Booked, facts: Facts) -> Counter[Series]:
+        """Update the causes, and return the demand that was rejected since the last review."""
         rejected: Counter[Series] = Counter()
         if not (self.groups or self.rejections):
             return rejected
@@ -140,35 +139,39 @@ class Shortages:
         forms = [group.form for group in groups] + list(islice(self.rejections, REVIEWED_MAX))
         found = {form: self._find_shortage(form) for form in forms}
         ahead = {each.segment: each for group in groups if (each := found[group.form])}
-        is_booked = self._inventory.mask(booked)
 
-        def judge(form: Form, rule: Blocker | None) -> Verdict:
+        def judge(form: Form, rule: Blocker | None, duration_ms: int) -> Verdict:
             if rule:
                 return Verdict(rule, found[form])
-            shortage = found[form] or self._find_obstacle(form, ahead, is_booked)
+            shortage = found[form] or self._find_obstacle(form, ahead, booked(duration_ms))
             return Verdict(shortage.cause, shortage) if shortage else _as_recorded(form)
 
         for group in groups:
             self.groups.move_to_end(group.form)
-            verdict = judge(group.form, self._find_rule(group, found[group.form]))
+            verdict = judge(
+                group.form, self._find_rule(group, found[group.form]), group.duration_ms
+            )
             if verdict != group.verdict:
                 self._post(at_ms, group, -group.members, facts)
-                group.verdict, group.labels = verdict, self._label(group.form, verdict)
+                group.verdict = verdict
+                group.labels = self._label(group.form, verdict, group.duration_ms)
                 self._post(at_ms, group, group.members, facts)
         for form, calls in self.rejections.items():
             verdict, need = _as_recorded(form), Need.decode(form.need)
+            times, agent_ids, durations = zip(*calls, strict=True)
             if form in found and verdict.cause.type != blockers.PLACEMENT:
-                verdict = judge(form, None if verdict.cause.type in LACKING else verdict.cause)
-            labels = self._label(form, verdict)
-            for rejected_ms, count in Counter(each for each, _ in calls).items():
+                rule = None if verdict.cause.type in LACKING else verdict.cause
+                verdict = judge(form, rule, durations[-1])
+            labels = self._label(form, verdict, durations[-1])
+            for rejected_ms, count in Counter(times).items():
                 facts.add(rejected_ms, measures.REFUSED, labels, count)
-            agents = len({agent for _, agent in calls})  # Retries are not more demand.
+            agents = len(set(agent_ids))  # Retries are not more demand.
             for series, amount in verdict.unmet(need).items():
                 rejected[series] += amount * need.members * agents
         self.rejections = {}
         return rejected
 
-    def retry(self, form: Form, cause: Blocker, is_booked: Array) -> Verdict | None:
+    def retry(self, form: Form, cause: Blocker, booked: Booked) -> Verdict | None:
         """Return the cause for which a request that `cause` rejected would be rejected now."""
         inventory, need, path = self._inventory, Need.decode(form.need), self._path(form)
         if limit := self._limits.find_reached(need, path):
@@ -177,7 +180,7 @@ class Shortages:
             return None
         if shortage := self._find_shortage(form):
             return Verdict(shortage.cause, shortage)
-        obstacle = self._find_obstacle(form, {}, is_booked)
+        obstacle = self._find_obstacle(form, {}, booked(need.duration_ms))
         if obstacle is None or obstacle.cause != cause:
             return None
         if cause.kind == GPU and cause.type in LACKING:
@@ -220,7 +223,7 @@ class Shortages:
         return None if is_lifted else recorded
 
     def _find_obstacle(
-        self, form: Form, ahead: Mapping[Segment, Shortage], is_booked: Array
+        self, form: Form, ahead: Mapping[Segment, Shortage], booked: Array
     ) -> Shortage | None:
         """Explain a request that seems to fit: the capacity is kept for other work."""
         inventory, need = self._inventory, Need.decode(form.need)
@@ -231,8 +234,12 @@ class Shortages:
         if not len(nodes.rows):
             return None
         segment = inventory.segment(nodes.ranked()[0])
-        free = nodes.members(nodes.free) * nodes.is_ready
-        if free[~is_booked[nodes.rows]].sum() < need.members <= free.sum():
+        taken = booked[nodes.rows[:, None], [inventory.kinds[kind] for kind in nodes.kinds]]
+        free, unbooked = (
+            nodes.members(each)[nodes.is_ready].sum()
+            for each in (nodes.free, (nodes.free - taken).clip(0))
+        )
+        if unbooked < need.members <= free:
             return Shortage(name_cause(causes.RESERVED, recorded.kind, need), segment)
         if other := ahead.get(segment):
             return Shortage(name_cause(other.cause.type, other.cause.kind, need), segment)
@@ -247,8 +254,10 @@ class Shortages:
         """Return the quota path in the present tree."""
         return self._labels.payers.path(form.path[-1])
 
-    def _label(self, form: Form, verdict: Verdict) -> dict[str, Value]:
+    def _label(self, form: Form, verdict: Verdict, duration_ms: int = 0) -> dict[str, Value]:
         need, stored = Need.decode(form.need), self._stored_needs.setdefault(verdict.cause, {})
+        if verdict.cause.type == causes.RESERVED:
+            form = form._replace(need=replace(need, duration_ms=duration_ms).encode())
         size = measures.bucket_bound(need.amount(verdict.cause.kind) * need.members)
         if len(stored) < NEEDS_PER_HOUR or size > max(stored.values()):
             stored[form.need] = size
@@ -276,7 +285,14 @@ class Shortages:
         positions = {form: position for position, form in enumerate(self.groups)}
         return {
             "groups": [
-                (each.form, each.verdict, each.labels, each.queued_ms, each.members)
+                (
+                    each.form,
+                    each.verdict,
+                    each.labels,
+                    each.queued_ms,
+                    each.members,
+                    each.duration_ms,
+                )
                 for each in self.groups.values()
             ],
             "requests": {number: positions[each.form] for number, each in self.requests.items()},

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import numpy as np
@@ -14,6 +14,7 @@ from raftalloc.analytics.rollups.capacity.inventory import Inventory, InventoryE
 from raftalloc.analytics.rollups.capacity.limits import LimitEvent, QuotaLimits
 from raftalloc.analytics.rollups.capacity.peaks import ALLOCATED, DEMAND, Maxima, Peaks, find_peaks
 from raftalloc.analytics.rollups.capacity.shortages import Shortages
+from raftalloc.analytics.rollups.capacity.upcoming import Upcoming
 from raftalloc.analytics.rollups.facts import Facts
 from raftalloc.analytics.rollups.frames import (
     AMOUNT,
@@ -28,6 +29,7 @@ from raftalloc.analytics.rollups.labels import Labels
 from raftalloc.analytics.rollups.measures import KIND, NODE, Measure
 from raftalloc.analytics.rollups.reservations import Reservations
 from raftalloc.core.codec import entries
+from raftalloc.core.model.commands import LEAST_WASTE
 from raftalloc.core.model.events import (
     DEADLINE,
     Event,
@@ -48,6 +50,11 @@ ROAMING: Final = "roaming"
 """The trait of work that named no pool, and so could have run in another."""
 PARTICULAR: Final = "particular"
 """The trait of work that needs more from a node than enough free capacity."""
+ANY_MODEL: Final = "any_model"
+"""The trait of work that was not confined to one GPU model."""
+UNTRACEABLE: Final = "untraceable"
+"""The trait of work whose placement cannot be retraced from the history of allocations."""
+_TRAITS: Final = (ROAMING, PARTICULAR, ANY_MODEL, UNTRACEABLE)
 
 
 class CapacityTracker:
@@ -64,6 +71,7 @@ class CapacityTracker:
     def __init__(self, labels: Labels, reservations: Reservations) -> None:
         self._reservations = reservations
         self.inventory, self.limits = Inventory(), QuotaLimits()
+        self.upcoming = Upcoming(self.inventory, reservations)
         self.shortages = Shortages(self.inventory, self.limits, labels)
         self.allocated, self.demand = Peaks(ALLOCATED), Peaks(DEMAND)
         self.sizes, self.traits = Maxima(), Maxima()
@@ -92,16 +100,20 @@ class CapacityTracker:
         elif isinstance(event, Resized | ReservationMade):
             rows = self._rows(event.suppliers)
             self._mark(at_ms, rows, PARTICULAR)
+            self._mark(at_ms, rows, UNTRACEABLE)
             self.inventory.used_ms[rows[rows >= 0]] = at_ms
+            if isinstance(event, ReservationMade):
+                self.upcoming.starts_ms[event.reservation_id] = event.start_ms
 
     def grant(self, at_ms: int, events: BatchDecoder, names: Names) -> None:
         """Record the traits of a batch of grants."""
         node_ids, inverse = names.distinct(events.strings("node_id"))
         rows = self._rows(node_ids)[inverse]
         requests, inverse = names.distinct(events.nested("wish"))
-        is_roaming, is_particular = np.array(list(map(_find_traits, requests))).T
-        self._mark(at_ms, rows[is_roaming[inverse]], ROAMING)
-        self._mark(at_ms, rows[is_particular[inverse]], PARTICULAR)
+        found = np.array(list(map(_find_traits, requests))).T
+        for trait, has_trait in zip(_TRAITS, found, strict=True):
+            if has_trait.any():
+                self._mark(at_ms, rows[has_trait[inverse]], trait)
 
     def absorb(self, at_ms: int, facts: Facts) -> None:
         """Apply the changes of use among some facts, and add their peaks."""
@@ -141,7 +153,7 @@ class CapacityTracker:
             return
         inventory = self.inventory
         inventory.drop_removed()
-        rejected = self.shortages.review(at_ms, self.booked_nodes(), facts)
+        rejected = self.shortages.review(at_ms, self.upcoming.at(at_ms), facts)
         demand = self._held() + self.shortages.backlog
         self.allocated.set_levels(at_ms, inventory.totals(inventory.allocated), facts)
         self.demand.set_levels(at_ms, dict(demand), facts)
@@ -149,6 +161,7 @@ class CapacityTracker:
 
     def begin_hour(self, at_ms: int, facts: Facts) -> None:
         self.shortages.begin_hour()
+        self.upcoming.forget_ended()
         for peaks in (self.allocated, self.demand):
             peaks.begin_hour(at_ms, facts)
 
@@ -158,12 +171,6 @@ class CapacityTracker:
         self.shortages.post_levels(at_ms, sign, facts)
         for peaks in (self.allocated, self.demand):
             peaks.set_levels(at_ms, {}, facts)
-
-    def booked_nodes(self) -> Iterator[str]:
-        """Yield the suppliers of the reservations that have not opened yet."""
-        for booking in self._reservations.bookings.values():
-            if not booking.is_open:
-                yield from booking.suppliers
 
     def _held(self) -> Counter[Series]:
         inventory, kinds = self.inventory, len(self.inventory.kinds)
@@ -215,6 +222,7 @@ class CapacityTracker:
         return {
             "since_ms": self.since_ms,
             "events": entries.encode_events([EventRecord(event, 0) for event in events]),
+            "starts_ms": self.upcoming.starts_ms,
             "maxima": (self.sizes.by_key, self.traits.by_key),
             **{name: part.save() for name, part in self._parts().items()},
         }
@@ -223,6 +231,7 @@ class CapacityTracker:
         records = entries.decode_events(saved["events"])
         self.start(saved["since_ms"], (each.event for each in records))
         self.sizes.by_key, self.traits.by_key = saved["maxima"]
+        self.upcoming.starts_ms = saved.get("starts_ms", {})
         for name, part in self._parts().items():
             part.load(saved[name])
 
@@ -231,10 +240,13 @@ class CapacityTracker:
         return {name: getattr(self, name) for name in names}
 
 
-def _find_traits(saved_request: str) -> tuple[bool, bool]:
-    """Return whether a grant is roaming, and whether it is particular."""
+def _find_traits(saved_request: str) -> tuple[bool, ...]:
+    """Return whether a grant has each of `_TRAITS`."""
     request = decode_saved_request(saved_request)
     terms = request.terms
-    return not terms.pool, bool(
-        request.constraints or terms.has_topology_rules or terms.gang_layout
+    return (
+        not terms.pool,
+        bool(request.constraints or terms.has_topology_rules or terms.gang_layout),
+        len(request.gpu_models) != 1,
+        bool(terms.scorers) or request.policy == LEAST_WASTE,
     )
