@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -35,6 +36,7 @@ from raftalloc.analytics.rollups.measures import (
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.core.model import blockers
 from raftalloc.core.model.blockers import Blocker
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 
 HISTORY_MS: Final = 42 * DAY_MS
 DEFAULT_HORIZON_MS: Final = 7 * DAY_MS
@@ -134,8 +136,25 @@ class CapacityModel:
         for cause, forms in by_cause.items():
             for form in forms[:REVIEWED_MAX]:
                 reader.check_deadline()
-                if verdict := self.tracker.shortages.retry(form, Blocker.decode(cause), booked):
+                if verdict := self.tracker.shortages.retry(
+                    form, Blocker.decode(cause), booked, self._list_fractions
+                ):
                     yield self._hide_verdict(verdict)
+
+    def _list_fractions(self, row: int) -> list[int]:
+        node_id = self.inventory.fleet.ids[row]
+        return self._gpu_fractions.get(node_id, [])
+
+    @cached_property
+    def _gpu_fractions(self) -> dict[str, list[int]]:
+        live = self.history.reader.fold.allocations.history()
+        live = live.take(
+            live.where("demand", lambda each: 0 < dict(each).get(GPU, 0) < DEVICE_UNITS)
+        )
+        fractions = defaultdict(list)
+        for node_id, demand in zip(live.decode("node_id"), live.decode("demand"), strict=True):
+            fractions[node_id].append(dict(demand)[GPU])
+        return fractions
 
     def hourly_demand(self, wanted: Iterable[Series]) -> dict[Series, Floats]:
         """Return the peak demand on the fleet in each complete hour since it began."""

@@ -86,10 +86,16 @@ class Packing:
     def is_short(self) -> bool:
         return self.grants is not None
 
-    def changed_zones(self, is_removed: Array, *, if_rebuilt: bool) -> Iterator[int]:
+    @cached_property
+    def _is_reproducible(self) -> bool:
+        """Whether a new cluster would place the work alike. The advice must then hold there too."""
+        weights = self._weights_if_rebuilt(np.zeros_like(self._exists))
+        return self.is_short and np.array_equal(weights, self._weights)
+
+    def changed_zones(self, is_removed: Array) -> Iterator[int]:
         """Yield the zones in which the weights after a removal may move some work."""
         weights = [*self._weights_after(is_removed)]
-        if if_rebuilt:
+        if self._is_reproducible:
             weights.append(self._weights_if_rebuilt(is_removed))
         changed = np.array([each for each in weights if (each != self._weights).any()], float)
         if not len(changed):

@@ -21,7 +21,7 @@ from raftalloc.analytics.analysis.wording import (
     split_name,
 )
 from raftalloc.analytics.rollups.capacity import causes
-from raftalloc.analytics.rollups.capacity.inventory import Candidates
+from raftalloc.analytics.rollups.capacity.inventory import Candidates, Series
 from raftalloc.analytics.rollups.measures import KIND
 from raftalloc.api.v1.analytics_pb2 import Bottleneck
 from raftalloc.core.model import blockers
@@ -32,7 +32,7 @@ from raftalloc.core.model.quantities import NODE, is_valid_kind, kind_scope, uni
 
 _STEPS: Final = 200
 _SAMPLE_MAX: Final = 50
-_LIMITS: Final = (blockers.QUOTA, blockers.AGENT_LIMIT, blockers.BORROWING)
+LIMITS: Final = (blockers.QUOTA, blockers.AGENT_LIMIT, blockers.BORROWING)
 
 
 class Remedies:
@@ -49,12 +49,16 @@ class Remedies:
         if cause.type == blockers.PLACEMENT and rows:
             need = rows[0].need
             size = describe_vector(need.demand, " or ".join(need.gpu_models))
+            if need.members > 1:
+                return Bottleneck(
+                    suggestion=f"correct the gangs, or add nodes until {need.members} members fit ({size} each)"
+                )
             return Bottleneck(suggestion=f"{describe_remedy(cause)} ({size})")
         rows = [each for each in rows if each.need.amount(cause.kind)][:_SAMPLE_MAX]
         if not (rows and is_valid_kind(cause.kind)):
             return Bottleneck(suggestion=describe_remedy(cause))
         members = self._count_unmet(cause)
-        if cause.type in _LIMITS:
+        if cause.type in LIMITS:
             return self._raise_limit(cause, rows, members)
         return self._relieve_fleet(cause, rows, members)
 
@@ -90,9 +94,20 @@ class Remedies:
         unmet = members * np.average(sizes, weights=list(map(self._delay, rows)))
         used = (usage.groups[kind,][0] / usage.lengths_ms).max() if (kind,) in usage.groups else 0
         largest = max(each.need.amount(kind) * each.need.members for each in rows)
-        increase = math.ceil(round(max(min(unmet, used), largest) / unit_scale(kind), 6))
+        increase = math.ceil(
+            round(max(min(unmet, used, self._find_headroom(cause)), largest) / unit_scale(kind), 6)
+        )
         amount = describe_amount(kind, increase, " or ".join(split_name(cause)[2]))
         return Bottleneck(increase=increase, suggestion=describe_remedy(cause, amount))
+
+    def _find_headroom(self, cause: Blocker) -> float:
+        """Return the capacity above a quota's limit. More than that would admit nothing."""
+        quota = self._model.tracker.limits.quotas.get(cause.name)
+        if not (quota and cause.type == blockers.QUOTA and self._model.sees_nodes):
+            return math.inf
+        supply = self._inventory.in_service().get(Series(cause.kind), 0)
+        headroom = supply - dict(quota.limits).get(cause.kind, supply)
+        return headroom if headroom > 0 else math.inf
 
     def _raise_limit(self, cause: Blocker, rows: Sequence[Blocked], members: float) -> Bottleneck:
         """Also relieve the fleet if it would mostly have blocked the same requests."""
@@ -120,7 +135,7 @@ class Remedies:
         suitable = np.unique(np.concatenate([self._find(cause, each).rows for each in rows]))
         if cause.type == causes.RESERVED:
             booked = self._model.tracker.upcoming.at(self._model.history.now_ms)
-            is_held = inventory.reserved.any(axis=1)
+            is_held = inventory.reserved.sum(axis=1) > 0
             for duration_ms in {each.need.duration_ms for each in rows}:
                 is_held |= booked(duration_ms).any(axis=1)
             named = list(suitable[is_held[suitable]])

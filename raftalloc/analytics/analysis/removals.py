@@ -17,10 +17,12 @@ from typing import Final
 
 import numpy as np
 
+from raftalloc.analytics.analysis.bottlenecks import DEFAULT_LIMIT, REJECTION_MS_MIN
 from raftalloc.analytics.analysis.capacity import DEFAULT_HORIZON_MS, Blocked, CapacityModel
 from raftalloc.analytics.analysis.forecaster import HISTORY_MIN, Forecaster
 from raftalloc.analytics.analysis.history import History, View
 from raftalloc.analytics.analysis.packing import Packing
+from raftalloc.analytics.analysis.remedies import LIMITS, Remedies
 from raftalloc.analytics.analysis.share_order import ShareOrder
 from raftalloc.analytics.analysis.wording import count_of, describe_names
 from raftalloc.analytics.rollups.capacity.inventory import (
@@ -32,9 +34,17 @@ from raftalloc.analytics.rollups.capacity.inventory import (
     series_of,
 )
 from raftalloc.analytics.rollups.capacity.needs import Need
-from raftalloc.analytics.rollups.capacity.tracker import PARTICULAR, ROAMING
+from raftalloc.analytics.rollups.capacity.tracker import BACKFILLED, PARTICULAR, ROAMING
 from raftalloc.analytics.rollups.frames import Array
-from raftalloc.analytics.rollups.measures import DAY_MS, FLEET, HOUR_MS, KIND, NODE, PRICE_CLASS
+from raftalloc.analytics.rollups.measures import (
+    CAUSE,
+    DAY_MS,
+    FLEET,
+    HOUR_MS,
+    KIND,
+    NODE,
+    PRICE_CLASS,
+)
 from raftalloc.api.v1 import analytics_pb2
 from raftalloc.core.model import blockers, quantities
 from raftalloc.core.model.blockers import Blocker
@@ -150,11 +160,15 @@ class _Search:
         self._is_used |= inventory.used_ms >= max(1, from_ms)
         settled_ms = history.now_ms - min(LOOKBACK_MS, self.evidence_ms // 2)
         self._is_settled = inventory.ready_ms <= settled_ms
+        self._is_room = self._is_settled.copy()
 
     def run(self, costs: Mapping[str, float]) -> Iterator[tuple[Segment, list[str]]]:
         """Yield the spare nodes among those that have a cost."""
         inventory, ids = self._inventory, self._fleet.ids
-        is_needed = self._find_wanted() | self._find_stand_ins()
+        is_wanted = self._find_wanted()
+        # An unused node that is kept for blocked work is no room for other work.
+        self._is_room &= self._is_used | ~is_wanted
+        is_needed = is_wanted | self._find_stand_ins()
         is_needed[self._model.tracker.upcoming.rows()] = True
         is_candidate = self._stays & self._is_settled & self._inventory.mask(costs) & ~is_needed
         by_segment: dict[Segment, list[int]] = defaultdict(list)
@@ -205,12 +219,8 @@ class _Search:
         return is_spare
 
     def _keep_packing(self, spare: Sequence[int]) -> None:
-        """Put spare nodes back until the removal of the others is safe.
-
-        Prefer a removal that is also safe if the cluster is set up anew, which gives other weights.
-        """
-        removed = self._select(spare, if_rebuilt=True) if spare and self._packing.is_short else []
-        removed = removed or self._select(spare, if_rebuilt=False)
+        """Put spare nodes back until the removal of the others is safe."""
+        removed = self._select(spare)
         self._stays[list(spare)] = True
         self._stays[removed] = False
         ids = self._fleet.ids
@@ -218,7 +228,7 @@ class _Search:
             ids[row] for row in spare if self._stays[row] and not self._is_used[row]
         )
 
-    def _select(self, spare: Sequence[int], *, if_rebuilt: bool) -> list[int]:
+    def _select(self, spare: Sequence[int]) -> list[int]:
         """Return all the spare nodes, all but the margins, or else as many of each shape as is safe."""
         trials = count()
 
@@ -227,15 +237,12 @@ class _Search:
                 return False
             self._stays[list(spare)] = True
             self._stays[rows] = False
-            return not (
-                self._share_order.is_changed(rows)
-                or any(self._find_endangered(rows, if_rebuilt=if_rebuilt))
-            )
+            return not (self._share_order.is_changed(rows) or any(self._find_endangered(rows)))
 
         if not spare or is_safe(list(spare)):
             return list(spare)
         margins = set()
-        for segment in self._find_endangered(spare, if_rebuilt=if_rebuilt):
+        for segment in self._find_endangered(spare):
             unused, needed = self._find_margin(segment)
             lacking = max(0, needed - int(self._stays[unused].sum()))
             margins.update(unused[~self._stays[unused]][:lacking].tolist())
@@ -246,7 +253,8 @@ class _Search:
             by_shape[self._inventory.departure(row)[:2]].append(row)
         removed, size = [], -1
         # One shape's removal can restore the ratio between kinds, and so allow more of another.
-        while size < (size := len(removed)):
+        while size < len(removed):
+            size = len(removed)
             for rows in sorted(filter(None, by_shape.values()), key=len, reverse=True):
                 counts = np.linspace(len(rows), 1, min(len(rows), _COUNTS_MAX)).round().astype(int)
                 taken = next((each for each in counts if is_safe(removed + rows[:each])), 0)
@@ -254,12 +262,12 @@ class _Search:
                 del rows[:taken]
         return removed
 
-    def _find_endangered(self, removed: Sequence[int], *, if_rebuilt: bool) -> Iterator[Segment]:
+    def _find_endangered(self, removed: Sequence[int]) -> Iterator[Segment]:
         """Yield the segments whose work a removal may repack, and that could then be delayed."""
         self._model.history.reader.check_deadline()
         packing, is_removed = self._packing, np.zeros_like(self._stays)
         is_removed[list(removed)] = True
-        zones = set(packing.changed_zones(is_removed, if_rebuilt=if_rebuilt))
+        zones = set(packing.changed_zones(is_removed))
         zones.update(packing.zone_of[is_removed & self._is_used].tolist())
         for segment in self._sizes:
             if (zone := packing.zones.get(segment)) not in zones:
@@ -277,15 +285,16 @@ class _Search:
         return rows, math.ceil(MARGIN * used)
 
     def _find_wanted(self) -> Array:
-        """Select the nodes that a shortage concerns, and one for each request that a rule blocked."""
+        """Select the nodes that a shortage concerns, and enough for the work that a rule blocked."""
         inventory, is_wanted = self._inventory, np.zeros_like(self._stays)
         past = sorted(self._blocked, key=lambda each: (-each.wait_ms, -each.rejections))
-        blocked = [(each.form, each.fleet) for each in past if each.form.need]
+        increases = self._find_increases(past)
+        blocked = [(each.form, each.fleet, each.cause) for each in past if each.form.need]
         groups = self._model.tracker.shortages.groups.values()
-        blocked += [(each.form, each.labels[FLEET]) for each in groups]
+        blocked += [(each.form, each.labels[FLEET], each.labels[CAUSE]) for each in groups]
         short = set()
-        held_back: dict[tuple[Need, tuple[str, ...]], str] = {}
-        for form, fleet in blocked:
+        held_back: dict[tuple[Need, tuple[str, ...], str], str] = {}
+        for form, fleet, rule in blocked:
             need, cause = Need.decode(form.need), Blocker.decode(fleet or form.recorded)
             kinds = [
                 kind for kind, _ in need.demand if quantities.kind_scope(kind) == quantities.NODE
@@ -296,16 +305,33 @@ class _Search:
                 any_size = replace(need, demand=tuple((kind, 1) for kind in kinds), members=1)
                 short.add((any_size, form.path, cause.kind))
             elif kinds and len(held_back) < _HELD_BACK_MAX:
-                held_back[need, form.path] = kinds[0]
+                held_back[need, form.path, rule] = kinds[0]
         for need, path, kind in short:
             is_wanted |= inventory.accepted(need, kind) & inventory.open_to(path)
-        for (need, path), kind in held_back.items():
+        for (need, path, rule), kind in held_back.items():
             self._model.history.reader.check_deadline()
-            rows = Candidates(inventory, need, kind, inventory.open_to(path) & self._stays).rows
+            nodes = Candidates(inventory, need, kind, inventory.open_to(path) & self._stays)
+            rows, amount = nodes.rows, need.amount(Blocker.decode(rule).kind)
+            admitted = increases.get(rule, 0) // amount if amount else 0
             # Once the rule is lifted, the request needs room beside the work that did run.
             order = np.lexsort((~is_wanted[rows], self._is_used[rows]))
-            is_wanted[rows[order[: need.members]]] = True
+            enough = nodes.members(nodes.capacity)[order].cumsum().searchsorted(admitted) + 1
+            is_wanted[rows[order[: max(need.members, int(enough))]]] = True
         return is_wanted
+
+    def _find_increases(self, ranked: Iterable[Blocked]) -> dict[str, float]:
+        """Return the amount by which the bottleneck report would raise each of the worst limits."""
+        by_cause: dict[str, list[Blocked]] = defaultdict(list)
+        for each in ranked:
+            if Blocker.decode(each.cause).type in LIMITS:
+                by_cause[each.cause].append(each)
+        causes = {key: Blocker.decode(key) for key in list(by_cause)[:DEFAULT_LIMIT]}
+        remedies = Remedies(self._model, list(causes), REJECTION_MS_MIN)
+        return {
+            key: increase * quantities.unit_scale(cause.kind)
+            for key, cause in causes.items()
+            if (increase := remedies.suggest(cause, by_cause[key]).increase)
+        }
 
     @cached_property
     def _blocked(self) -> list[Blocked]:
@@ -323,11 +349,16 @@ class _Search:
 
     @cached_property
     def _contended(self) -> set[int]:
-        """The zones that were full or had a queue. Backfill follows placement, even under a quota."""
+        """The zones that were full or had backfill, whose order follows placement even under a quota."""
         inventory, is_contended = self._inventory, np.zeros_like(self._stays)
-        forms = {each.form for each in self._blocked if each.wait_ms or each.fleet}
+        forms = {
+            each.form
+            for each in self._blocked
+            if each.fleet or (each.wait_ms and (each.form.path, BACKFILLED) in self._traits)
+        }
+        groups = self._model.tracker.shortages.groups.values()
         wanted = set()
-        for form in forms.union(self._model.tracker.shortages.groups):
+        for form in forms.union(each.form for each in groups if each.verdict.shortage):
             need = Need.decode(form.need)
             kinds = [
                 kind for kind, _ in need.demand if quantities.kind_scope(kind) == quantities.NODE
@@ -378,7 +409,7 @@ class _Search:
         """
         if (segment, PARTICULAR) in self._traits or "+" in segment.gpu_model:
             return False
-        _, slack = self._find_fitting(segment, self._stays & self._is_settled)
+        _, slack = self._find_fitting(segment, self._stays & self._is_room)
         pool = ANY if self._has_roaming else segment.pool
         peaks = [self._peaks.get(Series(kind, pool), 0) for kind in self._sizes[segment]]
         filled = (np.sort(slack + 1, axis=0).cumsum(axis=0) <= peaks).sum()

@@ -40,7 +40,7 @@ class ShareOrder:
             inventory.fleet.matrix.capacity[:, :kinds] * ~inventory.is_template[:, None]
         )
         pairs = list(islice(self._find_pairs(grants, Counter(unserved)), COMPARISONS_MAX))
-        self._usage = np.array(pairs).reshape(len(pairs), 2, kinds)
+        self._usage: Array = np.array(pairs).reshape(len(pairs), 2, kinds)
         self._order = self._rank(self._capacity)
 
     def is_changed(self, removed: Sequence[int]) -> bool:

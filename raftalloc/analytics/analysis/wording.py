@@ -96,6 +96,8 @@ def describe_amount(kind: str, amount: float, gpu_model: str = "") -> str:
     if unit in ("cores", "GPUs") and "." not in kind:
         model = f"{gpu_model} " if gpu_model and kind == GPU else ""
         return f"{number} {model}{unit[:-1] if amount == 1 else unit}"
+    if amount == 1 and unit == "connections":
+        unit = "connection"
     return f"{number} {unit} of {kind}"
 
 

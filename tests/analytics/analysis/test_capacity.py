@@ -129,6 +129,14 @@ def test_idle_nodes_go_unless_that_would_repack_a_full_pool(sizes, is_long, spar
     assert placements(held(idle + full, *map(RemoveNode, removed), *jobs)) == placements(log)
 
 
+def test_a_wait_for_quota_does_not_keep_an_idle_fleet(monkeypatch):
+    monkeypatch.setattr(packing, "GRANTS_MAX", 0)
+    large = [node(f"large{number}", cpu=8000, memory=64 * GB) for number in range(20)]
+    job = allocate(cpu=4000, memory=GB, **WAITS)
+    log = held([*nodes(2, memory=8 * GB), *large, quota("a", cpu=4000)], job, job, job)
+    assert len(removals(log)) == 20
+
+
 def test_the_spare_nodes_of_every_pool_are_listed():
     fleet = [node(f"n{number}", cpu=8000, **in_pool(f"p{number}")) for number in range(12)]
     assert len(removals(held(fleet))) == 12
@@ -201,6 +209,21 @@ def test_a_rejected_model_is_short_on_a_node_that_mixes_models():
     assert outlook(log, "gpu").kinds[0].shortages == ["A100 gpu capacity"]
     log.at(13 * HOUR)
     assert not outlook(log, "gpu").kinds[0].shortages
+
+
+@pytest.mark.parametrize("amount", [600, 1000])
+def test_gpus_are_short_while_only_scraps_of_each_are_free(amount):
+    running = allocate(gpu=600, count=3), allocate(gpu=600, duration_ms=DAY * 500)
+    log = held([node("g", ("T4",) * 4)], *running, allocate(gpu=amount))
+    assert outlook(log, "gpu").kinds[0].shortages == ["gpu capacity"]
+    log.at(13 * HOUR)
+    assert not outlook(log, "gpu").kinds[0].shortages
+
+
+@pytest.mark.parametrize(("count", "increase", "spare"), [(10, 32, 2), (5, 8, 0)])
+def test_a_raised_limit_fits_the_nodes_that_stay(count, increase, spare):
+    log = held([*nodes(count), quota("a", cpu=32_000)], allocate(cpu=4000, count=30, **WAITS))
+    assert (causes(log)[0].increase, len(removals(log))) == (increase, spare)
 
 
 def test_a_burst_beyond_the_reviews_keeps_exact_totals_and_its_largest_request():
@@ -315,6 +338,10 @@ def test_a_wait_for_quota_is_a_shortage_of_the_quota_only():
     [
         ({"gpu": 8000}, "add 1 node like g0 (8 H100 GPUs)"),
         ({"gpu": 8000, "count": 2, "gang": True}, "add 2 nodes like g0 (16 H100 GPUs)"),
+        (
+            {"gpu": 8000, "count": 5, "gang": True},
+            "correct the gangs, or add nodes until 5 members fit (8 GPUs each)",
+        ),
         ({"db_connections": 30_000}, "add 30 connections of db_connections"),
         ({"gpu": 16_000}, "correct the requests, or add a node that matches them (16 GPUs)"),
         (

@@ -6,6 +6,7 @@ models as its scope.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -22,7 +23,7 @@ from raftalloc.analytics.rollups.capacity.needs import Need
 from raftalloc.analytics.rollups.frames import Array
 from raftalloc.core.model import blockers
 from raftalloc.core.model.blockers import SCOPE_SEPARATOR, Blocker
-from raftalloc.core.model.quantities import GPU, NODE, kind_scope
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, kind_scope
 
 RESERVED: Final = "reserved"
 OUT_OF_SERVICE: Final = "out_of_service"
@@ -76,6 +77,15 @@ def find_shortage(
                 return Shortage(Blocker(blockers.DEDICATED_POOL, kind, pool), segment)
         return Shortage(name_cause(cause_type, kind, need), segment)
     return None
+
+
+def fits_devices(amount: int, free: int, fractions: Sequence[int]) -> bool:
+    """Return whether a node's free GPU amount is usable, if its fractions were packed by best fit."""
+    gaps: list[int] = []
+    for fraction in fractions:
+        position = bisect_left(gaps, fraction)
+        insort(gaps, (gaps.pop(position) if position < len(gaps) else DEVICE_UNITS) - fraction)
+    return amount <= max([free - sum(gaps), *gaps])
 
 
 def _classify(

@@ -7,7 +7,7 @@ fleet and quota limits, for all equal requests at once.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -171,8 +171,13 @@ class Shortages:
         self.rejections = {}
         return rejected
 
-    def retry(self, form: Form, cause: Blocker, booked: Booked) -> Verdict | None:
-        """Return the cause for which a request that `cause` rejected would be rejected now."""
+    def retry(
+        self, form: Form, cause: Blocker, booked: Booked, fractions: Callable[[int], list[int]]
+    ) -> Verdict | None:
+        """Return the cause for which a request that `cause` rejected would be rejected now.
+
+        `fractions` lists the allocations of part of a GPU on a row, oldest first.
+        """
         inventory, need, path = self._inventory, Need.decode(form.need), self._path(form)
         if limit := self._limits.find_reached(need, path):
             return Verdict(limit)
@@ -189,7 +194,12 @@ class Shortages:
                 inventory, need, GPU, inventory.open_to(path) & inventory.fleet.is_ready
             )
             taken = inventory.allocated[nodes.rows, inventory.kinds[GPU]]
-            if (nodes.capacity[:, nodes.kinds.index(GPU)] - taken < need.amount(GPU)).all():
+            free = nodes.capacity[:, nodes.kinds.index(GPU)] - taken
+            if not any(
+                causes.fits_devices(need.amount(GPU), amount, fractions(row))
+                for row, amount in zip(nodes.rows.tolist(), free.tolist(), strict=True)
+                if amount >= need.amount(GPU)
+            ):
                 return Verdict(cause, obstacle)
         return Verdict(cause, obstacle) if cause.type == causes.RESERVED else None
 

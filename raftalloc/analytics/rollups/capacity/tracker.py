@@ -54,6 +54,8 @@ ANY_MODEL: Final = "any_model"
 """The trait of work that was not confined to one GPU model."""
 UNTRACEABLE: Final = "untraceable"
 """The trait of work whose placement cannot be retraced from the history of allocations."""
+BACKFILLED: Final = "backfilled"
+"""The trait of a quota path whose requests declared a duration and queued beside others."""
 _TRAITS: Final = (ROAMING, PARTICULAR, ANY_MODEL, UNTRACEABLE)
 
 
@@ -64,7 +66,7 @@ class CapacityTracker:
         since_ms: The time from which it has been kept. It is None in rollups from release 0.2.0,
             until `seeding.adopt_inventory` supplies the details that they lack.
         sizes: The largest allocation, by segment and kind.
-        traits: The days on which work had a trait, by segment and trait.
+        traits: The days on which work had a trait, by segment or quota path, and trait.
         is_stale: Whether there have been events since the last review.
     """
 
@@ -91,6 +93,9 @@ class CapacityTracker:
             return
         if isinstance(event, Queued):
             self.shortages.queue(at_ms, event)
+            pending = self.shortages.requests
+            if event.duration_ms and len(pending) > 1 and (group := pending.get(event.request_id)):
+                self.traits.add((group.form.path, BACKFILLED), at_ms, 1)
         elif isinstance(event, Withdrawn) and event.reason == DEADLINE:
             self.shortages.time_out(at_ms, event.request_id, event.count, facts)
         elif isinstance(event, InventoryEvent):
