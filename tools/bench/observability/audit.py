@@ -7,6 +7,7 @@ Ten quota changes by another principal are spread over each log.
 from __future__ import annotations
 
 import asyncio
+import gc
 import io
 import time
 import traceback
@@ -118,6 +119,7 @@ async def measure_export(trail: AuditTrail, case: str, figures: Figures) -> None
 
 async def measure(context: Context) -> None:
     KERNEL.load()
+    gc.freeze()  # As in a replica, where no collection scans the compiler's objects.
     clock, grants = SystemClock(), GRANTS // 2 if context.quick else GRANTS
     for case, count, batch in (("batched", grants // 1000, 1000), ("single", grants // 20, 1)):
         store = RocksStore(SystemDisk(), str(context.directory / case))
