@@ -48,6 +48,7 @@ if TYPE_CHECKING:
         UtilizationMetrics,
     )
     from raftalloc.client.model.setup import ConfigChange
+    from raftalloc.client.model.timeline import TimelineEvent
     from raftalloc.client.throttle.feedback import CallOutcome, ErrorScope
     from raftalloc.client.throttle.limiter import RateLimiter, SyncRateLimiter
     from raftalloc.client.throttle.permit import Permit
@@ -133,6 +134,7 @@ _EXPORT_MODULES = {
     "SyncReservation": "raftalloc.manager",
     "SyncResourceManager": "raftalloc.manager",
     "Terms": "raftalloc.client.model.placement",
+    "TimelineEvent": "raftalloc.client.model.timeline",
     "TokenUsage": "raftalloc.client.throttle.usage",
     "TlsFiles": "raftalloc.security.files",
     "Toleration": "raftalloc.client.model.placement",
@@ -194,6 +196,7 @@ __all__ = [
     "SyncReservation",
     "SyncResourceManager",
     "Terms",
+    "TimelineEvent",
     "TlsFiles",
     "TokenUsage",
     "Toleration",

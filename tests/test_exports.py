@@ -69,6 +69,7 @@ PUBLIC = [
     "SyncReservation",
     "SyncResourceManager",
     "Terms",
+    "TimelineEvent",
     "TlsFiles",
     "TokenUsage",
     "Toleration",

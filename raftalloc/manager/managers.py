@@ -237,6 +237,7 @@ class SyncResourceManager:
     migrate = _blocking(ResourceManager.migrate)
     terminate = _blocking(ResourceManager.terminate)
     rebalance = _blocking(ResourceManager.rebalance)
+    get_timeline = _blocking(ResourceManager.get_timeline)
     get_allocation_history = _blocking(ResourceManager.get_allocation_history)
     register_node = _blocking(ResourceManager.register_node)
     create_pool = _blocking(ResourceManager.create_pool)

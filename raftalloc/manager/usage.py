@@ -12,6 +12,7 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.results import AllocationHistory, HistoryRecord, UtilizationMetrics
+from raftalloc.client.model.timeline import Timeline, TimelineEvent
 from raftalloc.client.model.usage import UsageReport, build_report_request
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.base import ManagerBase
@@ -123,8 +124,7 @@ class UsageMixin(ManagerBase):
             A list of records, newest first. Its `complete_from` and `truncated` tell whether any
             are missing.
         """
-        if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
-            raise InvalidRequest("limit", "must be a positive integer", f"e.g. {HISTORY_MAX}")
+        _check_limit(limit)
         from_ms, to_ms = await self._resolve_range_ms(time_range)
         request = events_pb2.HistoryRequest(
             agent_id=check_name(agent_id, field="agent_id", optional=True),
@@ -146,6 +146,30 @@ class UsageMixin(ManagerBase):
         if complete_from_ms > from_ms:
             _log.warning("allocations that ended before %s may be missing", records.complete_from)
         return records
+
+    async def get_timeline(
+        self, workflow_id: str = "", *, agent_id: str = "", limit: int = HISTORY_MAX
+    ) -> Timeline:
+        """Get the waits, rejections, grants, preemptions and ends of a workflow or agent.
+
+        Args:
+            workflow_id: The workflow to look up. Required without `agent_id`.
+            agent_id: The agent to look up, within the workflow if both are given.
+            limit: Maximum number of events; the latest are kept. Must be positive.
+
+        Returns:
+            A list of events, oldest first. Its `complete_from` and `truncated` tell whether any
+            are missing.
+        """
+        _check_limit(limit)
+        request = events_pb2.TimelineRequest(
+            workflow_id=check_name(workflow_id, field="workflow_id", optional=True),
+            agent_id=check_name(agent_id, field="agent_id", optional=True),
+        )
+        response, truncated = await self.client.events.timeline_latest(request, limit)
+        events = Timeline(map(TimelineEvent.of, reversed(response.events)))
+        events.complete_from, events.truncated = to_datetime(response.complete_from_ms), truncated
+        return events
 
     async def _resolve_range_ms(
         self, time_range: Duration | tuple[Timestamp, Timestamp]
@@ -172,3 +196,8 @@ class UsageMixin(ManagerBase):
         if isinstance(value, str):
             return to_epoch_ms(value, field=field, now_ms=now_ms, past=True)
         return max(0, now_ms - to_duration_ms(value, field=field))
+
+
+def _check_limit(limit: int) -> None:
+    if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
+        raise InvalidRequest("limit", "must be a positive integer", f"e.g. {HISTORY_MAX}")

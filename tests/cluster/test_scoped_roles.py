@@ -70,6 +70,7 @@ LINES = {
         analyze cost
         events read
         events history
+        events timeline --agent risk_1
         explain cpu=1 {OWN}
         what-if 'submit cpu=1 {OWN}'
         ! audit log
@@ -239,6 +240,7 @@ def read(manager, done):
     """
     for name in methods.split():
         assert OTHER not in repr(done(getattr(manager, name)())), name
+    assert done(manager.get_timeline(agent_id=f"{OTHER}_1")) == []
     done(manager.explain(own_request()))
     done(manager.what_if(own_request()))
 

@@ -44,6 +44,30 @@ def test_sync_manager_works_without_an_event_loop(make):
         assert len(manager.get_allocation_history("1h", agent_id="plain")) >= 1
 
 
+def test_timeline_lists_the_events_of_a_workflow_in_order(embedded):
+    with embedded().sync as manager:
+        manager.register_node("box", {"cpu": 2})
+        held, *_ = (
+            manager.allocate_resources(
+                ResourceRequest(agent_id=agent, workflow_id=workflow, resources={"cpu": 2})
+            )
+            for agent, workflow in (("a", "w"), ("b", "w"), ("b", "other"))
+        )
+        held.release()
+        events = manager.get_timeline("w")
+        assert [each.type for each in events] == ["Granted", "Refused", "Ended"]
+        assert (events[0].subject, events[0].at) == (held.id, held.granted_at)
+        assert events[-1].detail["reason"] == "RELEASED"
+        assert (events.truncated, events.complete_from) == (False, None)
+        latest = manager.get_timeline("w", limit=2)
+        assert (latest, latest.truncated, latest.complete_from) == (events[1:], True, events[0].at)
+        assert manager.get_timeline("w", agent_id="b") == [events[1]]
+        with pytest.raises(InvalidRequest, match="workflow_id: is required"):
+            manager.get_timeline()
+        with pytest.raises(InvalidRequest, match="limit"):
+            manager.get_timeline("w", limit=0)
+
+
 def test_queue_settings_can_be_changed_and_read(embedded):
     with embedded().sync as manager:
         manager.set_queue(order="fifo")

@@ -311,6 +311,25 @@ class EventsService(generated.EventsService):
             return self._multiplexer.watch(watch_request, timeout=timeout)
         return watch(self._caller, self._method("Watch"), watch_request, timeout=timeout)
 
+    async def timeline_latest(
+        self, request: events_pb2.TimelineRequest, limit: int
+    ) -> tuple[events_pb2.TimelineResponse, bool]:
+        """Join `timeline` pages up to `limit` events, or all if 0. Also return whether any were cut."""
+        joined, page = events_pb2.TimelineResponse(), events_pb2.TimelineRequest()
+        page.CopyFrom(request)
+        page.page_size = min(limit + 1, PAGE_SIZE) if limit else PAGE_SIZE
+        while True:
+            response = await self.timeline(page)
+            joined.events.extend(response.events)
+            if 0 < limit < len(joined.events):
+                joined.complete_from_ms = joined.events[limit].at_ms
+                del joined.events[limit:]
+                return joined, True
+            if not response.next_page_before:
+                joined.complete_from_ms = response.complete_from_ms
+                return joined, False
+            page.page_before = response.next_page_before
+
     async def history_all(
         self, request: events_pb2.HistoryRequest, *, stale: bool = False
     ) -> AsyncGenerator[events_pb2.HistoryResponse.Row, None]:

@@ -15,6 +15,7 @@ from raftalloc.cli.commands.events.history import history
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.client.model.adjustments import format_change, format_reasons
 from raftalloc.core.model.event_enums import with_enum_names
+from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -199,6 +200,35 @@ async def _lowest_index(client: Client) -> int:
 app.command("history")(history)
 
 
+@app.command("timeline")
+@cluster_command
+def timeline(
+    connection: Connection,
+    workflow: Workflow = "",
+    agent: Agent = "",
+    limit: Annotated[
+        int, typer.Option(min=0, help="Number of latest events to show; 0 for all.")
+    ] = READ_EVENTS,
+) -> None:
+    """Print the waits, rejections, grants, preemptions and ends of a workflow or agent, in order.
+
+    With --json, prints one event per line.
+    """
+    if not (workflow or agent):
+        raise InvalidRequest("workflow", "is required", "pass --workflow or --agent")
+    request = events_pb2.TimelineRequest(workflow_id=workflow, agent_id=agent)
+    found, truncated = connection.call(lambda client: client.events.timeline_latest(request, limit))
+    for event in reversed(found.events):
+        show_event(event, as_json=connection.as_json)
+    if truncated:
+        output.print_line(f"showing the latest {limit}; --limit 0 lists all", error=True)
+    elif found.complete_from_ms:
+        start = output.format_time(found.complete_from_ms)
+        output.print_line(f"warning: events before {start} are no longer kept", error=True)
+    elif not found.events:
+        output.print_line("no events match; names must be given in full", error=True)
+
+
 def show_event(event: events_pb2.Event, *, as_json: bool) -> None:
     """Print an event on one line. JSON output expands `detail_json` into a `detail` object."""
     if as_json:
@@ -248,6 +278,8 @@ def format_details(event: events_pb2.Event) -> str:
         parts += [f"at {detail['thousandths'] / 10:g}%"] if "thousandths" in detail else []
     if event.type == "PricesSet":
         parts.append(output.pluralize(len(detail["prices"]) + len(detail["token_prices"]), "price"))
+    if event.type == "Preempting" and detail["preemptor"] > 0:
+        parts.append(f"for {detail['preemptor']}")
     if event.type == "Terminated":
         parts.append(f"(by {detail['principal']})")
     if event.type == "NodeContactChanged":

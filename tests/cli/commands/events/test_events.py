@@ -123,3 +123,30 @@ def test_history_since_accepts_durations_and_times(fake_cluster, raftalloc):
         assert fake_cluster.requests("History")[-1].from_ms == now - 86_400_000
     assert "2.5s" in result.stdout
     assert "RELEASED" in result.stdout
+
+
+def test_timeline_joins_pages_in_order_and_says_what_is_missing(fake_cluster, raftalloc):
+    def page(sent):
+        indices, before = {0: ([9, 8], 8), 8: ([], 5), 5: ([3], 0)}[sent.page_before]
+        events = [
+            {"index": each, "type": "Preempting", "detail_json": '{"preemptor": 7}'}
+            for each in indices
+        ]
+        return events_pb2.TimelineResponse(
+            events=events, next_page_before=before, complete_from_ms=5000
+        )
+
+    fake_cluster.respond("Timeline", page)
+    expired = "before 1970-01-01 00:00:05.000Z are no longer kept"
+    for limit, indices, note in (
+        ("0", [3, 8, 9], expired),
+        ("3", [3, 8, 9], expired),
+        ("2", [8, 9], "showing the latest 2"),
+    ):
+        result = raftalloc("events", "timeline", "-w", "w", "--limit", limit, "--json")
+        assert [json.loads(line)["index"] for line in result.stdout.splitlines()] == indices
+        assert note in result.stderr
+    assert "for 7" in raftalloc("events", "timeline", "-a", "a").stdout
+    first, *_, last = fake_cluster.requests("Timeline")
+    assert (first.workflow_id, last.agent_id) == ("w", "a")
+    assert raftalloc("events", "timeline").exit_code == Exit.USAGE
