@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from raftalloc.core.model.commands import POLICY_NAMES
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.placement.demand import Demand
@@ -24,7 +25,7 @@ class Candidate:
     """A feasible node, ranked by lowest `rules_broken`, fixed before elastic, then lowest `cost`.
 
     `load` is the utilization of each kind after placement, in thousandths. It includes granted,
-    reserved and measured usage.
+    reserved and measured usage. `policy` names the source of `cost`, which a pool may override.
     """
 
     node_id: str
@@ -32,6 +33,7 @@ class Candidate:
     rules_broken: int
     load: Vector
     measured: Vector
+    policy: str
 
 
 def compare_nodes(
@@ -94,4 +96,6 @@ def _build_candidate(
         )
         load.append((kind, max(0, min(used, capacity)) * FULL_UTILIZATION // capacity))
     measured = event.shares if event else ()
-    return Candidate(fleet.ids[row], cost, rules_broken, tuple(sorted(load)), measured)
+    scorers = ",".join(f"{name}={weight}" for name, weight in demand.spec.scorers)
+    policy = scorers or POLICY_NAMES[demand.policy]
+    return Candidate(fleet.ids[row], cost, rules_broken, tuple(sorted(load)), measured, policy)

@@ -9,7 +9,7 @@ from raftalloc.api.v1 import allocator_pb2
 from raftalloc.core.codec.entries import decode_block
 from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import records
-from raftalloc.core.model.commands import POLICY_NAMES, Origin
+from raftalloc.core.model.commands import Origin
 from raftalloc.core.model.events import AWAITING_NODE, Preempting
 from raftalloc.core.model.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.quantities import NODE, display_unit, format_quantity, kind_scope
@@ -228,17 +228,9 @@ def _decision_to_proto(record: Decision) -> allocator_pb2.Decision:
         request_id=getattr(event, "request_id", 0),
         chosen=chosen,
         runner_up=runner_up,
-        policy=_format_policy(request) if chosen else "",
+        policy=record.candidates[0].policy if chosen else "",
         quota=record.quota or (event.quota if isinstance(event, Preempting) else ""),
     )
-
-
-def _format_policy(request: Queued) -> str:
-    """Describe the policy or weighted scorers that ranked the nodes."""
-    scorers = request.terms.scorers
-    if not scorers:
-        return POLICY_NAMES[request.policy]
-    return ",".join(f"{name}={weight}" for name, weight in scorers)
 
 
 def _candidate_to_proto(record: Candidate) -> allocator_pb2.Candidate:
