@@ -771,7 +771,7 @@ Global___StartEstimate: _TypeAlias = StartEstimate  # noqa: Y015
 
 @_typing.final
 class StartRange(_message.Message):
-    """The range that holds about four starts in five, if run times and arrivals stay as they have been."""
+    """The range that holds about three starts in four, if run times and arrivals stay as they have been."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

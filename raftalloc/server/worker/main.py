@@ -16,6 +16,7 @@ import os
 import resource
 import signal
 import sys
+from time import process_time
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
@@ -93,9 +94,12 @@ class QueryWorker:
             case "forecast":
                 return msgpack.packb(forecast(self._replayer.state, *arguments).pack())
             case "ranges":
-                recent = RecentWork.unpack(arguments[0])
-                ranges = predict_ranges(self._replayer.state, recent, *arguments[1:])
-                return msgpack.packb(ranges.pack())
+                packed, targets, request, now_ms = arguments
+                started, recent = process_time(), RecentWork.unpack(packed)
+                ranges = predict_ranges(
+                    self._replayer.state, recent, targets, request, now_ms, process_time
+                )
+                return msgpack.packb((ranges.pack(), process_time() - started))
             case "digest":
                 return content_digest(self._replayer.state).encode()
             case _:

@@ -3,7 +3,7 @@
 Forecasts run one at a time in a query worker (`past_states.py`), and callers wait for a bounded
 time. A result is reused while the state is unchanged, or for up to ten times its computation time,
 so continuous polling costs about a tenth of a core. Ranges take longer, so they are computed after
-the forecast and may be left out of an answer that has it.
+the forecast, have a cooldown (`range_cooldown.py`), and may be older than it or left out.
 
 When a request starts, the error of this replica's first estimate for it is recorded as a metric.
 Estimates are not logged because they can be recomputed from the log.
@@ -12,6 +12,7 @@ Estimates are not logged because they can be recomputed from the log.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING, Final, Generic, NamedTuple, Protocol, TypeVar
 
@@ -20,9 +21,10 @@ import msgpack
 from raftalloc.analytics.run_times import RUNS_MIN
 from raftalloc.core.encoding.results import filter_by_field
 from raftalloc.core.model.events import Granted, Withdrawn
-from raftalloc.errors import RaftallocError
+from raftalloc.errors import RaftallocError, Unavailable
 from raftalloc.service.reads.forecast import NO_HISTORY, NOT_READY, Estimate, Forecast, forecast
 from raftalloc.service.reads.past_states import LogPosition, ReaderError
+from raftalloc.service.reads.range_cooldown import RangeCooldown
 from raftalloc.service.reads.start_ranges import StartRanges
 from raftalloc.telemetry.logs import get_logger
 
@@ -112,7 +114,9 @@ class _SharedQuery(Generic[Result]):
         engine: Engine,
         clock: Clock,
         compute: Callable[[list[int], bytes], Awaitable[Result]],
+        may_start: Callable[[Sequence[int]], bool] = lambda _request_ids: True,
     ) -> None:
+        self._may_start = may_start
         self._engine = engine
         self._clock = clock
         self._compute: Callable[[list[int], bytes], Awaitable[Result]] = compute
@@ -124,20 +128,25 @@ class _SharedQuery(Generic[Result]):
     async def get(
         self, request_ids: Sequence[int], request: bytes, deadline: float
     ) -> Result | None:
-        """Wait for a result that covers these requests. Return None after a failure or timeout."""
+        """Wait for a result that covers these requests. Return None if none is ready in time."""
         while not self._is_cache_valid(request_ids, request):
-            if self._clock.monotonic() >= deadline:
+            if not self._may_start(request_ids):
                 return None
             if self._work is None:
                 self._work = self._engine.gate.spawn(
                     self._refresh, list(request_ids), request, name="forecast"
                 )
-            if await self._fails_or_times_out(self._work, deadline):
+            is_late = self._clock.monotonic() >= deadline  # The work then serves the next call.
+            if is_late or await self._fails_or_times_out(self._work, deadline):
                 return None
         result = self._cached
         if request:  # Asked again, it must queue behind whatever was submitted in between.
             self._cached = None
         return result
+
+    def get_partial(self) -> Result | None:
+        """Return the unexpired result for pending requests, whichever of them it covers."""
+        return self._cached if self._is_cache_valid((), b"") else None
 
     async def close(self) -> None:
         work, self._work = self._work, None
@@ -210,7 +219,8 @@ class LiveEstimator:
         self._now_ms = now_ms
         self._on_error = on_error
         self._forecasts = _SharedQuery(engine, clock, self._compute_forecast)
-        self._ranges = _SharedQuery(engine, clock, self._compute_ranges)
+        self._cooldown = RangeCooldown(clock)
+        self._ranges = _SharedQuery(engine, clock, self._compute_ranges, self._cooldown.is_over)
         self._estimated_starts: dict[int, int] = {}
         engine.observe("estimates", self._on_applied)
         engine.on_snapshot_install(self._estimated_starts.clear)
@@ -237,10 +247,16 @@ class LiveEstimator:
         result = await self._get_forecast(request_ids, request, deadline)
         state = self._engine.state
         index, unknown = state.index, result.unknown if result else NOT_READY
+        # On a busy queue, a slow forecast always lacks the newest requests. It still has the others.
+        if result is None and not request and (partial := self._forecasts.get_partial()):
+            result, unknown = replace(partial, unknown=NOT_READY), partial.unknown
         # Each grant takes one token. This check spares a new cluster the rollup worker.
         if self._recent_work is None or state.token - state.live_count() < RUNS_MIN:
             unknown = NO_HISTORY
         ranges = None if unknown else await self._ranges.get(request_ids, request, deadline)
+        if ranges is None and unknown in ("", NOT_READY):
+            saved = self._cooldown.saved_ranges(request_ids, request, self._now_ms())
+            ranges = StartRanges(index, saved)
         return Outlook(result, ranges or StartRanges(index, unknown=unknown))
 
     async def close(self) -> None:
@@ -264,8 +280,17 @@ class LiveEstimator:
     async def _compute_ranges(self, request_ids: list[int], request: bytes) -> StartRanges:
         assert self._recent_work is not None, "ranges need the recent work"
         arguments = await self._recent_work(), request_ids, request, self._now_ms()
-        packed = await self._past.query(LogPosition(), "ranges", *arguments)
-        return StartRanges.unpack(msgpack.unpackb(packed))
+        started_at = self._clock.monotonic()
+        try:
+            packed = await self._past.query(LogPosition(), "ranges", *arguments)
+        except Unavailable:  # A worker that was killed cannot report its CPU time.
+            elapsed = self._clock.monotonic() - started_at
+            self._cooldown.record(request_ids, request, StartRanges(0), elapsed)
+            raise
+        values, cpu_seconds = msgpack.unpackb(packed)
+        ranges = StartRanges.unpack(values)
+        self._cooldown.record(request_ids, request, ranges, cpu_seconds)
+        return ranges
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         """Report the estimation error of requests that started, and drop withdrawn ones."""

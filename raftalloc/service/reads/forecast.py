@@ -97,7 +97,7 @@ class Forecast:
         is_complete: False if the simulation stopped early, once its target requests were resolved.
         starts: Start time in ms by request id.
         timeouts: End of the wait in ms, for requests that do not start.
-        unknown: The reason, if nothing was simulated.
+        unknown: The reason for all other requests, if they were not simulated.
     """
 
     index: int
@@ -117,10 +117,10 @@ class Forecast:
 
     def estimate(self, request_id: int) -> Estimate:
         """Return a request's estimate. It is unknown if the request was not pending at `index`."""
-        start_ms, unknown = self.starts.get(request_id, 0), self.unknown
-        if not (start_ms or unknown):
-            timeout_at_ms = self.timeouts.get(request_id, 0)
-            unknown = self._timeout_reason(timeout_at_ms) if timeout_at_ms else TOO_FAR
+        start_ms, unknown = self.starts.get(request_id, 0), ""
+        if not start_ms:
+            ends_ms = self.timeouts.get(request_id, 0)
+            unknown = self._timeout_reason(ends_ms) if ends_ms else self.unknown or TOO_FAR
         return Estimate(start_ms, unknown, self.index, self.at_ms)
 
     def pack(self) -> list[Any]:

@@ -31,10 +31,10 @@ from raftalloc.service.reads.forecast import (
     WAIT_ENDS_FIRST,
     Simulation,
 )
-from raftalloc.service.reads.whatif import Fork
+from raftalloc.service.reads.whatif import Fork, TooMuch
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from raftalloc.analytics.run_times import Floats, RecentWork
     from raftalloc.core.model.events import Queued
@@ -49,7 +49,8 @@ CHEAP_COST: Final = 3_000
 STEPS_MAX: Final = 600
 BUCKET_VISITS_MAX: Final = 6_000
 EVENTS_MAX: Final = 4_000
-"""These three limits apply to each trial."""
+CPU_SECONDS_MAX: Final = 0.4
+"""These four limits apply to each trial. Counts are not enough, since steps vary widely in cost."""
 EXACT_ENDS_MAX: Final = 200
 END_GRID: Final = 1.05
 """With more live allocations than `EXACT_ENDS_MAX`, ends are rounded to powers of this to share steps."""
@@ -93,20 +94,37 @@ class StartRanges:
 
 
 def predict_ranges(
-    state: State, recent: RecentWork, targets: Sequence[int], request: bytes = b"", now_ms: int = 0
+    state: State,
+    recent: RecentWork,
+    targets: Sequence[int],
+    request: bytes = b"",
+    now_ms: int = 0,
+    cpu_clock: Callable[[], float] = lambda: 0.0,
 ) -> StartRanges:
-    """Predict the ranges of pending `targets`, or of a hypothetical `request` as in `forecast`."""
+    """Predict the ranges of pending `targets`, or of a hypothetical `request` as in `forecast`.
+
+    Other requests that start in every trial get a range too, which saves later callers the work.
+    Without `cpu_clock`, only counts limit the trials, and the result is reproducible.
+    """
     if state.recovery.paused_index:
         return StartRanges(state.index, unknown=PAUSED)
     if request:
         fork, request_id = forecast.submit_hypothetical(state, request, now_ms)
-        found = predict_ranges(fork.state, recent, [request_id]).get(request_id)
+        found = predict_ranges(fork.state, recent, [request_id], cpu_clock=cpu_clock).get(
+            request_id
+        )
         return StartRanges(state.index, {HYPOTHETICAL: found})
     if not _has_history(state, recent):
         return StartRanges(state.index, unknown=NO_HISTORY)
     pending = [each for each in targets if each in state.queue.requests]
-    trials = _run_trials(state, recent, pending, max(now_ms, state.now_ms)) if pending else []
-    return StartRanges(state.index, {each: _summarize(trials, each) for each in pending})
+    now_ms = max(now_ms, state.now_ms)
+    trials = _run_trials(state, recent, pending, now_ms, cpu_clock) if pending else []
+    if len(trials) >= TRIALS[0]:
+        pending += [each for each in trials[0].starts if all(each in t.starts for t in trials)]
+    ranges = {each: _summarize(trials, each) for each in pending}
+    if state.live_count() > EXACT_ENDS_MAX:
+        ranges = {each: _widen(rounded, now_ms) for each, rounded in ranges.items()}
+    return StartRanges(state.index, ranges)
 
 
 def _has_history(state: State, recent: RecentWork) -> bool:
@@ -118,19 +136,26 @@ def _has_history(state: State, recent: RecentWork) -> bool:
 
 
 def _run_trials(
-    state: State, recent: RecentWork, targets: list[int], now_ms: int
+    state: State,
+    recent: RecentWork,
+    targets: list[int],
+    now_ms: int,
+    cpu_clock: Callable[[], float],
 ) -> list[Simulation]:
     # Seeded by the request, so that asking again does not change the answer by chance alone.
     rng = default_rng(targets[0])
     arrivals = _recent_requests(state, recent, rng)
     trials: list[Simulation] = []
-    cost = 0
-    while len(trials) < TRIALS[0] or (cost <= CHEAP_COST and len(trials) < TRIALS[1]):
-        fork = _SampledFork(state, now_ms, recent, _repeat(arrivals, now_ms, rng.random()), rng)
+    cost, started, count = 0, cpu_clock(), TRIALS[0]
+    while len(trials) < count:
+        repeated = _repeat(arrivals, now_ms, rng.random())
+        fork = _SampledFork(state, now_ms, recent, repeated, rng, cpu_clock)
         trials.append(trial := Simulation(fork.state, targets))
         trial.run(fork, BUCKET_VISITS_MAX)
-        if len(trials) <= TRIALS[0]:
-            cost += trial.visits + state.live_count() // _ALLOCATIONS_PER_VISIT
+        cost += trial.visits + state.live_count() // _ALLOCATIONS_PER_VISIT
+        is_cheap = cost <= CHEAP_COST and cpu_clock() - started <= CPU_SECONDS_MAX
+        if len(trials) == TRIALS[0] and is_cheap:
+            count = TRIALS[1]
         has_start = any(each in trial.starts for trial in trials for each in targets)
         if len(trials) > TRIALS[0] // 2 and not has_start:
             break  # No target can have a median.
@@ -147,6 +172,18 @@ def _summarize(trials: list[Simulation], request_id: int) -> StartRange:
     return StartRange(int(earliest), int(median), 0 if latest == inf else int(latest))
 
 
+def _widen(rounded: StartRange, now_ms: int) -> StartRange:
+    """Add the error of `END_GRID`, on which all trials can agree on one point that is never exact."""
+    if rounded.unknown:
+        return rounded
+    earliest, median, latest, _ = rounded
+    return StartRange(
+        now_ms + int((earliest - now_ms) / END_GRID),
+        median,
+        latest and now_ms + int((latest - now_ms) * END_GRID),
+    )
+
+
 class _SampledFork(Fork):
     """A fork in which allocations end at random times, and new requests arrive."""
 
@@ -157,15 +194,19 @@ class _SampledFork(Fork):
         recent: RecentWork,
         arrivals: list[tuple[int, Allocate]],
         rng: Generator,
+        cpu_clock: Callable[[], float],
     ) -> None:
         super().__init__(state, now_ms=now_ms, entries_max=STEPS_MAX, events_max=EVENTS_MAX)
         forecast.apply_assumptions(self.state)
         self._run_times, self._rng, self._start_ms = recent.run_times, rng, now_ms
         self._arrivals = arrivals
         self._draw_ends(self.state.allocations.live_rows())
+        self._cpu_clock, self._cpu_deadline = cpu_clock, cpu_clock() + CPU_SECONDS_MAX
 
     def step(self) -> StepResult | None:
         """Submit the next arrival or fire the next timer, whichever is first."""
+        if self._cpu_clock() > self._cpu_deadline:
+            raise TooMuch(f"the trial would take more than {CPU_SECONDS_MAX} CPU seconds")
         if self._arrivals and self._arrivals[-1][0] < machine.next_due_ms(self.state):
             self.now_ms, request = self._arrivals.pop()
             step: StepResult | None = self.submit(CommandEnvelope(request))

@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING
+from unittest.mock import AsyncMock, Mock
 
+import numpy as np
+import pytest
+
+from raftalloc.analytics.run_times import RecentWork, RunTimes
 from raftalloc.client.client import ATTEMPT_TIMEOUT_S
 from raftalloc.core.model.commands import SwitchRules, Tick
 from raftalloc.core.state.root import RULES_VERSION
+from raftalloc.server.worker import main as worker
 from raftalloc.service.reads.estimates import (
     LiveEstimator,
     ReadOnlyEstimator,
@@ -24,12 +30,13 @@ if TYPE_CHECKING:
     from tests.service.support.past_states import FakeSpawner
 
 START_MS = 1_000_000
+JOB = allocate(cpu=4000, agent_type="job", wait_ms=86_400_000)
 
 
 class EstimatorHarness:
     """A replica with one full node, and its estimator."""
 
-    async def open(self) -> EstimatorHarness:
+    async def open(self, recent_work=None) -> EstimatorHarness:
         store = MemoryStore()
         self.errors: list[int] = []
         self.replica = await Replica(store).open()
@@ -42,7 +49,8 @@ class EstimatorHarness:
             engine=self.replica.engine,
             past=self.past,
             clock=self.replica.clock,
-            recent_work=asyncio.Event().wait,  # The rollup worker never answers.
+            recent_work=recent_work or asyncio.Event().wait,  # By default, it never answers.
+            now_ms=lambda: self.replica.engine.state.now_ms,
             on_error=self.errors.append,
         )
         return self
@@ -139,6 +147,29 @@ def test_slow_forecast_returns_not_ready_before_the_client_times_out(run: Run):
     run(scenario())
 
 
+def test_slow_forecast_keeps_its_estimates_when_a_request_arrives_meanwhile(run: Run):
+    async def scenario() -> None:
+        harness = await EstimatorHarness().open()
+        clock, query = harness.replica.clock, harness.past.query
+
+        async def slow_query(*arguments):
+            result = await query(*arguments)
+            await clock.sleep(5)
+            return result
+
+        harness.past.query = slow_query
+        for page in ([2], [2, 3]):
+            harness.apply(0, cpu_request("b", cpu=1, wait_ms=60_000))
+            caller = asyncio.create_task(harness.estimates.get_outlook(page))
+            await clock.advance(4, step=0.1)
+            found, _ = await caller
+        older, newer = (get_estimate(found, each) for each in page)
+        assert (older.start_ms, older.unknown, newer.unknown) == (START_MS + 10_000, "", NOT_READY)
+        await harness.close()
+
+    run(scenario())
+
+
 def test_late_range_is_left_out_before_a_short_timeout(run: Run):
     async def scenario() -> None:
         harness = await EstimatorHarness().open()
@@ -150,6 +181,53 @@ def test_late_range_is_left_out_before_a_short_timeout(run: Run):
         forecast, ranges = caller.result()
         assert forecast.starts == {HYPOTHETICAL: START_MS + 12_000}
         assert ranges.get(HYPOTHETICAL).unknown == NOT_READY
+        await harness.close()
+
+    run(scenario())
+
+
+async def open_with_ranges(monkeypatch, cpu_seconds):
+    """Queue two requests behind a run of ten minutes. Each simulation reports `cpu_seconds`."""
+    predict = Mock(side_effect=worker.predict_ranges)
+    monkeypatch.setattr(worker, "predict_ranges", predict)
+    monkeypatch.setattr(worker, "process_time", lambda: predict.call_count * cpu_seconds)
+    runs = RunTimes.fit(np.zeros(50), np.full(50, 600_000.0), np.ones(50, bool))
+    recent = RecentWork({("job", False): runs}, [])
+    harness = await EstimatorHarness().open(AsyncMock(return_value=recent.pack()))
+    harness.apply(10_000, cpu_request("b", cpu=1, count=4, duration_ms=1_000))
+    harness.apply(11_000, JOB, JOB, JOB)
+    return harness, list(harness.replica.engine.state.queue.requests)
+
+
+@pytest.mark.parametrize(("cpu_seconds", "simulations"), [(0.5, 7), (5, 3), (15, 1)])
+def test_polling_simulates_costly_ranges_a_tenth_of_the_time(
+    run: Run, monkeypatch, cpu_seconds, simulations
+):
+    async def scenario() -> None:
+        harness, page = await open_with_ranges(monkeypatch, cpu_seconds)
+        for _ in range(7):
+            _, ranges = await harness.estimates.get_outlook(page)
+            assert ranges.get(page[0]).median_ms == START_MS + 611_000
+            await harness.replica.clock.advance(20, step=20)
+        assert harness.spawn.frames.count("ranges") == simulations
+        await harness.close()
+
+    run(scenario())
+
+
+def test_cooldown_of_listings_omits_outdated_ranges_and_spares_explain(run: Run, monkeypatch):
+    async def scenario() -> None:
+        harness, page = await open_with_ranges(monkeypatch, 15)
+        outlook = harness.estimates.get_outlook
+        await outlook(page)
+        harness.apply(700_000, JOB)
+        page = list(harness.replica.engine.state.queue.requests)
+        _, ranges = await outlook(page)
+        assert [ranges.get(each).unknown for each in page] == [NOT_READY, "", NOT_READY]
+        for command, unknown in ((JOB, ""), (allocate(cpu=1), NOT_READY), (JOB, "")):
+            _, ranges = await outlook((), encode_hypothetical(command, "local"))
+            assert ranges.get(HYPOTHETICAL).unknown == unknown
+        assert harness.spawn.frames.count("ranges") == 2
         await harness.close()
 
     run(scenario())

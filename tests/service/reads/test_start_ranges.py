@@ -1,4 +1,6 @@
-"""Start ranges follow from past run times, and hold about four real starts in five."""
+"""Start ranges follow from past run times, and hold about three real starts in four."""
+
+import itertools
 
 import numpy as np
 import pytest
@@ -67,6 +69,30 @@ def test_unfinished_runs_lengthen_the_estimate():
     lengths = np.arange(1.0, 1001)
     fitted = RunTimes.fit(np.zeros(1000), np.minimum(lengths, 600), lengths <= 600)
     assert fitted.draw(np.zeros(1), np.log([2]))[0] == pytest.approx(500, abs=2)
+
+
+def test_requests_that_start_before_the_target_get_their_ranges_too():
+    log = log_with_runs([600] * 20)
+    first, target, later = (log.at(log.now, WAITING)[0].subject for _ in range(3))
+    found = predict_ranges(log.state, recent_work(log), [target])
+    assert seconds_into_run(found.get(first).median_ms) == 600
+    assert not found.covers([later])
+
+
+def test_costly_steps_end_a_trial_early_and_keep_the_near_ranges():
+    log = log_with_runs([600] * 20)
+    page = [log.at(log.now, WAITING)[0].subject for _ in range(25)]
+    clock = itertools.count(0, 0.05).__next__  # Each step reads it once.
+    found = predict_ranges(log.state, recent_work(log), page, cpu_clock=clock)
+    assert seconds_into_run(found.get(page[0]).median_ms) == 600
+    assert found.get(page[-1]).unknown == "TOO_FAR"
+    assert clock() < 6
+
+
+def test_range_from_rounded_ends_holds_the_real_start(monkeypatch):
+    monkeypatch.setattr(start_ranges, "EXACT_ENDS_MAX", 0)
+    earliest, _, latest = map(seconds_into_run, predict(log_with_runs([600] * 100))[:3])
+    assert 540 < earliest < 600 < latest < 660
 
 
 def test_missing_range_has_a_reason(monkeypatch):

@@ -15,7 +15,8 @@ from raftalloc.core.model.periods import format_unit_seconds
 from raftalloc.core.model.rejections import BUDGET_EXCEEDED, SCHEDULING_PAUSED
 from raftalloc.errors import InvalidRequest
 
-RANGE_BASIS = "about 4 starts in 5 fall in the range, judging by recent run times and arrivals"
+RANGE_NOT_READY = "not ready yet; try again shortly"
+RANGE_BASIS = "about 3 starts in 4 fall in the range, judging by recent run times and arrivals"
 _VERDICTS = {
     allocator_pb2.ExplainResponse.VERDICT_FITS_NOW: "the request fits now",
     allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT: "the request must wait",
@@ -225,6 +226,8 @@ def _print_estimate(estimate: types_pb2.StartEstimate) -> None:
     elif not estimate.start_ms:
         reasons = dict.fromkeys(filter(None, (estimate.message, likely.message)))
         output.print_line(f"start time unknown: {'; '.join(reasons)}")
+    elif likely.unknown == "NOT_READY":
+        output.print_line(f"likely start: {RANGE_NOT_READY}")
     if not estimate.start_ms:
         return
     output.print_line(

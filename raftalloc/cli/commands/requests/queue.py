@@ -10,7 +10,7 @@ import typer
 
 from raftalloc.api.v1 import queue_pb2, types_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.requests.explain import RANGE_BASIS, format_range
+from raftalloc.cli.commands.requests.explain import RANGE_BASIS, RANGE_NOT_READY, format_range
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.queue import parse_weight
 
@@ -355,6 +355,8 @@ def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
     has_range = [row.request.estimate.likely.median_ms > 0 for row in response.rows]
     if any(has_range):
         output.print_line(f"likely: {RANGE_BASIS}")
+    if any(row.request.estimate.likely.unknown == "NOT_READY" for row in response.rows):
+        output.print_line(f"some likely ranges are {RANGE_NOT_READY}")
     if response.assumptions and not all(has_range):
         subject = "other estimates" if any(has_range) else "estimates"
         output.print_line(f"{subject} assume: " + "; ".join(response.assumptions))
