@@ -48,7 +48,11 @@ class QueryCache:
         self._running: set[asyncio.Task[Fetched]] = set()
 
     async def get(
-        self, key: Hashable, seconds: float, fetch: Callable[[], Coroutine[None, None, Fetched]]
+        self,
+        key: Hashable,
+        seconds: float,
+        fetch: Callable[[], Coroutine[None, None, Fetched]],
+        seconds_max: float = math.inf,
     ) -> Cached:
         """Return the result for `key`, calling `fetch` at most once every `seconds`."""
         clock = asyncio.get_running_loop().time
@@ -57,7 +61,7 @@ class QueryCache:
             entry = _Entry(asyncio.create_task(fetch()), clock(), entry.cost if entry else 0.0)
             self._running.add(entry.task)
             started = entry
-            entry.task.add_done_callback(lambda _: self._finish(started, seconds))
+            entry.task.add_done_callback(lambda _: self._finish(started, seconds, seconds_max))
         self._entries[key] = entry
         if len(self._entries) > ENTRIES_MAX:
             del self._entries[next(iter(self._entries))]
@@ -77,7 +81,7 @@ class QueryCache:
             task.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
 
-    def _finish(self, entry: _Entry, seconds: float) -> None:
+    def _finish(self, entry: _Entry, seconds: float, seconds_max: float) -> None:
         self._running.discard(entry.task)
         entry.finished = entry.expires = asyncio.get_running_loop().time()
         if entry.task.cancelled() or entry.task.exception() is not None:
@@ -89,4 +93,6 @@ class QueryCache:
         entry.cost = entry.finished - entry.started
         # One slow run, such as during a failover, says nothing about the query's cost.
         cost = min(entry.cost, entry.previous_cost)
-        entry.expires += max(seconds, min(cost * LIFETIME_FACTOR, seconds * EXTENSION_MAX))
+        entry.expires += max(
+            seconds, min(cost * LIFETIME_FACTOR, seconds * EXTENSION_MAX, seconds_max)
+        )

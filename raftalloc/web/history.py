@@ -41,7 +41,12 @@ async def read_audit(client: Client, arguments: Arguments) -> audit_pb2.AuditRea
     for _ in range(AUDIT_CALLS_MAX):
         request.page_size = AUDIT_ROWS - len(result.records)
         page = await client.audit.read(request)
-        result.records.extend(page.records)
+        # Automatic bookings share their event type with people's, so the filter cannot name them.
+        result.records.extend(
+            each
+            for each in page.records
+            if not (request.filter.excluded_events and each.action == "ExtendSeries")
+        )
         result.warnings.extend([each for each in page.warnings if each not in result.warnings])
         result.cursor, result.has_more = page.cursor, page.has_more
         if not page.has_more or len(result.records) >= AUDIT_ROWS:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc.api.v1 import (
@@ -38,13 +39,16 @@ if TYPE_CHECKING:
 LIVE_SECONDS: Final = 2.0
 DETAIL_SECONDS: Final = 5.0
 REPORT_SECONDS: Final = 15.0
+QUEUE_SECONDS_MAX: Final = 30.0
+"""Older causes and estimates would miss most rows of a moving queue."""
 
 
 class Query(NamedTuple):
-    """A read, and the shortest time between two runs of it."""
+    """A read, and the shortest and longest time between two runs of it."""
 
     handler: Handler
     seconds: float = LIVE_SECONDS
+    seconds_max: float = math.inf
 
 
 def rpc(
@@ -74,11 +78,11 @@ _QUERIES: Final = {
     "nodes": Query(rpc(lambda c: c.fleet.list_nodes, fleet_pb2.ListNodesRequest)),
     "pools": Query(rpc(lambda c: c.pools.list_pools, pools_pb2.ListPoolsRequest), DETAIL_SECONDS),
     "queue": Query(scheduling.list_pending),
-    "queue_estimates": Query(scheduling.estimate_pending, DETAIL_SECONDS),
-    "queue_reasons": Query(scheduling.explain_pending, DETAIL_SECONDS),
+    "queue_estimates": Query(scheduling.estimate_pending, DETAIL_SECONDS, QUEUE_SECONDS_MAX),
+    "queue_reasons": Query(scheduling.explain_pending, DETAIL_SECONDS, QUEUE_SECONDS_MAX),
     "queue_settings": Query(rpc(lambda c: c.queue.get_queue, queue_pb2.GetQueueRequest)),
     "try_defaults": Query(scheduling.find_try_defaults, REPORT_SECONDS),
-    "try_request": Query(scheduling.try_request, DETAIL_SECONDS),
+    "try_request": Query(scheduling.try_request, DETAIL_SECONDS, QUEUE_SECONDS_MAX),
     "allocations": Query(rpc(lambda c: c.allocator.list, allocator_pb2.ListRequest)),
     "allocation": Query(rpc(lambda c: c.allocator.get, allocator_pb2.GetRequest)),
     "events": Query(rpc(lambda c: c.events.read, events_pb2.ReadRequest), DETAIL_SECONDS),
@@ -87,7 +91,9 @@ _QUERIES: Final = {
     "work": Query(workflows.describe_work, DETAIL_SECONDS),
     "tokens": Query(tokens.summarize_use, REPORT_SECONDS),
     "explain": Query(
-        rpc(lambda c: c.allocator.explain, allocator_pb2.ExplainRequest), DETAIL_SECONDS
+        rpc(lambda c: c.allocator.explain, allocator_pb2.ExplainRequest),
+        DETAIL_SECONDS,
+        QUEUE_SECONDS_MAX,
     ),
     "quotas": Query(rpc(lambda c: c.quotas.list_quotas, quotas_pb2.ListQuotasRequest)),
     "quota": Query(quota_editor.describe_quota),
@@ -123,4 +129,4 @@ async def run(account: Account, name: str, arguments: Arguments) -> Cached:
         return encode({"data": data, "stale": stale}), stale
 
     key = (name, json.dumps(arguments, sort_keys=True))
-    return await account.cache.get(key, query.seconds, fetch)
+    return await account.cache.get(key, query.seconds, fetch, query.seconds_max)

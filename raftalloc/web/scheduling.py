@@ -57,7 +57,7 @@ async def estimate_pending(client: Client, arguments: Arguments) -> queue_pb2.Li
     """Return `list_pending` with start estimates, asking again while a long forecast runs."""
     for _ in range(ESTIMATE_CALLS_MAX):
         page = await list_pending(client, dict(arguments))
-        if all(row.request.estimate.unknown != "NOT_READY" for row in page.rows):
+        if {row.request.estimate.unknown for row in page.rows} != {"NOT_READY"}:
             break
     return page
 

@@ -298,7 +298,35 @@ def test_a_tenant_gets_its_own_answers_and_no_others(site):
     expect(figure(site.visit("tokens", page), "Tokens")).to_have_text("2,000,000")
     expect(figure(site.visit("cost", page), "Charged to tenants")).to_have_text("4.00")
     expect(site.visit("workflow", page, id=LONG)).to_contain_text("Nothing that you can see")
+    site.run(site.manager.register_node("foreign", {"cache.local": 1}))
+    site.submit("rival_1", resources={"cache.local": 1})
+    expect(site.visit("node", page, id="foreign")).to_contain_text("Nothing that you can see")
     page.context.close()
+
+
+def test_a_decision_names_the_policy_of_its_pool(site):
+    site.run(site.manager.create_pool("even", policy="spread"))
+    for name in ("even-1", "even-2"):
+        site.run(site.manager.register_node(name, {"cpu": 1}, attributes={"pool": "even"}))
+    held = site.submit("rival_2", terms={"pool": "even"})
+    expect(fact(site.visit("allocation", id=held), "Policy")).to_have_text("spread")
+
+
+def test_a_recorded_decision_from_one_replica_leaves_no_stale_banner(site):
+    decision = allocator_pb2.ExplainResponse(decision={"event": "Granted", "policy": "spread"})
+    body = encode({"data": decision, "stale": True, "age_ms": 0, "lifetime_ms": 0})
+    with site.page.route("**/query/explain", lambda route: route.fulfill(body=body)):
+        expect(fact(site.visit("allocation", id=site.urgent), "Policy")).to_have_text("spread")
+        expect(site.page.locator(".banner")).to_have_count(0)
+
+
+def test_recurring_bookings_are_not_administrative_changes(site):
+    series = {"duration": "1m", "resources": {"cpu": 1}, "cron": "0 */6 * * *"}
+    assert site.run(site.manager.reserve_resources("sync", **series)).success
+    expect(site.visit("audit", kind="reservation")).to_contain_text("ExtendSeries")
+    main = site.visit("audit")
+    expect(main).to_contain_text("SetRateLimit")
+    expect(main).not_to_contain_text("ExtendSeries")
 
 
 def test_pages_drop_the_arguments_that_an_older_cluster_rejects(site):

@@ -214,7 +214,7 @@ def test_the_command_refuses_to_listen_unprotected(arguments, remedy, tmp_path, 
 def test_the_cache_keeps_no_errors_and_backs_off_only_after_two_slow_runs(run, monkeypatch):
     monkeypatch.setattr(cache, "LIFETIME_FACTOR", 10_000)
     monkeypatch.setattr(cache, "EXTENSION_MAX", 10_000)
-    outcomes = [Unavailable(), b"1", b"2", b"3"]
+    outcomes = [Unavailable(), b"1", b"2", b"3", b"4", b"5"]
 
     async def fetch():
         await asyncio.sleep(0.01)
@@ -232,6 +232,8 @@ def test_the_cache_keeps_no_errors_and_backs_off_only_after_two_slow_runs(run, m
             await asyncio.sleep(0.02)
         assert bodies == [b"1", b"2", b"2"]
         results.clear()
-        assert (await results.get("key", 0, fetch)).body == b"3"
+        for body in (b"3", b"4", b"5"):
+            assert (await results.get("key", 0.01, fetch, seconds_max=0.01)).body == body
+            await asyncio.sleep(0.02)
 
     run(scenario())

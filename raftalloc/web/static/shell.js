@@ -78,7 +78,7 @@ function searchBox() {
       type: "search",
       autocomplete: "off",
       "aria-label": "Search the cluster",
-      placeholder: "Search nodes, quotas, workflows, IDs",
+      placeholder: "Search by name or ID",
       value: route.page === "search" ? route.params.q : "",
     }),
     h("kbd", "/"),
@@ -90,7 +90,7 @@ function banner() {
   if (!error && !overdue && !noQuorum) return "";
   const age = ageMs ? `This data is ${duration(Math.max(ageMs, 1000))} old. ` : "";
   let cause = "The cluster is slow to respond.";
-  if (noQuorum) cause = "The cluster has no leader, so a single replica answers. Recent changes may be missing.";
+  if (noQuorum) cause = "No leader answered in time, so a single replica answers. Recent changes may be missing.";
   if (error?.code === "Unreachable") cause = "The UI's server does not respond; check that raftalloc ui is running.";
   else if (error) cause = "The cluster does not respond; check it with raftalloc status.";
   return h("div.banner", { role: "alert" }, h("strong", "Stale data. "), age, cause, " Retrying…");

@@ -96,7 +96,7 @@ async function load(result) {
   } else {
     // Neither a past state nor a recorded decision can change.
     const isFinal = data.decision || result.args.at_time_ms < now - age_ms - OVERDUE_MS;
-    Object.assign(result, { data, stale, readAt: now - age_ms, dueAt: isFinal ? Infinity : now + lifetime_ms });
+    Object.assign(result, { data, stale: stale && !isFinal, readAt: now - age_ms, dueAt: isFinal ? Infinity : now + lifetime_ms });
   }
   onChange();
 }

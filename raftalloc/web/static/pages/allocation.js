@@ -1,9 +1,9 @@
 import { h } from "../dom.js";
-import { duration, words } from "../format.js";
+import { duration, number, words } from "../format.js";
 import { route } from "../router.js";
 import { query, queryAt } from "../store.js";
 import { allocationAction } from "../widgets/actions.js";
-import { allocationLink, badge, empty, facts, fullTime, link, loaded, nodeLink, panel, quotaLink } from "../widgets/layout.js";
+import { allocationLink, badge, empty, facts, fullTime, link, loaded, muted, nodeLink, panel, quotaLink } from "../widgets/layout.js";
 import { agentLink, demand, explanationView, nodeFilters, workflowLink } from "../widgets/requests.js";
 
 // By the numbers of `Constraint.Operator`.
@@ -94,7 +94,7 @@ function details(allocation) {
 
 function decisionView(explanation) {
   const { decision } = explanation;
-  const candidate = (each) => each?.node_id && [nodeLink(each.node_id), ` with cost ${each.cost}`];
+  const candidate = (each) => each?.node_id && [nodeLink(each.node_id), muted(` policy cost ${number(each.cost)}`)];
   return facts([
     [decision.event, fullTime(decision.at_ms)],
     ["Waited", decision.waited_ms ? duration(decision.waited_ms) : "no"],

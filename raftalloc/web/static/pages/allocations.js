@@ -21,7 +21,7 @@ export default {
     const totals = queryAt("utilization").data;
     const [last_ms, picker] = rangePicker(["1h", "24h", "7d", "30d"], "24h");
     return {
-      summary: totals && `${count(totals.active_allocations, "live allocation")}, ${count(totals.waiting_requests, "waiting request")}`,
+      summary: totals && `The whole cluster has ${count(totals.active_allocations, "live allocation")} and ${count(totals.waiting_requests, "waiting request")}`,
       controls: [
         Object.entries(EXACT_FILTERS).map(([name, label]) => filterChip(name, label)),
         filterBox("q", "Agent or workflow"),

@@ -44,14 +44,15 @@ function kindTable(kinds) {
     figure("Allocated", "allocated_hours"),
     figure("Idle reservations", "idle_reserved_hours"),
     figure("Lost to preemption", "preempted_hours"),
-    figure("Stranded", "stranded_hours"),
+    kinds.some((row) => row.capacity_hours) && figure("Stranded", "stranded_hours"),
   ]);
 }
 
 function sizeTable(sizes) {
   if (!sizes.length) return empty("No holder has reported its use. raftalloc run does so for you.", "raftalloc run cpu=2 -- COMMAND");
   const advice = (row) => row.advice && stacked(badge(row.advice, { reduce: "good", increase: "bad" }[row.advice]), row.note && h("span.detail", sentence(row.note)));
-  return pagedTable(sizes, (_, position) => position, [
+  const isChange = (row) => ["reduce", "increase"].includes(row.advice);
+  return pagedTable(sizes.toSorted((a, b) => isChange(b) - isChange(a)), (_, position) => position, [
     ["Agent type", (row) => quotaLink(row.agent_type)],
     ["Kind", kindName],
     figure("Requested", "requested"),

@@ -123,7 +123,7 @@ function poolPanel(totals, kinds, { pool }) {
     return total ? stacked(h("strong", amount(kind, total.free)), ` of ${amount(kind, total.capacity)} ${unit(kind)}`) : muted("–");
   };
   const columns = [["Pool", ([name]) => poolLink(name)], ...kinds.map((kind) => [`Free ${kind}`, free(kind), "number"])];
-  return panel("Free capacity by pool", pagedTable(pools, ([name]) => name, columns), muted("On ready nodes, and not reserved"));
+  return panel("Free capacity by pool", pagedTable(pools, ([name]) => name, columns), muted("On ready nodes and not reserved, including parts of GPUs"));
 }
 
 function nodeTable(nodes, rows, kinds) {

@@ -33,7 +33,7 @@ export default {
 export function stopReasons({ breaker, open_until_ms, paused_until_ms, billing_error }) {
   return [
     billing_error && ["Blocked by a billing error, and probed once a minute: ", h("bdi", billing_error)],
-    breaker === "open" && `Too many calls failed. The next probe is ${relative(open_until_ms)}.`,
+    breaker === "open" && `Too many calls failed. The next probe is ${open_until_ms > now() ? relative(open_until_ms) : "due"}.`,
     breaker === "half_open" && "Probe calls are testing whether the provider has recovered.",
     paused_until_ms > now() && `The provider asked for a pause, which ends ${relative(paused_until_ms)}.`,
   ].filter(Boolean);
@@ -71,7 +71,9 @@ function recentUse(provider, use) {
   const lengthMs = Math.max(use.edges_ms.at(-1) - use.edges_ms[0], MINUTE);
   const rate = (total, noun) => count((total * MINUTE) / lengthMs, noun);
   const rates = [rate(group.counts.requests ?? 0, "request"), group.tokens > 0 && rate(group.tokens, "token")];
-  return [muted(`${rates.filter(Boolean).join(" and ")} per minute in the last ${duration(lengthMs)}`), link];
+  // A limit need not count cache reads, so the billed rate can exceed it.
+  const cached = group.counts.cache_read_tokens ? ` (${number(Math.round((group.counts.cache_read_tokens * MINUTE) / lengthMs))} from cache)` : "";
+  return [muted(`${rates.filter(Boolean).join(" and ")} per minute${cached} in the last ${duration(lengthMs)}`), link];
 }
 
 function bucketTable(limits) {

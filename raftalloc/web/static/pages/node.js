@@ -26,7 +26,7 @@ export default {
       content: [
         h("div.grid.main-side", panel("Capacity", capacityTable(kinds(node))), panel("Details", details(node))),
         node.devices.length > 0 && panel("GPUs", devices(node, allocations.data?.allocations ?? [])),
-        panel("Allocations", loaded(allocations, allocationList)),
+        panel("Allocations", loaded(allocations, (page) => allocationList(page, node))),
       ],
     };
   },
@@ -70,7 +70,8 @@ function devices(node, allocations) {
   return h("div.devices", node.devices.map(card));
 }
 
-function allocationList({ allocations, next_page_after }) {
+function allocationList({ allocations, next_page_after }, node) {
+  if (!allocations.length && node.allocations_count) return empty("Nothing that you can see runs here.");
   if (!allocations.length) return empty("Nothing runs here.", "raftalloc submit cpu=1 --duration 10m");
   return [
     allocationTable(allocations, { ofNode: true }),

@@ -20,6 +20,8 @@ export default {
     const [last_ms, picker] = rangePicker(["1h", "6h", "24h", "7d"], "1h");
     const [utilization, replicas] = [query("utilization"), query("replicas")];
     const cluster = replicas.data?.find(({ status }) => status)?.status;
+    const trends = query("trends", { last_ms });
+    const hasChart = trends.data?.trends.some(({ metric }) => metric === "capacity");
     const more = (page, text) => h("a", { href: url(page) }, text);
     return {
       summary: cluster && `Cluster ${cluster.cluster_id}, version ${cluster.version}`,
@@ -31,7 +33,7 @@ export default {
         tiles(utilization.data, replicas.data),
         h(
           "div.grid.main-side",
-          panel("Utilization", loaded(query("trends", { last_ms }), history), muted("Click a time to see the fleet as it was")),
+          panel("Utilization", loaded(trends, history), hasChart && muted("Click a time to see the fleet as it was")),
           panel("Top bottleneck", loaded(query("bottlenecks", { last_ms }), topBottleneck), more("bottlenecks", "All bottlenecks")),
         ),
         h(
@@ -102,7 +104,7 @@ function history({ start_ms, step_ms, trends, warnings }) {
   const kinds = sortKinds(trends.filter((trend) => trend.metric === "capacity").map((trend) => trend.kind));
   if (!kinds.length) {
     const isTenant = trends.some((trend) => trend.metric === "allocated" && trend.peak);
-    return isTenant ? empty("Your role does not show the fleet's capacity. Trends has your own usage.") : empty("There is no history yet.", REGISTER);
+    return isTenant ? empty("Your role does not show the fleet's history. Trends has your own usage.") : empty("There is no history yet.", REGISTER);
   }
   const series = kinds.map((kind) => {
     const allocated = find("allocated", kind) ?? [];

@@ -38,7 +38,7 @@ export default {
 function summarize(queue) {
   if (!queue) return "";
   const { order, backfill, preemption } = queue.settings;
-  return `${count(queue.waiting_count, "request")} waiting. Order: ${words(order)}. Backfill: ${words(backfill)}. Preemption: ${words(preemption)}.`;
+  return `${count(queue.waiting_count, "request")} waiting in the cluster. Order: ${words(order)}. Backfill: ${words(backfill)}. Preemption: ${words(preemption)}.`;
 }
 
 function queueTable(rows, explanations, estimates) {
@@ -53,9 +53,8 @@ function queueTable(rows, explanations, estimates) {
   return table(rows, ({ request }) => request.id, [
     ["#", ({ request }) => muted(request.position), "number"],
     ["Request", ({ request, standing }) => stacked(allocationLink(request.id), standing === OVERDUE ? badge("overdue", "bad") : badge(request.priority))],
-    ["Agent and quota", ({ request }) => stacked(agentLink(request.agent_id), quotaLink(request.agent_type))],
-    ["Resources", ({ request }) => demand(request), "demand"],
-    ["Why it waits", why, "wide"],
+    ["Agent, quota and resources", ({ request }) => [stacked(agentLink(request.agent_id), quotaLink(request.agent_type)), demand(request)], "demand"],
+    ["Why it waits", why, "wide causes"],
     ["Waited", ({ request }) => waited(request), "number"],
     ["Estimated start", ({ request }) => estimatedStart(estimates.data?.rows.find((row) => row.request.id === request.id)?.request.estimate), "number"],
     ["", ({ request }) => allocationAction(request), "actions"],

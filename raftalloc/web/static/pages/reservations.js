@@ -25,7 +25,7 @@ export default {
     const colors = legend([["used", "open"], ["reserved", "booked"], ["lost", "at risk"]]);
     return {
       summary: result.data && count(all.length, "reservation") + (atRisk ? `, ${atRisk} at risk` : ""),
-      controls: [filterBox("q", "Filter by workflow or quota"), picker],
+      controls: [filterBox("q", "Workflow or quota"), picker],
       content: rows.length
         ? panel("Timeline", reservationTable(rows, (page) => windowTimeline(page, lengthMs)), colors)
         : panel("", loaded(result, () => nothing)),
@@ -80,7 +80,7 @@ function reservationTable(rows, above) {
     const cause = risky?.risk_reason || risky?.end_reason || unbooked(row)[0]?.code;
     return stacked(badge(row.owner.state), cause && badge(`at risk: ${cause}`, "bad"));
   };
-  const place = ({ owner }) => (owner.nodes.length > 1 ? count(owner.nodes.length, "node") : nodeLink(owner.node_id) || muted("–"));
+  const place = ({ owner }) => (owner.nodes.length > 1 ? h("span.nowrap", count(owner.nodes.length, "node")) : nodeLink(owner.node_id) || muted("–"));
   const columns = [
     ["ID", ({ owner }) => stacked(String(owner.id), owner.name && h("bdi.name", owner.name))],
     ["State", state],

@@ -1,6 +1,6 @@
 import { h } from "../dom.js";
 import { capitalize, duration, number, sortKinds, sum, words } from "../format.js";
-import { atParam, navigate, url } from "../router.js";
+import { atParam, navigate, route, url } from "../router.js";
 import { query } from "../store.js";
 import { chart } from "../widgets/chart.js";
 import { filterSelect, quotaSelect, rangePicker } from "../widgets/inputs.js";
@@ -78,7 +78,7 @@ function largestGroups(trends) {
 /** Returns the allocated amounts of the largest groups, and the sum of the rest. */
 function byGroup(trends, largest) {
   const { named = [], rest } = Object.groupBy(trends.filter(isGroup), ({ group }) => (largest.includes(group) ? "named" : "rest"));
-  const series = named.map(({ group, values }) => ({ label: group, color: `series-${largest.indexOf(group)}`, values }));
+  const series = named.map(({ group, values }) => ({ label: group === "(none)" ? `no ${words(route.params.by)}` : group, color: `series-${largest.indexOf(group)}`, values }));
   const total = (_, step) => sum(rest, ({ values }) => values[step]);
   return rest ? [...series, { label: OTHERS, color: "muted", values: rest[0].values.map(total) }] : series;
 }

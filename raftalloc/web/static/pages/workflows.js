@@ -29,7 +29,7 @@ function workflowTable(rows, cost) {
   const figure = (title, name, format) => [title, (row) => format(row[name]), "number", (row) => row[name]];
   return pagedTable(rows, (row) => row.name, [
     ["Workflow", (row) => groupLink("workflow", row.name), "", (row) => row.name],
-    figure("Started", "grants", number),
+    figure("Jobs started", "grants", number),
     figure("Preempted", "preemptions", number),
     figure("Rejected or timed out", "rejections", number),
     figure("Waited", "waiting", elapsed),

@@ -91,7 +91,7 @@ export const muted = (text) => h("span.muted", text);
 export const stacked = (first, second) => h("div.stacked", h("div", first), second && h("small", second));
 export const moment = (ms) => (ms ? h("time", { title: time(ms), "data-sort": ms }, relative(ms)) : muted("–"));
 export const timestamp = (ms) => h("time", { "data-sort": ms }, time(ms));
-export const elapsed = (ms) => h("span", { "data-sort": ms }, duration(ms));
+export const elapsed = (ms) => h("span.nowrap", { "data-sort": ms }, duration(ms));
 export const fullTime = (ms) => ms > 0 && [time(ms), " ", muted(`(${relative(ms)})`)];
 
 // <bdi> keeps a name's direction characters from reordering the text around it.

@@ -76,7 +76,7 @@ export function allocationTable(allocations, { ofNode = false } = {}) {
 
 export const waited = (request) => elapsed(Math.max(now() - request.queued_ms, 1000));
 
-export const RANGE_BASIS = "About 4 starts in 5 fall in the likely range, judging by recent run times and arrivals.";
+export const RANGE_BASIS = "About 3 starts in 4 fall in the likely range, judging by recent run times and arrivals.";
 
 const upcoming = (ms) => moment(Math.max(ms, now()));
 
@@ -95,14 +95,16 @@ function likelyRange({ earliest_ms, latest_ms }) {
     const unit = ms - now() > 2 * MINUTE ? MINUTE : 1000;
     return duration(round((ms - now()) / unit) * unit);
   };
+  if (latest_ms && latest_ms < now()) return "was likely by now";
   return `likely ${ahead(earliest_ms, Math.floor)} ${latest_ms ? `to ${ahead(latest_ms, Math.ceil)}` : "or more"}`;
 }
 
 function estimateView({ likely, start_ms, message, assumptions }) {
   const hasRange = likely?.median_ms > 0;
   return [
-    hasRange && [h("p", "Around ", fullTime(likely.median_ms), ", ", h("span.range", likelyRange(likely)), " from now"), h("p.hint", RANGE_BASIS)],
+    hasRange && [h("p", "Around ", fullTime(likely.median_ms), ", ", h("span.range", likelyRange(likely))), h("p.hint", RANGE_BASIS)],
     start_ms > 0 && [h("p", hasRange && "By declared durations: ", fullTime(start_ms)), h("p.hint", `Assuming ${assumptions.join("; ")}.`)],
+    start_ms > 0 && likely?.unknown === "NOT_READY" && h("p.hint", "The likely range is not ready yet."),
     !hasRange && !start_ms && h("p", `Unknown: ${[...new Set([message, likely?.message])].filter(Boolean).join("; ")}`),
   ];
 }
@@ -139,7 +141,7 @@ export function smallestChange({ changes }) {
   // A large gang needs releases on many nodes. Its own page lists them all.
   const hidden = changes.filter(({ what }) => what === "FREE").slice(RELEASES_SHOWN);
   const texts = changes.map((each) => (each === hidden[0] ? `make ${count(hidden.length, "more release")}` : !hidden.includes(each) && each.message));
-  return texts.filter(Boolean).join(", and ");
+  return texts.filter(Boolean).join(", and ").replace(/(first cancel or wait out .*), and first cancel or wait out/, "$1 and");
 }
 
 /** The full answer of Explain, for a pending or hypothetical request. */
