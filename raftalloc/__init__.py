@@ -48,7 +48,6 @@ if TYPE_CHECKING:
         UtilizationMetrics,
     )
     from raftalloc.client.model.setup import ConfigChange
-    from raftalloc.client.model.timeline import TimelineEvent
     from raftalloc.client.throttle.feedback import CallOutcome, ErrorScope
     from raftalloc.client.throttle.limiter import RateLimiter, SyncRateLimiter
     from raftalloc.client.throttle.permit import Permit
@@ -77,6 +76,7 @@ if TYPE_CHECKING:
         SyncReservation,
         SyncResourceManager,
     )
+    from raftalloc.manager.timeline import TimelineEvent
     from raftalloc.security.files import TlsFiles
 
 __version__ = "0.3.0"
@@ -134,7 +134,7 @@ _EXPORT_MODULES = {
     "SyncReservation": "raftalloc.manager",
     "SyncResourceManager": "raftalloc.manager",
     "Terms": "raftalloc.client.model.placement",
-    "TimelineEvent": "raftalloc.client.model.timeline",
+    "TimelineEvent": "raftalloc.manager.timeline",
     "TokenUsage": "raftalloc.client.throttle.usage",
     "TlsFiles": "raftalloc.security.files",
     "Toleration": "raftalloc.client.model.placement",

@@ -12,10 +12,10 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.results import AllocationHistory, HistoryRecord, UtilizationMetrics
-from raftalloc.client.model.timeline import Timeline, TimelineEvent
 from raftalloc.client.model.usage import UsageReport, build_report_request
 from raftalloc.errors import InvalidRequest
 from raftalloc.manager.base import ManagerBase
+from raftalloc.manager.timeline import Timeline, TimelineEvent
 from raftalloc.values.quantities import Amount
 from raftalloc.values.times import (
     Duration,

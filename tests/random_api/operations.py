@@ -457,6 +457,8 @@ async def read_history(world, rng):
     agent_id = agent(rng)
     records = await world.manager.get_allocation_history(agent_id=agent_id, limit=20)
     assert all(record.agent_id == agent_id for record in records)
+    events = await world.manager.get_timeline(agent_id=agent_id, limit=20)
+    assert events == sorted(events, key=lambda event: event.index)
 
 
 @operation(1)

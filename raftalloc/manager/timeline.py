@@ -6,7 +6,6 @@ import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.core.model.event_enums import with_enum_names
 from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
@@ -39,6 +38,9 @@ class TimelineEvent:
     @classmethod
     def of(cls, event: events_pb2.Event) -> TimelineEvent:
         """Convert from the protobuf message."""
+        # Imported here, so that clients start without loading the event model.
+        from raftalloc.core.model.event_enums import with_enum_names
+
         return cls(
             at=to_datetime(event.at_ms),
             type=event.type,
