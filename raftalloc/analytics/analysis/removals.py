@@ -243,7 +243,7 @@ class _Search:
             return list(spare)
         margins = set()
         for segment in self._find_endangered(spare):
-            unused, needed = self._find_margin(segment)
+            unused, needed = self._margins[segment]
             lacking = max(0, needed - int(self._stays[unused].sum()))
             margins.update(unused[~self._stays[unused]][:lacking].tolist())
         if is_safe(removed := [row for row in spare if row not in margins]):
@@ -272,10 +272,15 @@ class _Search:
         for segment in self._sizes:
             if (zone := packing.zones.get(segment)) not in zones:
                 continue
-            unused, needed = self._find_margin(segment)
+            unused, needed = self._margins[segment]
             has_margin = self._stays[unused].sum() >= needed
             if zone in self._contended or not (has_margin or self._has_room(segment)):
                 yield segment
+
+    @cached_property
+    def _margins(self) -> dict[Segment, tuple[Array, int]]:
+        known = self._inventory.segments
+        return {each: self._find_margin(each) for each in self._sizes if each in known}
 
     def _find_margin(self, segment: Segment) -> tuple[Array, int]:
         """Return the unused nodes that fit a segment's largest request, and the number for a margin."""
