@@ -204,7 +204,7 @@ COMMANDS: tuple[Command, ...] = (
     pools.ScalePool("burst"),
     pools.AbandonOrder("burst-7"),
     pools.ConfirmRemoval("burst-7"),
-    reserve(cpu=1000, start_ms=5_000, duration_ms=60_000, tentative=True),
+    reserve(cpu=1000, start_ms=5_000, duration_ms=60_000, tentative=True, limited_protection=True),
     templates.ExtendSeries(9, (60_000, 120_000), 17, (60_000, 120_000, 180_000)),
     templates.FireTrigger("breach", ("team",)),
     access.Bind("alice", "agent", "team", "gpu", 3),
@@ -370,7 +370,7 @@ EVENTS: tuple[Event, ...] = (
     events.ReservationDefined(
         9, "a_1", "a", "w", "local", 3, CPU, 5_000, 60_000, ("A100",), CONSTRAINTS, "burst", 2, ("team",), 30_000,
         "0 9 * * *", "Europe/Berlin", "etl", templates.ON_WORKFLOW_END, 86_400_000, tenant="team",
-        name="nightly", earliest=True, wait_ms=5_000, tentative=True,
+        name="nightly", earliest=True, wait_ms=5_000, tentative=True, limited_protection=True,
     ),
     events.ReservationMade(
         11, "a_1", "a", "w", "local", 3, CPU, "n1", ("n1",), (), 5_000, 0, (), (), "burst", 10, ("team",), 30_000, 9,
