@@ -22,6 +22,24 @@ from tests.server.auth.support import HOUR_MS, apply, request, run, two_tenants
 from tests.web.support import call_llm
 
 
+def test_tenant_sees_its_own_balance_of_an_ancestors_workflow_budget_and_nothing_else():
+    async def scenario(harness):
+        risk, trading = await two_tenants(harness)
+        await apply(harness.admin, "root", workflow_budgets={"cpu": "100h"}, nominal={"cpu": 9})
+        for client, name in ((risk, "risk"), (trading, "trading"), (harness.admin, "trading")):
+            await client.allocator.allocate(request(name, 1000, workflow_id="w"))
+        for name, expected in (("w", ["w (tenant risk)"]), ("w (tenant trading)", [])):
+            listing = await risk.quotas.list_quotas(quotas_pb2.ListQuotasRequest(workflow_id=name))
+            root = listing.ancestors[-1]
+            assert [each.workflow for each in root.workflow_budgets] == expected
+            assert [field.name for field, _ in root.allowance.ListFields()] == ["workflow_budgets"]
+            root.ClearField("workflow_budgets")
+            assert root == quotas_pb2.QuotaUsage(agent_type="root", allowance=root.allowance)
+        assert not (await risk.quotas.list_quotas()).ancestors
+
+    run(scenario)
+
+
 def test_tenants_that_share_a_workflow_name_see_only_their_own_part(monkeypatch):
     async def scenario(harness):
         risk, trading = await two_tenants(harness)

@@ -16,6 +16,7 @@ from raftalloc.api.v1 import (
     throttle_pb2,
     types_pb2,
 )
+from raftalloc.client.client import Client
 from raftalloc.server.worker import analysis_tasks
 from raftalloc.web import cost
 from raftalloc.web.encoding import encode
@@ -301,6 +302,27 @@ def test_a_tenant_gets_its_own_answers_and_no_others(site):
     site.run(site.manager.register_node("foreign", {"cache.local": 1}))
     site.submit("rival_1", resources={"cache.local": 1})
     expect(site.visit("node", page, id="foreign")).to_contain_text("Nothing that you can see")
+    page.context.close()
+
+
+def test_a_tenant_sees_a_workflow_budget_that_is_set_above_its_quota(site):
+    site.run(site.manager.set_quota("org", {}))
+    for team in ("sales", "legal"):
+        site.run(site.manager.set_quota(team, {}, parent="org"))
+    token, _ = site.issue_token("seller", "agent", quota="sales")
+    seller = Client(site.cluster.endpoints, tls=site.cluster.tls, token=token)
+    site.run(call_llm(seller, "sales_1", "without-balance", input_tokens=1000))
+    site.run(site.manager.set_quota("org", {}, workflow_budgets={"tokens.openai": "4000"}))
+    site.run(call_llm(seller, "sales_1", "with-balance", input_tokens=2000))
+    site.run(seller.close())
+    page = site.sign_in(token)
+    expect(page.locator(".user")).to_contain_text("seller")
+    for workflow, spent in (("without-balance", "25%"), ("with-balance", "50%")):
+        site.run(call_llm(site.manager.client, "legal_1", workflow, input_tokens=400))
+        budget = panel(site.visit("workflow", page, id=workflow), "Budget")
+        expect(cells(budget, "Spent")).to_have_text([spent])
+        expect(cells(budget, "Quota")).to_contain_text("org")
+        expect(cells(budget, "Quota").get_by_role("link")).to_have_count(0)
     page.context.close()
 
 

@@ -1266,6 +1266,7 @@ class ListQuotasResponse(_message.Message):
     AGENTS_FIELD_NUMBER: _builtins.int
     AGENTS_LEFT_OUT_FIELD_NUMBER: _builtins.int
     WAITING_COUNTS_FIELD_NUMBER: _builtins.int
+    ANCESTORS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was read."""
@@ -1283,6 +1284,12 @@ class ListQuotasResponse(_message.Message):
     def waiting_counts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of pending requests in the subtree of each listed quota that has any."""
 
+    @_builtins.property
+    def ancestors(self) -> _containers.RepeatedCompositeFieldContainer[Global___QuotaUsage]:
+        """With `workflow_id`, the quotas above a scoped caller's. Each has only its name, its parent,
+        `allowance.workflow_budgets`, and the balances of the listed tenants in `workflow_budgets`.
+        """
+
     def __init__(
         self,
         *,
@@ -1291,11 +1298,12 @@ class ListQuotasResponse(_message.Message):
         agents: _abc.Iterable[Global___AgentUsage] | None = ...,
         agents_left_out: _builtins.int = ...,
         waiting_counts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        ancestors: _abc.Iterable[Global___QuotaUsage] | None = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "agents_left_out", b"agents_left_out", "index", b"index", "quotas", b"quotas", "stale", b"stale", "waiting_counts", b"waiting_counts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agents", b"agents", "agents_left_out", b"agents_left_out", "ancestors", b"ancestors", "index", b"index", "quotas", b"quotas", "stale", b"stale", "waiting_counts", b"waiting_counts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

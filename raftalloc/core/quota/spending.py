@@ -39,6 +39,11 @@ def has_tallies(state: State, quota: int) -> bool:
     )
 
 
+def qualify_workflow(workflow_id: str, tenant: str) -> str:
+    """Return the name under which a quota above a tenant tracks one of its workflows."""
+    return f"{workflow_id or NO_WORKFLOW} (tenant {tenant})"
+
+
 def tenant_accounts(
     state: State, chain: Iterable[int], workflow_id: str, tenant: str
 ) -> Iterator[tuple[int, str, list[Account]]]:
@@ -47,7 +52,7 @@ def tenant_accounts(
     if not (tenant and budgets.workflows):
         yield from budgets.covering(chain, workflow_id)
         return
-    qualified = f"{workflow_id or NO_WORKFLOW} (tenant {tenant})"
+    qualified = qualify_workflow(workflow_id, tenant)
     for row in chain:
         is_own = in_tenant(state, tenant, state.quotas.names[row])
         yield from budgets.covering((row,), workflow_id if is_own else qualified)

@@ -73,7 +73,7 @@ from raftalloc.server import validation
 from raftalloc.server.convert import requests
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from raftalloc.core.model import records
 
@@ -527,6 +527,18 @@ def usage_to_proto(record: records.Quota) -> quotas_pb2.QuotaUsage:
     if record.factor_millionths >= 0:
         message.fair_share_factor_millionths = record.factor_millionths
     return message
+
+
+def ancestor_to_proto(
+    record: records.Quota, balances: Iterable[records.BudgetUse]
+) -> quotas_pb2.QuotaUsage:
+    """Convert the part of a quota that a tenant below it may see."""
+    return quotas_pb2.QuotaUsage(
+        agent_type=record.name,
+        parent=record.parent,
+        allowance=quota_spec_to_proto(QuotaSpec(workflow_budgets=record.spec.workflow_budgets)),
+        workflow_budgets=map(_budget_use_to_proto, balances),
+    )
 
 
 def _budget_use_to_proto(use: records.BudgetUse) -> quotas_pb2.BudgetUsage:

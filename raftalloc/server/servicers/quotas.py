@@ -11,6 +11,7 @@ from raftalloc.core.fairshare.entitlement import entitlements
 from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import agent_usage, views
+from raftalloc.core.quota.spending import qualify_workflow
 from raftalloc.core.state.quotas import ROOT
 from raftalloc.server import validation
 from raftalloc.server.convert import quotas, requests
@@ -18,8 +19,9 @@ from raftalloc.server.status import rejection_to_error
 from raftalloc.service.reads.past_states import LogPosition
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
+    from raftalloc.core.access.tenant_view import TenantView
     from raftalloc.core.model.records import Quota
     from raftalloc.core.query.agent_usage import AgentUsage
     from raftalloc.core.state.root import State
@@ -112,7 +114,20 @@ class QuotasServicer:
             waiting_counts={
                 each.name: waiting[each.name] for each in records if waiting[each.name]
             },
+            ancestors=_list_ancestors(view, records, workflow_id) if view and workflow_id else (),
         )
+
+
+def _list_ancestors(
+    view: TenantView, listed: Sequence[Quota], workflow_id: str
+) -> Iterator[quotas_pb2.QuotaUsage]:
+    """Yield the hidden quotas above the listed ones, whose workflow budgets apply to them too."""
+    state = view.state
+    own = {qualify_workflow(workflow_id, each.name) for each in listed}
+    for name in dict.fromkeys(name for each in listed for name in state.tenant_names(each.name)):
+        if not view.sees_quota(name) and (record := views.quota(state, name)):
+            balances = views.workflow_budgets(state, name, workflow_id)
+            yield quotas.ancestor_to_proto(record, (b for b in balances if b.workflow in own))
 
 
 def _list_agents(state: State, listed: Sequence[Quota]) -> tuple[list[AgentUsage], int]:

@@ -115,25 +115,30 @@ function costTable({ groups, total }) {
 }
 
 function budgetPanel(workflow, last_ms) {
-  const quotas = query("quotas", { with_implicit: true, workflow_id: workflow }).data?.quotas ?? [];
+  const { quotas: visible = [], ancestors = [] } = query("quotas", { with_implicit: true, workflow_id: workflow }).data ?? {};
+  const quotas = [...ancestors, ...visible];
   const budgeted = quotas.filter((quota) => quota.allowance?.workflow_budgets.length);
   if (!budgeted.length) return "";
   const parents = new Map(quotas.map((quota) => [quota.agent_type, quota.parent]));
   const chain = (name) => (name ? [name, ...chain(parents.get(name))] : []);
   const charged = query("cost", { last_ms, workflow, by: "agent_type" }).data?.groups.flatMap((row) => chain(row.group)) ?? [];
+  const isHidden = (name) => ancestors.some((quota) => quota.agent_type === name);
+  // A tenant has no cost report for an ancestor, only for its own subtrees below it.
+  const subtrees = (name) => (isHidden(name) ? quotas.filter((quota) => quota.parent === name).flatMap((quota) => subtrees(quota.agent_type)) : [name]);
   const rows = budgeted.flatMap((quota) => {
-    const isForgotten = !quota.workflow_budgets.length && charged.includes(quota.agent_type);
-    const budgets = isForgotten ? pastSpending(quota, { last_ms, workflow }) : quota.workflow_budgets;
-    return budgets.map((row) => ({ ...row, quota: quota.agent_type, isForgotten }));
+    const isRecorded = !quota.workflow_budgets.length;
+    const spenders = subtrees(quota.agent_type).filter((name) => charged.includes(name));
+    const budgets = isRecorded ? spenders.flatMap((name) => pastSpending(quota, { last_ms, workflow, quota: name })) : quota.workflow_budgets;
+    return budgets.map((row) => ({ ...row, quota: quota.agent_type, isRecorded }));
   });
-  const owner = (row) => stacked(quotaLink(row.quota), row.workflow !== workflow && row.workflow);
-  const note = rows.some((row) => row.isForgotten) && muted("The workflow is idle, so its recorded usage is compared with today's budget.");
+  const owner = (row) => stacked(isHidden(row.quota) ? h("bdi.name", row.quota) : quotaLink(row.quota), row.workflow !== workflow && row.workflow);
+  const note = rows.some((row) => row.isRecorded) && muted("No current balance is available, so recorded usage is compared with today's budget.");
   return rows.length > 0 && panel("Budget", budgetTable(rows, ["Quota", owner]), note);
 }
 
 /** The cluster forgets the balance of an idle workflow, so this takes it from the cost report. */
 function pastSpending(quota, args) {
-  const cost = query("cost", { ...args, quota: quota.agent_type, by: "kind" }).data;
+  const cost = query("cost", { ...args, by: "kind" }).data;
   const usage = (budget) => {
     const counts = (row) => row.dimension !== "requests" && ["tokens", `tokens.${row.provider}`].includes(budget.kind);
     const spent_unit_s = budget.kind === "cost" ? cost.total * COST_SCALE : sum(cost.api_usage.filter(counts), (row) => row.count);
