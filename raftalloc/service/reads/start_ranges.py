@@ -266,7 +266,10 @@ def _recent_requests(
     known = [each.queued for each in pending]
     known += [build_replacement_request(state, row) for row in rows.tolist()]
     found = [
-        (each.queued_ms, _build_request(Arrival(0, q.agent_type, q.demand, q.duration_ms), q))
+        (
+            each.queued_ms,
+            _build_request(Arrival(each.queued_ms, q.agent_type, q.demand, q.duration_ms), q),
+        )
         for each in pending
         if not (q := each.queued).reservation_id and each.queued_ms >= recent.arrivals[0].at_ms
     ]
@@ -285,9 +288,17 @@ def _recent_requests(
 
 
 def _build_request(arrival: Arrival, model: Queued | None) -> Allocate:
-    _, agent_type, demand, duration_ms = arrival
+    at_ms, agent_type, demand, duration_ms = arrival
+    # Without a workflow, all arrivals would share one workflow budget and soon exhaust it.
+    workflow = "" if model and not model.workflow_id else f"simulated-{at_ms}"
     request = Allocate(
-        agent_type, agent_type, "", MEDIUM, demand, duration_ms=duration_ms, wait_ms=DURATION_MS_MAX
+        agent_type,
+        agent_type,
+        workflow,
+        MEDIUM,
+        demand,
+        duration_ms=duration_ms,
+        wait_ms=DURATION_MS_MAX,
     )
     if model is None:
         return request

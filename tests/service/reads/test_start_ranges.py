@@ -1,17 +1,19 @@
 """Start ranges follow from past run times, and hold about three real starts in four."""
 
 import itertools
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from raftalloc.analytics.run_times import RunTimes
 from raftalloc.core.codec.entries import encode_state
-from raftalloc.core.model.commands import Release
+from raftalloc.core.model.commands import HIGH, Release
 from raftalloc.service.reads import start_ranges
 from raftalloc.service.reads.forecast import HYPOTHETICAL, encode_hypothetical, forecast
 from raftalloc.service.reads.start_ranges import predict_ranges
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, RecordedLog
+from tests.core.support.budgets import set_quota
 from tests.core.support.commands import allocate, node
 from tests.service.reads.start_workload import recent_work, score
 
@@ -93,6 +95,18 @@ def test_range_from_rounded_ends_holds_the_real_start(monkeypatch):
     monkeypatch.setattr(start_ranges, "EXACT_ENDS_MAX", 0)
     earliest, _, latest = map(seconds_into_run, predict(log_with_runs([600] * 100))[:3])
     assert 540 < earliest < 600 < latest < 660
+
+
+def test_workflow_budget_that_no_job_reaches_does_not_change_the_range():
+    def predict_behind_a_stream(*setup):
+        log = RecordedLog(node("n", cpu=8000), *setup)
+        job = replace(WAITING, priority=HIGH, duration_ms=10_000)
+        for number in range(20):
+            log.at(9 * number, replace(job, workflow_id=f"w{number}"))
+        return predict(log, replace(WAITING, workflow_id="own"))
+
+    budget = set_quota("root", workflow_budgets={"cpu": "200s"})
+    assert predict_behind_a_stream(budget) == predict_behind_a_stream()
 
 
 def test_missing_range_has_a_reason(monkeypatch):
