@@ -8,6 +8,7 @@ import msgpack
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.analytics.start_intervals import RequestClass, StartIntervals
 from raftalloc.core.model.quantities import Vector
 
 Floats = NDArray[np.float64]
@@ -63,25 +64,36 @@ class RecentWork(NamedTuple):
     Attributes:
         run_times: By agent type and whether a duration is declared.
         arrivals: The latest submissions that were granted, oldest first.
+        start_intervals: For the classes of request that waited most recently.
     """
 
     run_times: dict[tuple[str, bool], RunTimes]
     arrivals: list[Arrival]
+    start_intervals: dict[RequestClass, StartIntervals]
 
     def pack(self) -> bytes:
         run_times = [
             (key, each.lengths.tobytes(), each.hazard.tobytes(), each.exponent)
             for key, each in self.run_times.items()
         ]
-        return bytes(msgpack.packb((run_times, self.arrivals)))
+        return bytes(msgpack.packb(([*self.start_intervals.items()], run_times, self.arrivals)))
 
     @classmethod
     def unpack(cls, data: bytes) -> RecentWork:
-        run_times, arrivals = msgpack.unpackb(data, use_list=False)
+        _, run_times, arrivals = msgpack.unpackb(data, use_list=False)
         return cls(
             {
                 key: RunTimes(np.frombuffer(lengths), np.frombuffer(hazard), exponent)
                 for key, lengths, hazard, exponent in run_times
             },
             list(map(Arrival._make, arrivals)),
+            cls.unpack_intervals(data),
         )
+
+    @staticmethod
+    def unpack_intervals(data: bytes) -> dict[RequestClass, StartIntervals]:
+        """Decode only `start_intervals`, which is small enough for a replica's event loop."""
+        unpacker = msgpack.Unpacker(use_list=False)
+        unpacker.feed(data)
+        unpacker.read_array_header()
+        return {key: StartIntervals(*values) for key, values in unpacker.unpack()}

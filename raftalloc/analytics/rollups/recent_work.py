@@ -1,8 +1,9 @@
-"""Learn each agent type's run times, and the latest arrivals, from the allocation history."""
+"""Learn run times, start intervals and the latest arrivals from the allocation history."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
 import numpy as np
@@ -12,6 +13,7 @@ from raftalloc.analytics.rollups.frames import Columns, Frame, Names, concatenat
 from raftalloc.analytics.rollups.measures import DAY_MS
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.analytics.run_times import RUNS_MIN, Arrival, RecentWork, RunTimes
+from raftalloc.analytics.start_intervals import INTERVALS_MIN, RequestClass, StartIntervals
 from raftalloc.core.model.events import DURATION_ENDED, LEASE_EXPIRED, RELEASED
 
 PERIOD_MS: Final = 30 * DAY_MS
@@ -21,6 +23,7 @@ ROWS_MAX: Final = 100_000
 RUNS_MAX: Final = 500
 """The latest finished runs that describe an agent type."""
 ARRIVALS_MAX: Final = 100
+CLASSES_MAX: Final = 1_000
 _OWN_ENDS: Final = (RELEASED, DURATION_ENDED, LEASE_EXPIRED)
 """Any other end cuts a run short, and says only that it would have lasted longer."""
 
@@ -30,7 +33,7 @@ def read_recent_work(reader: Reader) -> RecentWork:
     names = Names()
     parts = [_select(frame, names, reader.fold.now_ms) for frame in _frames(reader) if len(frame)]
     if not parts:
-        return RecentWork({}, [])
+        return RecentWork({}, [], {})
     rows = concatenate(parts)
     from_ms = rows["left_ms"].min() if _is_full(len(parts), len(rows["left_ms"])) else 0
     from_ms = max(from_ms, reader.complete_from_ms(reader.now_ms - PERIOD_MS, reader.now_ms, ENDED))
@@ -46,7 +49,9 @@ def read_recent_work(reader: Reader) -> RecentWork:
             run_times[name, False] = found
     latest = take(rows, np.argsort(rows["at_ms"])[-ARRIVALS_MAX:])
     frame = names.frame({name: latest[name] for name in Arrival._fields}, ("at_ms", "duration_ms"))
-    return RecentWork(run_times, list(map(Arrival, *map(frame.decode, Arrival._fields))))
+    arrivals = list(map(Arrival, *map(frame.decode, Arrival._fields)))
+    intervals = islice(_fit_intervals(rows, names, reader.fold.now_ms), CLASSES_MAX)
+    return RecentWork(run_times, arrivals, dict(intervals))
 
 
 def _frames(reader: Reader) -> Iterator[Frame]:
@@ -86,6 +91,21 @@ def _select(frame: Frame, names: Names, now_ms: int) -> Columns:
         values, codes = frame.listed(name)
         selected[name] = names.encode(values)[codes]
     return selected
+
+
+def _fit_intervals(
+    rows: Columns, names: Names, now_ms: int
+) -> Iterator[tuple[RequestClass, StartIntervals]]:
+    """Fit each class of request that has waited, beginning with the one that started last."""
+    waited = take(rows, rows["granted_ms"] > rows["at_ms"])
+    keys = waited["agent_type"].astype(np.int64) << 32 | waited["demand"]
+    order = np.lexsort((waited["granted_ms"], keys))
+    groups = np.split(order, np.flatnonzero(np.diff(keys[order])) + 1)
+    groups = [each for each in groups if len(each) >= INTERVALS_MIN]
+    for group in sorted(groups, key=lambda each: -waited["granted_ms"][each[-1]]):
+        if found := StartIntervals.fit(waited["at_ms"][group], waited["granted_ms"][group], now_ms):
+            agent_type, demand = waited["agent_type"][group[0]], waited["demand"][group[0]]
+            yield (names.decoded[agent_type], names.decoded[demand]), found
 
 
 def _fit_declared(runs: Columns, from_ms: int) -> RunTimes | None:

@@ -3,7 +3,8 @@
 Forecasts run one at a time in a query worker (`past_states.py`), and callers wait for a bounded
 time. A result is reused while the state is unchanged, or for up to ten times its computation time,
 so continuous polling costs about a tenth of a core. Ranges take longer, so they are computed after
-the forecast, have a cooldown (`range_cooldown.py`), and may be older than it or left out.
+the forecast, have a cooldown (`range_cooldown.py`), and may be older than it. Those that are
+missing are extrapolated (`extrapolated_ranges.py`) or left out.
 
 When a request starts, the error of this replica's first estimate for it is recorded as a metric.
 Estimates are not logged because they can be recomputed from the log.
@@ -18,10 +19,11 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, Protocol, TypeVar
 
 import msgpack
 
-from raftalloc.analytics.run_times import RUNS_MIN
+from raftalloc.analytics.run_times import RUNS_MIN, RecentWork
 from raftalloc.core.encoding.results import filter_by_field
 from raftalloc.core.model.events import Granted, Withdrawn
 from raftalloc.errors import RaftallocError, Unavailable
+from raftalloc.service.reads.extrapolated_ranges import complete_ranges
 from raftalloc.service.reads.forecast import NO_HISTORY, NOT_READY, Estimate, Forecast, forecast
 from raftalloc.service.reads.past_states import LogPosition, ReaderError
 from raftalloc.service.reads.range_cooldown import RangeCooldown
@@ -31,6 +33,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
+    from raftalloc.analytics.start_intervals import RequestClass, StartIntervals
     from raftalloc.core.state.root import State
     from raftalloc.ports import Clock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
@@ -221,6 +224,7 @@ class LiveEstimator:
         self._forecasts = _SharedQuery(engine, clock, self._compute_forecast)
         self._cooldown = RangeCooldown(clock)
         self._ranges = _SharedQuery(engine, clock, self._compute_ranges, self._cooldown.is_over)
+        self._intervals: dict[RequestClass, StartIntervals] = {}
         self._estimated_starts: dict[int, int] = {}
         engine.observe("estimates", self._on_applied)
         engine.on_snapshot_install(self._estimated_starts.clear)
@@ -257,7 +261,9 @@ class LiveEstimator:
         if ranges is None and unknown in ("", NOT_READY):
             saved = self._cooldown.saved_ranges(request_ids, request, self._now_ms())
             ranges = StartRanges(index, saved)
-        return Outlook(result, ranges or StartRanges(index, unknown=unknown))
+        ranges = ranges or StartRanges(index, unknown=unknown)
+        arguments = self._engine.state, self._intervals, request_ids, request, self._now_ms()
+        return Outlook(result, complete_ranges(ranges, *arguments))
 
     async def close(self) -> None:
         """Cancel any running forecast. Idempotent."""
@@ -279,7 +285,9 @@ class LiveEstimator:
 
     async def _compute_ranges(self, request_ids: list[int], request: bytes) -> StartRanges:
         assert self._recent_work is not None, "ranges need the recent work"
-        arguments = await self._recent_work(), request_ids, request, self._now_ms()
+        recent = await self._recent_work()
+        self._intervals = RecentWork.unpack_intervals(recent)
+        arguments = recent, request_ids, request, self._now_ms()
         started_at = self._clock.monotonic()
         try:
             packed = await self._past.query(LogPosition(), "ranges", *arguments)

@@ -14,7 +14,8 @@ from raftalloc.analytics.rollups.recent_work import read_recent_work
 from raftalloc.analytics.run_times import RecentWork
 from raftalloc.core.model.commands import Release
 from raftalloc.core.model.events import Granted
-from raftalloc.service.reads.start_ranges import predict_ranges
+from raftalloc.service.reads.extrapolated_ranges import complete_ranges
+from raftalloc.service.reads.start_ranges import StartRanges, predict_ranges
 from tests.analytics.analysis.recorded import DAY, EPOCH_MS, RecordedLog
 from tests.core.support.commands import allocate, node
 
@@ -25,6 +26,15 @@ WARM_UP_RUNS = 20
 
 def recent_work(log):
     return RecentWork.unpack(read_recent_work(Reader(log.fold, 0)).pack())
+
+
+def simulate(log, request_id):
+    return predict_ranges(log.state, recent_work(log), [request_id]).get(request_id)
+
+
+def extrapolate(log, request_id):
+    intervals = recent_work(log).start_intervals
+    return complete_ranges(StartRanges(0), log.state, intervals, [request_id]).get(request_id)
 
 
 class Score(NamedTuple):
@@ -41,12 +51,12 @@ class Score(NamedTuple):
 class Workload(RecordedLog):
     """Four 16-core nodes at about 85% load, with log-normal run times and Poisson arrivals."""
 
-    def __init__(self, seed, durations, every):
+    def __init__(self, seed, durations, every, predict, arrivals):
         self.agenda, self.run_seconds, self.starts, self.waits = [], {}, {}, []
         self.predictions = {}
         super().__init__(*(node(f"n{number}", cpu=16_000) for number in range(4)))
         rng, at, finished = random.Random(seed), 0, 0
-        for number in range(ARRIVALS):
+        for number in range(arrivals):
             at += round(rng.expovariate(1 / 68))
             agent, (kind, typical) = f"a{number}", rng.choice([*TYPICAL_SECONDS.items()])
             run = self.run_seconds[agent] = round(typical * rng.lognormvariate(0, 0.5))
@@ -60,7 +70,7 @@ class Workload(RecordedLog):
             finished += isinstance(command, Release)
             is_scored = finished >= WARM_UP_RUNS and subject % every == 0
             if is_scored and subject in self.state.queue.requests:
-                found = predict_ranges(self.state, recent_work(self), [subject]).get(subject)
+                found = predict(self, subject)
                 baseline = self.state.now_ms + median(self.waits[-20:] or [0])
                 self.predictions[subject] = found, baseline
 
@@ -74,9 +84,9 @@ class Workload(RecordedLog):
         return applied
 
 
-def score(seeds, durations="none", every=1):
+def score(seeds, durations="none", every=1, predict=simulate, arrivals=ARRIVALS):
     """Score the range that every Nth request got when it was queued."""
-    runs = [Workload(seed, durations, every) for seed in seeds]
+    runs = [Workload(seed, durations, every, predict, arrivals) for seed in seeds]
     queued = [(*pair, run.starts[key]) for run in runs for key, pair in run.predictions.items()]
     rows = [
         (low <= real <= high, middle - real, (low + high) / 2 - real, baseline - real)

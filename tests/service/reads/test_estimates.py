@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from raftalloc.analytics.run_times import RecentWork, RunTimes
+from raftalloc.analytics.start_intervals import StartIntervals
 from raftalloc.client.client import ATTEMPT_TIMEOUT_S
 from raftalloc.core.model.commands import SwitchRules, Tick
 from raftalloc.core.state.root import RULES_VERSION
@@ -186,13 +187,13 @@ def test_late_range_is_left_out_before_a_short_timeout(run: Run):
     run(scenario())
 
 
-async def open_with_ranges(monkeypatch, cpu_seconds):
+async def open_with_ranges(monkeypatch, cpu_seconds, intervals=()):
     """Queue two requests behind a run of ten minutes. Each simulation reports `cpu_seconds`."""
     predict = Mock(side_effect=worker.predict_ranges)
     monkeypatch.setattr(worker, "predict_ranges", predict)
     monkeypatch.setattr(worker, "process_time", lambda: predict.call_count * cpu_seconds)
     runs = RunTimes.fit(np.zeros(50), np.full(50, 600_000.0), np.ones(50, bool))
-    recent = RecentWork({("job", False): runs}, [])
+    recent = RecentWork({("job", False): runs}, [], dict(intervals))
     harness = await EstimatorHarness().open(AsyncMock(return_value=recent.pack()))
     harness.apply(10_000, cpu_request("b", cpu=1, count=4, duration_ms=1_000))
     harness.apply(11_000, JOB, JOB, JOB)
@@ -228,6 +229,22 @@ def test_cooldown_of_listings_omits_outdated_ranges_and_spares_explain(run: Run,
             _, ranges = await outlook((), encode_hypothetical(command, "local"))
             assert ranges.get(HYPOTHETICAL).unknown == unknown
         assert harness.spawn.frames.count("ranges") == 2
+        await harness.close()
+
+    run(scenario())
+
+
+def test_request_that_arrives_during_a_cooldown_gets_an_extrapolated_range(run: Run, monkeypatch):
+    async def scenario() -> None:
+        every_minute = {("job", JOB.demand): StartIntervals(50, 60_000, 0, 60_000, 60_000, 0)}
+        harness, page = await open_with_ranges(monkeypatch, 15, every_minute)
+        await harness.estimates.get_outlook(page)
+        harness.apply(20_000, JOB)
+        first, _, new = page = list(harness.replica.engine.state.queue.requests)
+        _, ranges = await harness.estimates.get_outlook(page)
+        assert ranges.get(first).median_ms == START_MS + 611_000
+        assert ranges.get(new).median_ms == START_MS + 20_000 + 150_000
+        assert harness.spawn.frames.count("ranges") == 1
         await harness.close()
 
     run(scenario())

@@ -16,7 +16,7 @@ from raftalloc.core.model.rejections import BUDGET_EXCEEDED, SCHEDULING_PAUSED
 from raftalloc.errors import InvalidRequest
 
 RANGE_NOT_READY = "not ready yet; try again shortly"
-RANGE_BASIS = "about 3 starts in 4 fall in the range, judging by recent run times and arrivals"
+RANGE_BASIS = "about 3 starts in 4 fall in the range, judging by recent work"
 _VERDICTS = {
     allocator_pb2.ExplainResponse.VERDICT_FITS_NOW: "the request fits now",
     allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT: "the request must wait",

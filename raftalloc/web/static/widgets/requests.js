@@ -76,7 +76,7 @@ export function allocationTable(allocations, { ofNode = false } = {}) {
 
 export const waited = (request) => elapsed(Math.max(now() - request.queued_ms, 1000));
 
-export const RANGE_BASIS = "About 3 starts in 4 fall in the likely range, judging by recent run times and arrivals.";
+export const RANGE_BASIS = "About 3 starts in 4 fall in the likely range, judging by recent work.";
 
 const upcoming = (ms) => moment(Math.max(ms, now()));
 
@@ -102,8 +102,8 @@ function likelyRange({ earliest_ms, latest_ms }) {
 function estimateView({ likely, start_ms, message, assumptions }) {
   const hasRange = likely?.median_ms > 0;
   return [
-    hasRange && [h("p", "Around ", fullTime(likely.median_ms), ", ", h("span.range", likelyRange(likely))), h("p.hint", RANGE_BASIS)],
-    start_ms > 0 && [h("p", hasRange && "By declared durations: ", fullTime(start_ms)), h("p.hint", `Assuming ${assumptions.join("; ")}.`)],
+    hasRange && [h("p", "Around ", fullTime(Math.max(likely.median_ms, now())), ", ", h("span.range", likelyRange(likely))), h("p.hint", RANGE_BASIS)],
+    start_ms > 0 && [h("p", hasRange && "By declared durations: ", fullTime(Math.max(start_ms, now()))), h("p.hint", `Assuming ${assumptions.join("; ")}.`)],
     start_ms > 0 && likely?.unknown === "NOT_READY" && h("p.hint", "The likely range is not ready yet."),
     !hasRange && !start_ms && h("p", `Unknown: ${[...new Set([message, likely?.message])].filter(Boolean).join("; ")}`),
   ];
