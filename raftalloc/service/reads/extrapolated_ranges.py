@@ -56,6 +56,9 @@ def complete_ranges(
     for request_id, ahead in work.counted(_count_ahead(state, targets).items(), 5):
         waiting, _, deadline_ms = targets[request_id]
         waits = intervals[_class_of(waiting)].wait_percentiles(ahead)
+        plan = state.planned_starts.by_id.get(request_id)
+        if plan and not plan.is_overdue_hold and plan.event.start_ms > now_ms:
+            waits = [min(each, plan.event.start_ms - now_ms) for each in waits]
         earliest, median, latest = (now_ms + each for each in waits)
         if median <= deadline_ms:
             found[request_id] = StartRange(earliest, median, latest if latest <= deadline_ms else 0)

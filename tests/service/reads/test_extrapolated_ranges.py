@@ -59,6 +59,14 @@ def test_no_range_without_similar_starts_or_beyond_the_wait(log, changes):
     assert extrapolate(log, submit(log, **changes)).unknown == "NOT_READY"
 
 
+def test_range_ends_by_the_planned_start(log):
+    log.at(108, node("small", cpu=1))
+    request_id = submit(log)
+    submit(log, demand=(("cpu", 1),), priority=LOW)
+    planned_ms = log.state.planned_starts.by_id[request_id].event.start_ms
+    assert extrapolate(log, request_id).latest_ms == planned_ms == log.state.now_ms + 2000
+
+
 def test_no_range_once_the_queue_has_stopped(log):
     submit(log, duration_ms=0, priority=HIGH)
     request_id = submit(log)
