@@ -31,6 +31,7 @@ class StartIntervals(NamedTuple):
     dispersion: float
     longest_ms: int
     longest_wait_ms: int
+    span_ms: int
     since_last_ms: int
 
     @classmethod
@@ -52,14 +53,16 @@ class StartIntervals(NamedTuple):
             dispersion=float(intervals.var() / intervals.mean() ** 2),
             longest_ms=int(intervals.max()),
             longest_wait_ms=int(waits.max()),
+            span_ms=int(granted[-1] - queued[distinct[0]]),
             since_last_ms=now_ms - int(granted[-1]),
         )
 
-    def is_stalled(self, waited_ms: int) -> bool:
-        """Return whether a request or its whole class has waited far longer than the sample did."""
+    def applies(self, waited_ms: int, backlog_age_ms: int) -> bool:
+        """Return whether the sample is recent, and neither a request nor its class has stalled."""
         return (
-            waited_ms > STALL_FACTOR * self.longest_wait_ms
-            or min(waited_ms, self.since_last_ms) > STALL_FACTOR * self.longest_ms
+            self.since_last_ms <= self.span_ms
+            and waited_ms <= STALL_FACTOR * self.longest_wait_ms
+            and min(backlog_age_ms, self.since_last_ms) <= STALL_FACTOR * self.longest_ms
         )
 
     def wait_percentiles(self, ahead: int) -> list[int]:

@@ -46,6 +46,7 @@ forecast still completes, for later callers.
 TIMEOUT_SHARE: Final = 0.6
 CACHE_SECONDS_MAX: Final = 5.0
 LATE_CACHE_SECONDS: Final = 20.0
+INTERVALS_SECONDS_MAX: Final = 300.0
 TRACKED_MAX: Final = 100_000
 """Maximum number of estimates tracked until their requests start or are withdrawn."""
 
@@ -225,6 +226,7 @@ class LiveEstimator:
         self._cooldown = RangeCooldown(clock)
         self._ranges = _SharedQuery(engine, clock, self._compute_ranges, self._cooldown.is_over)
         self._intervals: dict[RequestClass, StartIntervals] = {}
+        self._intervals_until = 0.0
         self._estimated_starts: dict[int, int] = {}
         engine.observe("estimates", self._on_applied)
         engine.on_snapshot_install(self._estimated_starts.clear)
@@ -262,7 +264,8 @@ class LiveEstimator:
             saved = self._cooldown.saved_ranges(request_ids, request, self._now_ms())
             ranges = StartRanges(index, saved)
         ranges = ranges or StartRanges(index, unknown=unknown)
-        arguments = self._engine.state, self._intervals, request_ids, request, self._now_ms()
+        intervals = self._intervals if self._clock.monotonic() <= self._intervals_until else {}
+        arguments = self._engine.state, intervals, request_ids, request, self._now_ms()
         return Outlook(result, complete_ranges(ranges, *arguments))
 
     async def close(self) -> None:
@@ -287,6 +290,7 @@ class LiveEstimator:
         assert self._recent_work is not None, "ranges need the recent work"
         recent = await self._recent_work()
         self._intervals = RecentWork.unpack_intervals(recent)
+        self._intervals_until = self._clock.monotonic() + INTERVALS_SECONDS_MAX
         arguments = recent, request_ids, request, self._now_ms()
         started_at = self._clock.monotonic()
         try:

@@ -17,10 +17,11 @@ from raftalloc.service.reads.forecast import HYPOTHETICAL, NOT_READY, TOO_FAR
 from raftalloc.service.reads.start_ranges import StartRange
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Hashable, Mapping, Sequence
 
     from raftalloc.analytics.start_intervals import RequestClass, StartIntervals
     from raftalloc.core.model.events import Queued
+    from raftalloc.core.state.queue import PendingRequest
     from raftalloc.core.state.root import State
     from raftalloc.service.reads.start_ranges import StartRanges
 
@@ -29,6 +30,41 @@ class _Target(NamedTuple):
     request: Allocate | Queued
     queued_ms: int
     deadline_ms: int
+
+
+class _Backlog:
+    """The pending requests of one class, added in arrival order."""
+
+    def __init__(self, intervals: StartIntervals, now_ms: int) -> None:
+        self._intervals, self._now_ms, self._oldest_ms = intervals, now_ms, now_ms
+        self._members_by_rank = Counter[tuple[int, int]]()
+        self._older_members: dict[int, int] = {}
+        self._placements: set[Hashable] = set()
+
+    def add(self, pending: PendingRequest) -> None:
+        queued, rank = pending.queued, _rank(pending.queued)
+        if queued.reservation_id:
+            return
+        older = self._older_members[queued.request_id] = self._members_by_rank[rank]
+        # Members that time out before their turn delay nobody.
+        in_time = round((queued.deadline_ms - self._now_ms) / self._intervals.mean_ms) - older
+        self._members_by_rank[rank] += min(pending.remaining, max(in_time, 0))
+        self._oldest_ms = min(self._oldest_ms, pending.queued_ms)
+        self._placements.add(_placement(queued))
+
+    def predict_wait(
+        self, request_id: int, request: Allocate | Queued, queued_ms: int
+    ) -> list[int] | None:
+        """Return the percentiles of the remaining wait, unless the intervals do not apply."""
+        # The history does not record placement, so it cannot tell two queues of one class apart.
+        if not self._placements <= {_placement(request)}:
+            return None
+        if not self._intervals.applies(self._now_ms - queued_ms, self._now_ms - self._oldest_ms):
+            return None
+        rank, members = _rank(request), self._members_by_rank
+        ahead = sum(members[each] for each in work.counted(members, 1) if each > rank)
+        ahead += self._older_members.get(request_id, members[rank])
+        return self._intervals.wait_percentiles(ahead)
 
 
 def complete_ranges(
@@ -45,17 +81,21 @@ def complete_ranges(
         request_id: target
         for request_id, target in _find_targets(state, request_ids, request, now_ms).items()
         if ranges.get(request_id).unknown in (NOT_READY, TOO_FAR)
-        # Gangs and draws do not wait for the same thing as the rest of their class.
-        and not (target.request.gang or target.request.reservation_id)
-        and (known := intervals.get(_class_of(target.request)))
-        and not known.is_stalled(now_ms - target.queued_ms)
+        and _is_ordinary(target.request)
+        and _class_of(target.request) in intervals
     }
     if not targets:
         return ranges
+    classes = {_class_of(each.request) for each in targets.values()}
+    backlogs = {each: _Backlog(intervals[each], now_ms) for each in classes}
+    for pending in work.counted(state.queue.requests.values(), 2):
+        if backlog := backlogs.get(_class_of(pending.queued)):
+            backlog.add(pending)
     found = dict(ranges.by_id)
-    for request_id, ahead in work.counted(_count_ahead(state, targets).items(), 5):
-        waiting, _, deadline_ms = targets[request_id]
-        waits = intervals[_class_of(waiting)].wait_percentiles(ahead)
+    for request_id, (waiting, queued_ms, deadline_ms) in work.counted(targets.items(), 10):
+        waits = backlogs[_class_of(waiting)].predict_wait(request_id, waiting, queued_ms)
+        if waits is None:
+            continue
         plan = state.planned_starts.by_id.get(request_id)
         if plan and not plan.is_overdue_hold and plan.event.start_ms > now_ms:
             waits = [min(each, plan.event.start_ms - now_ms) for each in waits]
@@ -79,21 +119,18 @@ def _find_targets(
     }
 
 
-def _count_ahead(state: State, targets: Mapping[int, _Target]) -> dict[int, int]:
-    """Count the members in each target's class with a higher priority, or the same and older."""
-    by_class = {_class_of(each.request): Counter[int]() for each in targets.values()}
-    older = {}
-    for request_id, pending in work.counted(state.queue.requests.items(), 1):
-        queued = pending.queued
-        if (by_priority := by_class.get(_class_of(queued))) is not None:
-            older[request_id] = by_priority[queued.priority]
-            by_priority[queued.priority] += pending.remaining
-    ahead = {}
-    for request_id, (request, _, _) in targets.items():
-        counts = by_class[_class_of(request)]
-        higher = sum(count for priority, count in counts.items() if priority > request.priority)
-        ahead[request_id] = higher + older.get(request_id, counts[request.priority])
-    return ahead
+def _is_ordinary(request: Allocate | Queued) -> bool:
+    """Gangs and draws do not wait for the same thing as the rest of their class."""
+    is_draw = request.reservation_id or (isinstance(request, Allocate) and request.reservation)
+    return not (request.gang or is_draw)
+
+
+def _rank(request: Allocate | Queued) -> tuple[int, int]:
+    return request.priority, request.terms.subpriority
+
+
+def _placement(request: Allocate | Queued) -> Hashable:
+    return request.terms.pool, request.gpu_models, request.constraints
 
 
 def _class_of(request: Allocate | Queued) -> RequestClass:

@@ -236,14 +236,17 @@ def test_cooldown_of_listings_omits_outdated_ranges_and_spares_explain(run: Run,
 
 def test_request_that_arrives_during_a_cooldown_gets_an_extrapolated_range(run: Run, monkeypatch):
     async def scenario() -> None:
-        every_minute = {("job", JOB.demand): StartIntervals(50, 60_000, 0, 60_000, 60_000, 0)}
-        harness, page = await open_with_ranges(monkeypatch, 15, every_minute)
+        every_minute = {("job", JOB.demand): StartIntervals(50, 60_000, 0, 60_000, 60_000, 0, 0)}
+        harness, page = await open_with_ranges(monkeypatch, 50, every_minute)
         await harness.estimates.get_outlook(page)
         harness.apply(20_000, JOB)
         first, _, new = page = list(harness.replica.engine.state.queue.requests)
         _, ranges = await harness.estimates.get_outlook(page)
         assert ranges.get(first).median_ms == START_MS + 611_000
         assert ranges.get(new).median_ms == START_MS + 20_000 + 150_000
+        await harness.replica.clock.advance(400, step=400)
+        _, ranges = await harness.estimates.get_outlook(page)
+        assert ranges.get(new).unknown == NOT_READY, "the intervals have expired"
         assert harness.spawn.frames.count("ranges") == 1
         await harness.close()
 

@@ -7,8 +7,9 @@ import pytest
 
 from raftalloc.analytics.start_intervals import StartIntervals
 from raftalloc.core.model.commands import HIGH, LOW
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.service.reads.extrapolated_ranges import complete_ranges
-from raftalloc.service.reads.forecast import HYPOTHETICAL, encode_hypothetical
+from raftalloc.service.reads.forecast import HYPOTHETICAL, encode_hypothetical, forecast
 from raftalloc.service.reads.start_ranges import StartRange, StartRanges
 from tests.analytics.analysis.recorded import DAY, RecordedLog
 from tests.core.support.commands import allocate, node
@@ -34,6 +35,20 @@ def test_wait_counts_the_members_ahead_in_priority_order(log):
     ids = [submit(log, priority=LOW), submit(log, count=3), submit(log), submit(log, priority=HIGH)]
     medians = [extrapolate(log, each).median_ms - log.state.now_ms for each in ids]
     assert medians == [55_000, 15_000, 45_000, 5_000]
+
+
+@pytest.mark.parametrize(
+    ("older", "own"),
+    [
+        ({"wait_ms": 1000}, {}),
+        ({"wait_ms": 30_000}, {}),
+        ({}, {"terms": PlacementSpec(subpriority=9)}),
+    ],
+)
+def test_median_agrees_with_the_scheduler_when_older_requests_do_not_go_first(log, older, own):
+    submit(log, count=100, **older)
+    request_id = submit(log, **own)
+    assert extrapolate(log, request_id).median_ms == forecast(log.state).starts[request_id]
 
 
 def test_hypothetical_request_gets_the_range_of_a_real_one(log):
@@ -74,18 +89,35 @@ def test_no_range_once_the_queue_has_stopped(log):
     assert extrapolate(log, request_id).median_ms
     log.at(140)
     assert not extrapolate(log, request_id).median_ms
+    assert not extrapolate(log, submit(log)).median_ms
+
+
+def test_no_range_from_an_old_sample(log):
+    submit(log, duration_ms=0)
+    log.at(3600)
+    assert not extrapolate(log, submit(log)).median_ms
+
+
+@pytest.mark.parametrize(
+    "changes", [{"reservation": "r"}, {"gang": True}, {"terms": PlacementSpec(pool="other")}]
+)
+def test_no_range_for_a_request_that_waits_for_something_else(log, changes):
+    submit(log)
+    request = encode_hypothetical(replace(JOB, **changes), "local")
+    intervals = recent_work(log).start_intervals
+    assert not complete_ranges(StartRanges(0), log.state, intervals, (), request).by_id
 
 
 def test_no_range_for_a_request_that_the_rest_of_its_class_overtakes():
     queued = np.arange(0, 100_000, 1000)
     fitted = StartIntervals.fit(queued, queued + 3000, 102_000)
-    assert [fitted.is_stalled(waited_ms) for waited_ms in (5000, 7000)] == [False, True]
+    assert [fitted.applies(waited_ms, 7000) for waited_ms in (5000, 7000)] == [True, False]
 
 
 @pytest.mark.parametrize("ahead", [0, 3, 40])
 def test_poisson_starts_give_erlang_percentiles(ahead):
     waits = np.random.default_rng(0).exponential(1000, (50_000, ahead + 1)).sum(axis=1)  # noqa: TID251
-    found = StartIntervals(10**6, 1000, 1, 0, 0, 0).wait_percentiles(ahead)
+    found = StartIntervals(10**6, 1000, 1, 0, 0, 0, 0).wait_percentiles(ahead)
     assert found == pytest.approx(np.percentile(waits, [10, 50, 90]), rel=0.02, abs=15)
 
 
