@@ -35,6 +35,7 @@ class _Entry:
     task: asyncio.Task[Fetched]
     started: float
     previous_cost: float
+    version: bytes
     cost: float = 0.0
     finished: float = math.inf
     expires: float = math.inf
@@ -53,12 +54,18 @@ class QueryCache:
         seconds: float,
         fetch: Callable[[], Coroutine[None, None, Fetched]],
         seconds_max: float = math.inf,
+        version: bytes = b"",
     ) -> Cached:
-        """Return the result for `key`, calling `fetch` at most once every `seconds`."""
+        """Return the result for `key`, calling `fetch` once every `seconds` or for a new `version`."""
         clock = asyncio.get_running_loop().time
         entry = self._entries.pop(key, None)
-        if entry is None or entry.expires <= clock():
-            entry = _Entry(asyncio.create_task(fetch()), clock(), entry.cost if entry else 0.0)
+        if (
+            entry is None
+            or entry.expires <= clock()
+            or (entry.version != version and entry.task.done())
+        ):
+            cost = entry.cost if entry else 0.0
+            entry = _Entry(asyncio.create_task(fetch()), clock(), cost, version)
             self._running.add(entry.task)
             started = entry
             entry.task.add_done_callback(lambda _: self._finish(started, seconds, seconds_max))

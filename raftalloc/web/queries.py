@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftalloc.api.v1 import (
@@ -44,11 +45,15 @@ QUEUE_SECONDS_MAX: Final = 30.0
 
 
 class Query(NamedTuple):
-    """A read, and the shortest and longest time between two runs of it."""
+    """A read, and the shortest and longest time between two runs of it.
+
+    It also runs when the result of the cheaper query `follows` changes.
+    """
 
     handler: Handler
     seconds: float = LIVE_SECONDS
     seconds_max: float = math.inf
+    follows: str = ""
 
 
 def rpc(
@@ -78,7 +83,8 @@ _QUERIES: Final = {
     "nodes": Query(rpc(lambda c: c.fleet.list_nodes, fleet_pb2.ListNodesRequest)),
     "pools": Query(rpc(lambda c: c.pools.list_pools, pools_pb2.ListPoolsRequest), DETAIL_SECONDS),
     "queue": Query(scheduling.list_pending),
-    "queue_estimates": Query(scheduling.estimate_pending, DETAIL_SECONDS, QUEUE_SECONDS_MAX),
+    "queue_ids": Query(scheduling.list_pending_ids, QUEUE_SECONDS_MAX, QUEUE_SECONDS_MAX),
+    "queue_estimates": Query(scheduling.estimate_pending, DETAIL_SECONDS, follows="queue_ids"),
     "queue_reasons": Query(scheduling.explain_pending, DETAIL_SECONDS, QUEUE_SECONDS_MAX),
     "queue_settings": Query(rpc(lambda c: c.queue.get_queue, queue_pb2.GetQueueRequest)),
     "try_defaults": Query(scheduling.find_try_defaults, REPORT_SECONDS),
@@ -129,4 +135,8 @@ async def run(account: Account, name: str, arguments: Arguments) -> Cached:
         return encode({"data": data, "stale": stale}), stale
 
     key = (name, json.dumps(arguments, sort_keys=True))
-    return await account.cache.get(key, query.seconds, fetch, query.seconds_max)
+    if not query.follows:
+        return await account.cache.get(key, query.seconds, fetch, query.seconds_max)
+    version = await run(account, query.follows, arguments)
+    result = await account.cache.get(key, query.seconds, fetch, query.seconds_max, version.body)
+    return replace(result, lifetime=min(result.lifetime, version.lifetime))

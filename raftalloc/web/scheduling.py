@@ -53,6 +53,11 @@ def _matches(request: types_pb2.Allocation, search: str) -> bool:
     return any(search in text.casefold() for text in (*texts, *request.resources))
 
 
+async def list_pending_ids(client: Client, arguments: Arguments) -> list[int]:
+    page = await list_pending(client, {**arguments, "without_estimates": True})
+    return [row.request.id for row in page.rows]
+
+
 async def estimate_pending(client: Client, arguments: Arguments) -> queue_pb2.ListQueueResponse:
     """Return `list_pending` with start estimates, asking again while a long forecast runs."""
     for _ in range(ESTIMATE_CALLS_MAX):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -12,8 +14,9 @@ from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli.registry import load
 from raftalloc.core.model.quantities import BASE_KINDS, display_unit, unit_scale
 from raftalloc.errors import InvalidRequest
-from raftalloc.web import fleet, quota_editor, scheduling
+from raftalloc.web import fleet, queries, quota_editor, scheduling
 from raftalloc.web.assets import load_assets
+from raftalloc.web.cache import QueryCache
 from raftalloc.web.encoding import encode
 from tests.server.support.embedded import allocate, register, run
 
@@ -132,3 +135,18 @@ def test_the_commands_that_empty_pages_suggest_are_valid():
         while hasattr(command, "commands"):
             command = command.commands[arguments.pop(0)]
         command.make_context(name, arguments)
+
+
+def test_estimates_are_read_again_only_when_the_rows_change(run, monkeypatch):
+    ids, estimates = AsyncMock(side_effect=[[1], [1], [2]]), AsyncMock(return_value={})
+    monkeypatch.setitem(queries._QUERIES, "queue_ids", queries.Query(ids, 0, 0))
+    costly = queries._QUERIES["queue_estimates"]._replace(handler=estimates, seconds=3600)
+    monkeypatch.setitem(queries._QUERIES, "queue_estimates", costly)
+
+    async def scenario():
+        account = SimpleNamespace(client=None, cache=QueryCache())
+        for calls in (1, 1, 2):
+            result = await queries.run(account, "queue_estimates", {})
+            assert (estimates.await_count, result.lifetime) == (calls, 0)
+
+    run(scenario())

@@ -15,8 +15,10 @@ if TYPE_CHECKING:
 CHEAP_SECONDS: Final = 1.0
 """A simulation that takes less CPU time has no cooldown."""
 COOLDOWN_FACTOR: Final = 10
-GRACE_SECONDS: Final = 60.0
-"""How long a result outlives its cooldown, to stand in while the next one is simulated."""
+GRACE_SECONDS: Final = 180.0
+"""How long a result outlives its cooldown, to stand in while the next one is simulated. It
+exceeds the web UI's longest polling interval for estimates.
+"""
 
 
 class _Run(NamedTuple):
