@@ -46,7 +46,7 @@ class _Backlog:
         if queued.reservation_id:
             return
         older = self._older_members[queued.request_id] = self._members_by_rank[rank]
-        # Members that time out before their turn delay nobody.
+        # Count only the members that are expected to start before their wait times out.
         in_time = round((queued.deadline_ms - self._now_ms) / self._intervals.mean_ms) - older
         self._members_by_rank[rank] += min(pending.remaining, max(in_time, 0))
         self._oldest_ms = min(self._oldest_ms, pending.queued_ms)
