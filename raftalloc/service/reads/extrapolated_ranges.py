@@ -56,7 +56,7 @@ class _Backlog:
         self, request_id: int, request: Allocate | Queued, queued_ms: int
     ) -> list[int] | None:
         """Return the percentiles of the remaining wait, unless the intervals do not apply."""
-        # The history does not record placement, so it cannot tell two queues of one class apart.
+        # The intervals cover the whole class, so they do not apply if it forms several queues.
         if not self._placements <= {_placement(request)}:
             return None
         if not self._intervals.applies(self._now_ms - queued_ms, self._now_ms - self._oldest_ms):
