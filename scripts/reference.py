@@ -20,7 +20,7 @@ from raftalloc.core.model.pools import PoolSet
 from raftalloc.core.model.records import KindUse
 from raftalloc.core.query.pools import PoolView
 from raftalloc.core.query.throttle import ProviderSample
-from raftalloc.core.scheduler.pool_sizes import PoolSize
+from raftalloc.core.scheduler.pools.sizes import PoolSize
 from raftalloc.raft import membership
 from raftalloc.server import status
 from raftalloc.server.rpc import SERVICES

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
+from raftalloc.core.state.quotas.tree import DEFAULT, QUOTA_DEPTH_MAX, ROOT
 
 SPLIT_CHILDREN_MAX: Final = 1_000
 """Maximum children that share an unused reservation's cost. Above this, the parent pays."""

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 ROOT: Final = "root"
 DEFAULT: Final = "default"
 DEPTH_MAX: Final = 32
-"""Repeated from `core.state.quotas`, which imports numpy."""
+"""Repeated from `core.state.quotas.tree`, which imports numpy."""
 _COUNT_ALIASES: Final = {
     "max_allocations": "allocations_max",
     "max_concurrent_allocations": "agent_allocations_max",

@@ -23,12 +23,12 @@ from raftalloc.core.placement.timeline import project_row
 from raftalloc.core.preemption.over_budget import uses_exhausted
 from raftalloc.core.quota import adjustment, commitments, spending
 from raftalloc.core.quota.delegation import get_budget_token
-from raftalloc.core.state.allocations import unpack_devices
+from raftalloc.core.state.allocations.table import unpack_devices
 from raftalloc.core.state.deadlines import TimerType
-from raftalloc.core.state.lending import NO_LIMIT
-from raftalloc.core.state.node_load import FULL_UTILIZATION
+from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
+from raftalloc.core.state.quotas.lending import NO_LIMIT
+from raftalloc.core.state.quotas.tenancy import in_tenant
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import in_tenant
 from raftalloc.core.throttle.invariants import check_throttle
 
 Sums = dict[tuple[int, int], int]

@@ -23,27 +23,21 @@ from functools import partial
 from typing import TypeVar, assert_never
 
 from raftalloc.core import work
-from raftalloc.core.decide import (
-    admin,
-    allocations,
-    costs,
-    operations,
-    pools,
-    recovery,
-    reservation_templates,
-    scaling,
-)
+from raftalloc.core.decide import admin, allocations, costs, operations, recovery
 from raftalloc.core.decide.access import change_access
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.audit import record_call
 from raftalloc.core.decide.bindings import rebind, replace_victims
 from raftalloc.core.decide.idempotency import build_answered_event, lookup_outcome
-from raftalloc.core.decide.migration import migrate
-from raftalloc.core.decide.named_reservations import reserve_named
+from raftalloc.core.decide.migration.moves import migrate
 from raftalloc.core.decide.node_load import measure_node
+from raftalloc.core.decide.pools import definitions as pools
+from raftalloc.core.decide.pools import scaling
 from raftalloc.core.decide.quotas import change_quotas
-from raftalloc.core.decide.refusals import build_refused_event
-from raftalloc.core.decide.reservations import cancel_reservation, reserve
+from raftalloc.core.decide.rejection_events import build_refused_event
+from raftalloc.core.decide.reservations import templates
+from raftalloc.core.decide.reservations.lifecycle import cancel_reservation, reserve
+from raftalloc.core.decide.reservations.named import reserve_named
 from raftalloc.core.decide.resize import resize
 from raftalloc.core.decide.termination import terminate
 from raftalloc.core.encoding.blocks import COMMANDS, CommandColumns
@@ -306,15 +300,15 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
         case Reserve() if command.name:
             return reserve_named(state, command, origin)
         case Reserve() if command.cron or command.trigger:
-            return reservation_templates.define_template(state, command, origin)
+            return templates.define_template(state, command, origin)
         case Reserve():
             return reserve(state, command, origin)
         case CancelReservation():
             return cancel_reservation(state, command, origin)
         case ExtendSeries():
-            return reservation_templates.extend_series(state, command)
+            return templates.extend_series(state, command)
         case FireTrigger():
-            return reservation_templates.fire_trigger(state, command, origin)
+            return templates.fire_trigger(state, command, origin)
         case SetPool():
             return pools.set_pool(state, command)
         case DeletePool():

@@ -13,7 +13,7 @@ from typing import Final
 from raftalloc.core import work
 from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.reservation_templates import TEMPLATES_MAX, ExtendSeries
-from raftalloc.core.state.reservation_templates import Template
+from raftalloc.core.state.reservations.templates import Template
 from raftalloc.core.state.root import State
 from raftalloc.service import cron
 from raftalloc.telemetry.logs import get_logger

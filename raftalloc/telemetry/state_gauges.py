@@ -23,7 +23,7 @@ from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.model.throttle import SLOTS
 from raftalloc.core.query.reservations import ids_at_risk
 from raftalloc.core.query.throttle import most_used
-from raftalloc.core.state.quotas import NO_LIMIT, ROOT
+from raftalloc.core.state.quotas.tree import NO_LIMIT, ROOT
 from raftalloc.telemetry.gauge_tables import GaugeTable
 
 if TYPE_CHECKING:

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 
 from raftalloc.core.model.commands import ApplyQuotas, Release
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
-from raftalloc.core.state.lending import NO_LIMIT, UNSET, Lending
-from raftalloc.core.state.quotas import ROOT
+from raftalloc.core.state.quotas.lending import NO_LIMIT, UNSET, Lending
+from raftalloc.core.state.quotas.tree import ROOT
 from tests.core.oracle.quota_spec import Forest
 from tests.core.support.commands import allocate, node, provider, vector
 from tests.core.support.harness import Harness

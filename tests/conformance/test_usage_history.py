@@ -18,7 +18,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.calendars import DAILY
 from raftalloc.core.model.quota_spec import QuotaNode
 from raftalloc.core.query import views
-from raftalloc.core.state.usage_history import SAMPLE_INTERVAL_MS
+from raftalloc.core.state.quotas.usage_history import SAMPLE_INTERVAL_MS
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 

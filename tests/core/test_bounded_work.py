@@ -11,7 +11,8 @@ from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.model.commands import CRITICAL, SetQueue
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.placement import timeline
-from raftalloc.core.scheduler import backfill, ordering
+from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.order import ranking
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 
@@ -34,9 +35,9 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
         monkeypatch.setattr(module, name, counted)
 
     count(timeline, "project_row")
-    count(ordering.QueueRank, "is_behind")
-    count(ordering, "next_slot")
-    count(backfill, "earliest_start")
+    count(ranking.QueueRank, "is_behind")
+    count(ranking, "next_slot")
+    count(planning, "earliest_start")
     return calls
 
 
@@ -92,17 +93,17 @@ def test_failed_plan_is_not_retried_on_every_grant(counts: Counter[str]):
         pending for pending in harness.state.queue.requests.values() if pending.next_plan_ms
     ]
     assert (len(harness.state.planned_starts.by_id), len(deferred)) == (8, DEPTH - 8)
-    assert {pending.next_plan_ms for pending in deferred} == {1001 + backfill.REPLAN_INTERVAL_MS}
+    assert {pending.next_plan_ms for pending in deferred} == {1001 + planning.REPLAN_INTERVAL_MS}
     restored = decode_state(encode_state(harness.state)).queue.requests
     assert [pending.next_plan_ms for pending in restored.values() if pending.next_plan_ms] == [
         1001 + 15_000
     ] * 8
     counts.clear()
-    for at_ms in (1002, 5000, 1000 + backfill.REPLAN_INTERVAL_MS):
+    for at_ms in (1002, 5000, 1000 + planning.REPLAN_INTERVAL_MS):
         assert harness.submit_at(at_ms, allocate("b", cpu=10, duration_ms=1000)).status == GRANTED
     assert counts["earliest_start"] == 0
     assert (
-        harness.submit_at(1001 + backfill.REPLAN_INTERVAL_MS, allocate("b", cpu=10)).status
+        harness.submit_at(1001 + planning.REPLAN_INTERVAL_MS, allocate("b", cpu=10)).status
         == GRANTED
     )
     assert counts["earliest_start"] == DEPTH - 8

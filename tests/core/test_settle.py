@@ -8,7 +8,8 @@ from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, Preempting, Unpromised
 from raftalloc.core.model.periods import DAY as DAILY
 from raftalloc.core.model.quota_spec import PREEMPT, Budget
-from raftalloc.core.scheduler import backfill, from_reservation
+from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.reservations.draws import from_reservation
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
 
@@ -83,7 +84,7 @@ def test_admission_is_bounded_when_planning_never_converges(monkeypatch):
     harness = Harness(
         node("n", cpu=2), allocate(cpu=2, duration_ms=SECOND), REQUEUED, replicas=None
     )
-    monkeypatch.setattr(backfill, "plan_starts_ahead", lambda *_: [Unpromised(2, 0)])
+    monkeypatch.setattr(planning, "plan_starts_ahead", lambda *_: [Unpromised(2, 0)])
     harness.advance(SECOND)
     assert harness.values(Granted, "request_id") == [1, 2]
 

@@ -18,7 +18,7 @@ from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
 from raftalloc.core.model.records import KindUse
 from raftalloc.core.query.pools import PoolView
 from raftalloc.core.query.throttle import ProviderSample
-from raftalloc.core.scheduler.pool_sizes import PoolSize
+from raftalloc.core.scheduler.pools.sizes import PoolSize
 from raftalloc.service.leader.backlog import RANK_NAMES
 from raftalloc.telemetry.gauge_tables import ROWS_MAX, TableCollector
 from raftalloc.telemetry.metrics import GaugeSample, Metrics

@@ -22,7 +22,7 @@ from raftalloc.analytics.rollups.chunks import ENDED, HISTORY_ROWS, find_chunks
 from raftalloc.analytics.rollups.frames import Array, Frame, Value
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.settle import WEIGHT_DRIFT
-from raftalloc.core.state.matrix import WEIGHT_UNIT
+from raftalloc.core.state.fleet.matrix import WEIGHT_UNIT
 
 GRANTS_MAX: Final = 2_000
 COMPARISONS_MAX: Final = 200_000

@@ -17,7 +17,7 @@ from raftalloc.analytics.analysis.packing import Grant
 from raftalloc.analytics.rollups.capacity.tracker import CapacityTracker
 from raftalloc.analytics.rollups.frames import Array
 from raftalloc.core.model.commands import WEIGHT_ONE
-from raftalloc.core.state.quotas import DEFAULT
+from raftalloc.core.state.quotas.tree import DEFAULT
 
 COMPARISONS_MAX: Final = 50_000
 _END, _QUEUE, _START = range(3)

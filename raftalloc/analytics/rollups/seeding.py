@@ -33,7 +33,7 @@ from raftalloc.core.model.pools import PoolDeleted, PoolSet
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.records import Allocation
 from raftalloc.core.query.allocation_columns import AllocationBatch
-from raftalloc.core.state.quotas import DEFAULT, ROOT
+from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.core.state.root import State
 
 

@@ -29,7 +29,7 @@ from raftalloc.core.model.events import (
     NodeStateChanged,
 )
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.state.node_load import FULL_UTILIZATION
+from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 
 SupplyEvent = NodeRegistered | NodeStateChanged | NodeRemoved | NodeMeasured
 _CELL: Final = (NODE, NODE_CLASS, POOL, KIND)

@@ -13,9 +13,9 @@ from raftalloc.core.model import access
 from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.commands import CRITICAL, HIGH, PRIORITY_NAMES, Allocate, Command
 from raftalloc.core.model.quantities import NODE, kind_scope
-from raftalloc.core.state.reservation_access import find_booking
+from raftalloc.core.state.quotas.tenancy import in_tenant, was_deleted
+from raftalloc.core.state.reservations.access import find_booking
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import in_tenant, was_deleted
 from raftalloc.errors import Forbidden
 
 

@@ -13,9 +13,9 @@ from raftalloc.core.model import access
 from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.commands import Reserve
 from raftalloc.core.model.rejections import PROTECTION_LIMIT, Rejection
-from raftalloc.core.state.protected_time import PERIOD_MS, Window, merge_windows
+from raftalloc.core.state.quotas.tenancy import in_tenant
+from raftalloc.core.state.reservations.protected_time import PERIOD_MS, Window, merge_windows
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import in_tenant
 
 
 def check_window(

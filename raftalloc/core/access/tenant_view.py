@@ -11,9 +11,9 @@ from raftalloc.core.access.scope import Scope
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model import throttle
 from raftalloc.core.model.events import Queued
-from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.quotas.tenancy import path_at
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import path_at
 
 
 class TenantView:

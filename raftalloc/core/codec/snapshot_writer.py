@@ -59,12 +59,12 @@ from raftalloc.core.model.quota_spec import QuotaBurst
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.model.recovery import NEVER_PAUSED
 from raftalloc.core.model.waits import CapacityAwaited
-from raftalloc.core.state.lending import NO_LIMIT
-from raftalloc.core.state.pool_history import Backoff, Machines
-from raftalloc.core.state.queue import NOT_OVERDUE_YET
+from raftalloc.core.state.pools.history import Backoff, Machines
+from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET
+from raftalloc.core.state.quotas.lending import NO_LIMIT
+from raftalloc.core.state.quotas.usage_history import UsageHistory
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import OutcomeBatch, Sessions, StoredOutcome
-from raftalloc.core.state.usage_history import UsageHistory
 
 GAP_BYTES = 64
 """Size of a historical usage value: fits the largest fleet amount times a weight of 2^256."""

@@ -15,7 +15,7 @@ from raftalloc.core.encoding.layout import Layout, pack
 from raftalloc.core.model.nested import decode_nested, encode_nested
 from raftalloc.core.model.throttle import Circuit, LimitSpec
 from raftalloc.core.model.throttle_events import RateDrawn
-from raftalloc.core.state.throttle import (
+from raftalloc.core.state.throttle.limits import (
     Bucket,
     CallCounts,
     Health,

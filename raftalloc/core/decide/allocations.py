@@ -37,13 +37,13 @@ from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.spending import allocation_workflow
-from raftalloc.core.scheduler import draws, sharing
 from raftalloc.core.scheduler.admission import (
     check_agent_type,
     ensure_quota,
     start_members,
 )
 from raftalloc.core.scheduler.attribution import attribute
+from raftalloc.core.scheduler.backfill.held import check_held
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
     build_rejection,
@@ -52,17 +52,18 @@ from raftalloc.core.scheduler.feasibility import (
     compile_request,
     quota_blocker,
 )
-from raftalloc.core.scheduler.held import check_held
 from raftalloc.core.scheduler.rejections import quota_rejection
-from raftalloc.core.state import queue, queue_buckets
-from raftalloc.core.state.quotas import NO_LIMIT
-from raftalloc.core.state.reservation_access import (
+from raftalloc.core.scheduler.reservations.draws import named_draws, sharing
+from raftalloc.core.state.queue import buckets as queue_buckets
+from raftalloc.core.state.queue import pending as queue
+from raftalloc.core.state.quotas.tenancy import allocation_tenant, check_not_deleted, tenant_of
+from raftalloc.core.state.quotas.tree import NO_LIMIT
+from raftalloc.core.state.reservations.access import (
     UNKNOWN_NAME,
     resolve_name,
     unknown_name_rejection,
 )
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import allocation_tenant, check_not_deleted, tenant_of
 
 Decision = Generator[Event, None, Outcome | Rejection]
 
@@ -218,12 +219,12 @@ def _draw(state: State, command: Allocate, queued: Queued) -> Decision:
     """Grant all members from an open reservation, or else queue or reject the request."""
     if queued.reservation_id == UNKNOWN_NAME:
         return unknown_name_rejection(command)
-    rejection = yield from draws.start_new(state, queued)
+    rejection = yield from named_draws.start_new(state, queued)
     if rejection is None:
         return _granted_outcome(state, queued.request_id, queued.count)
     if not (command.wait_ms and state.rules.flexible_draws):
         return rejection
-    if impossible := draws.check_waitable(state, queued):
+    if impossible := named_draws.check_waitable(state, queued):
         return impossible
     return (yield from _enqueue(state, queued, rejection, may_wait=True))
 

@@ -34,9 +34,12 @@ from raftalloc.core.placement.pipeline import place
 from raftalloc.core.preemption.review import review_claim
 from raftalloc.core.preemption.search import search_again
 from raftalloc.core.quota.delegation import get_budget_token
+from raftalloc.core.scheduler.capacity_waits.replacements import (
+    build_replacement_request,
+    load_saved_request,
+)
 from raftalloc.core.scheduler.feasibility import compile_pending
-from raftalloc.core.scheduler.from_reservation import free_device_units
-from raftalloc.core.scheduler.replacements import build_replacement_request, load_saved_request
+from raftalloc.core.scheduler.reservations.draws.from_reservation import free_device_units
 from raftalloc.core.state.root import State
 
 

@@ -1,4 +1,4 @@
-"""Handle node load reports. See `state.node_load` for their storage and expiry."""
+"""Handle node load reports. See `state.fleet.node_load` for their storage and expiry."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftalloc.core.model.commands import MeasureNode
 from raftalloc.core.model.events import NodeMeasured, NodeThrottled, NodeUnthrottled
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.state.node_load import FULL_UTILIZATION
+from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 from raftalloc.core.state.root import State
 
 

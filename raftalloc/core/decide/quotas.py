@@ -33,8 +33,8 @@ from raftalloc.core.model.quota_spec import ANY_VERSION, NO_QUOTA_SPEC, SAME_WEI
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.quota import adjustment
-from raftalloc.core.state.matrix import exact_sum
-from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, QUOTAS_MAX, ROOT
+from raftalloc.core.state.fleet.matrix import exact_sum
+from raftalloc.core.state.quotas.tree import DEFAULT, QUOTA_DEPTH_MAX, QUOTAS_MAX, ROOT
 from raftalloc.core.state.root import State
 
 

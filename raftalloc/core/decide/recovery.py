@@ -6,7 +6,7 @@ from collections.abc import Generator
 from typing import Final
 
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.decide.migration import build_stayed_event
+from raftalloc.core.decide.migration.moves import build_stayed_event
 from raftalloc.core.model import rejections
 from raftalloc.core.model.bindings import Rebind, ReplaceVictims
 from raftalloc.core.model.commands import (

@@ -10,8 +10,8 @@ from raftalloc.core.decide.allocations import (
     cancel,
     not_live_rejection,
 )
-from raftalloc.core.decide.migration import undo_migration
-from raftalloc.core.decide.reservations import cancel_reservation
+from raftalloc.core.decide.migration.moves import undo_migration
+from raftalloc.core.decide.reservations.lifecycle import cancel_reservation
 from raftalloc.core.model.commands import Cancel, CancelReservation, Origin, Terminate
 from raftalloc.core.model.events import (
     MIGRATED,

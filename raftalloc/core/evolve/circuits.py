@@ -9,7 +9,7 @@ from raftalloc.core.model import throttle_events as events
 from raftalloc.core.model.throttle import CLOSED, HALF_OPEN, OPEN, PROBE_MS, WHOLE_PROVIDER
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle import CallCounts, Health, Provider, circuit_subject
+from raftalloc.core.state.throttle.limits import CallCounts, Health, Provider, circuit_subject
 from raftalloc.core.throttle import tallies
 from raftalloc.core.throttle.callers import recorded_route
 from raftalloc.core.throttle.circuits import Membership

@@ -23,8 +23,8 @@ from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.placement import timeline
 from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.quota import burst
-from raftalloc.core.scheduler.unplannable import may_enable_plan
-from raftalloc.core.state.allocations import Part
+from raftalloc.core.scheduler.backfill.unplannable import may_enable_plan
+from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.root import State
 
 # Time
@@ -356,7 +356,7 @@ def _may_reorder(state: State, quota: int) -> bool:
     """Return whether less usage in a quota can move a pending request past a planned start."""
     queue, quotas, buckets = state.queue, state.quotas, state.queue.buckets
     if not state.rules.exact_wakeups or queue.settings.reclaim != NO_RECLAIM:
-        return True  # See `fastpath.wakeup_guard` and `scheduler.precedence`.
+        return True  # See `fastpath.wakeup_guard` and `scheduler.backfill.precedence`.
     if not queue.uses_shares() or queue.uses_fair_tree():
         return queue.uses_shares()
     top = ranking_quota(state, quotas.names[quota])

@@ -21,10 +21,10 @@ from raftalloc.core.model.operations import (
 )
 from raftalloc.core.model.restores import RESTORE_PRINCIPAL
 from raftalloc.core.quota import spending
-from raftalloc.core.state.budgets import Waiver
 from raftalloc.core.state.deadlines import RateTimerType, TimerType
+from raftalloc.core.state.quotas.budgets import Waiver
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle import Health, Tally, join_subject
+from raftalloc.core.state.throttle.limits import Health, Tally, join_subject
 
 LONG_OUTAGE_MS: Final = 60_000
 """A shorter outage, such as a failover, leaves the announced ends of grace periods as they are."""

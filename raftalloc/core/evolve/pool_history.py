@@ -16,7 +16,7 @@ from raftalloc.core.model.pools import (
     PoolNodeChanged,
     PoolSet,
 )
-from raftalloc.core.state.pool_history import Backoff, Machines
+from raftalloc.core.state.pools.history import Backoff, Machines
 from raftalloc.core.state.root import State
 
 

@@ -29,8 +29,8 @@ from raftalloc.core.quota import adjustment, commitments
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.nominal_shares import divide_nominal
 from raftalloc.core.state.deadlines import TimerType
-from raftalloc.core.state.quotas import ROOT
-from raftalloc.core.state.reservations import Reservation
+from raftalloc.core.state.quotas.tree import ROOT
+from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 
 

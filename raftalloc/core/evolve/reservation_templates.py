@@ -27,10 +27,10 @@ from raftalloc.core.model.reservation_templates import (
 from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.deadlines import TimerType
-from raftalloc.core.state.reservation_templates import Template, WatchedWorkflow
-from raftalloc.core.state.reservations import Reservation
+from raftalloc.core.state.quotas.tenancy import in_tenant
+from raftalloc.core.state.reservations.table import Reservation
+from raftalloc.core.state.reservations.templates import Template, WatchedWorkflow
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import in_tenant
 
 TemplateEvent = ReservationDefined | SeriesExtended | ReservationTriggered | ReservationNotBooked
 

@@ -9,7 +9,7 @@ from raftalloc.core import work
 from raftalloc.core.evolve import invalidation, spending
 from raftalloc.core.evolve.reservation_templates import recount_tenants
 from raftalloc.core.model.events import QuotaDeleted, QuotaSet
-from raftalloc.core.state import lineage
+from raftalloc.core.state.quotas import lineage
 from raftalloc.core.state.root import State
 
 

@@ -19,7 +19,7 @@ from raftalloc.core.model.throttle import (
 )
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle import Limit, Provider, join_subject
+from raftalloc.core.state.throttle.limits import Limit, Provider, join_subject
 from raftalloc.core.throttle import fallback
 from raftalloc.core.throttle.buckets import current_limit, lower_levels, reconfigure, settle_hold
 from raftalloc.core.throttle.callers import ALLOCATION_RANK

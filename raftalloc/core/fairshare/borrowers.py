@@ -21,11 +21,17 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.quota.checks import booked_until
-from raftalloc.core.state.lending import NO_LIMIT, Headroom, parent_load_delta
-from raftalloc.core.state.matrix import Column
-from raftalloc.core.state.quotas import DEFAULT, ROOT
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, parent_load_delta
+from raftalloc.core.state.quotas.shares import (
+    ZERO_SHARE,
+    Share,
+    SharePath,
+    compare_share_paths,
+    max_share,
+)
+from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import ZERO_SHARE, Share, SharePath, compare_share_paths, max_share
 
 TreePosition = tuple[int, bool]
 """`(quota row, is_direct)`. A direct position excludes the usage of descendants."""
@@ -73,7 +79,7 @@ class BorrowingOverlay:
     # Usage and shares
 
     def load(self, row: int, kind: int) -> int:
-        """Return a quota's load, as defined in `state.lending`."""
+        """Return a quota's load, as defined in `state.quotas.lending`."""
         cached = self._loads.get((row, kind))
         if cached is not None:
             return cached

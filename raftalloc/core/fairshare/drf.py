@@ -43,9 +43,15 @@ from raftalloc.core.fairshare.hierarchy import (
 )
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.state.quotas import ROOT
+from raftalloc.core.state.quotas.shares import (
+    ZERO_SHARE,
+    Share,
+    SharePath,
+    compare_share_paths,
+    max_share,
+)
+from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import ZERO_SHARE, Share, SharePath, compare_share_paths, max_share
 
 ANY_KIND = -1
 Requester = tuple[str, int]

@@ -28,10 +28,10 @@ from functools import cmp_to_key
 from raftalloc.core.fairshare.hierarchy import historical_usage
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.state.lending import UNSET
-from raftalloc.core.state.quotas import DEFAULT, NO_LIMIT, ROOT
+from raftalloc.core.state.quotas.lending import UNSET
+from raftalloc.core.state.quotas.shares import ZERO_SHARE, Share
+from raftalloc.core.state.quotas.tree import DEFAULT, NO_LIMIT, ROOT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import ZERO_SHARE, Share
 
 WeightedDemand = tuple[int, int]
 """`(amount, weight)`. A demand of weight 0 receives only leftover capacity."""

@@ -29,10 +29,16 @@ from raftalloc.core.fairshare.hierarchy import (
     ranking_path,
 )
 from raftalloc.core.model.commands import WEIGHT_ONE
-from raftalloc.core.state.quotas import DEFAULT, ROOT
+from raftalloc.core.state.quotas.shares import (
+    ZERO_SHARE,
+    Share,
+    SharePath,
+    compare_share_paths,
+    is_less,
+)
+from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
+from raftalloc.core.state.quotas.usage_history import FIXED_ONE, power_of_two
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import ZERO_SHARE, Share, SharePath, compare_share_paths, is_less
-from raftalloc.core.state.usage_history import FIXED_ONE, power_of_two
 
 LAST: Final[Share] = (1, 0)
 """An infinite share, which ranks zero-weight quotas last regardless of usage."""

@@ -11,10 +11,10 @@ from collections.abc import Iterator
 import numpy as np
 
 from raftalloc.core.model.commands import WEIGHT_ONE
-from raftalloc.core.state.quotas import DEFAULT, ROOT
+from raftalloc.core.state.quotas.shares import Share, max_share
+from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
+from raftalloc.core.state.quotas.usage_history import Amounts
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import Share, max_share
-from raftalloc.core.state.usage_history import Amounts
 
 
 def ranking_path(state: State, row: int) -> Iterator[int]:

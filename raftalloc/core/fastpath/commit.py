@@ -26,10 +26,10 @@ from raftalloc.core.model.nested import encode_nested
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.core.model.records import DONE, GRANTED, REJECTED
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.quotas.tenancy import in_tenant
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import OutcomeBatch as Attempts
-from raftalloc.core.state.tenancy import in_tenant
 
 _GRANTED, _ENDED, _ANSWERED = (EVENTS.type_ids[each] for each in (Granted, Ended, Answered))
 _ANSWERED_FIELDS = ("session", "sequence", "digest", "status", "subject", "count", "token")

@@ -28,7 +28,7 @@ from raftalloc.core.encoding.fingerprints import fingerprints, hash_strings
 from raftalloc.core.fastpath.forms import FORM_FIELDS, Forms, find_forms
 from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.commands import Allocate, Release, Renew
-from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 _ALLOCATE: Final = COMMANDS.type_ids[Allocate]

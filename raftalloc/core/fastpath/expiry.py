@@ -22,7 +22,7 @@ from raftalloc.core.fastpath.kernel_call import KernelCall
 from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.events import DURATION_ENDED, LEASE_EXPIRED, Ended
 from raftalloc.core.placement.at_risk import watched_rows
-from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 _ENDED: Final = EVENTS.type_ids[Ended]

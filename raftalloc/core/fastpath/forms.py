@@ -17,8 +17,8 @@ from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.model.saved_request import NO_SAVED_REQUEST, SavedRequest
 from raftalloc.core.placement.best_fit import filter_key, filter_number
 from raftalloc.core.placement.demand import Demand, compile_demand
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.node_filters import FILTERS_MAX
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.node_filters import FILTERS_MAX
 from raftalloc.core.state.root import State
 
 FORM_FIELDS: Final = ("gpu_models", "constraints", "policy", "terms")

@@ -19,10 +19,10 @@ from raftalloc.core.fastpath.queue_guard import (
 from raftalloc.core.fastpath.wakeup_guard import contested_nodes
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, kind_scope
 from raftalloc.core.placement.timeline import full_spare_table
-from raftalloc.core.scheduler import backfill
-from raftalloc.core.state.bookings import FOREVER_MS
-from raftalloc.core.state.lending import NO_LIMIT
-from raftalloc.core.state.node_search import CLOSED
+from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.state.fleet.node_search import CLOSED
+from raftalloc.core.state.quotas.lending import NO_LIMIT
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
 DemandParts = list[tuple[int, int]]
@@ -40,7 +40,7 @@ def gang_fits(state: State, run: Run) -> bool:
         or contested_nodes(state).any()
     ):
         return False  # These could stop the kernel and are not modelled here.
-    if inputs.duration_ms[0] and state.queue.requests and backfill.lacks_end_times(state):
+    if inputs.duration_ms[0] and state.queue.requests and planning.lacks_end_times(state):
         return False  # The first allocation with an end time enables backfill planning.
     parts = slice(inputs.starts.item(0), inputs.starts.item(1))
     demand = list(zip(inputs.kinds[parts].tolist(), inputs.amounts[parts].tolist(), strict=True))

@@ -46,19 +46,19 @@ from raftalloc.core.fastpath.kernel_queue import (
 from raftalloc.core.fastpath.kernel_reservations import charge_spare, raise_horizons
 from raftalloc.core.fastpath.quota_guard import build_quota_arrays, charge_quotas, fits_quotas
 from raftalloc.core.model.quantities import DEVICE_UNITS
-from raftalloc.core.state import node_index, node_search
-from raftalloc.core.state.allocation_indexes import link_part, unlink_part
-from raftalloc.core.state.lending import parent_load_delta
-from raftalloc.core.state.node_index import (
+from raftalloc.core.state.allocations.indexes import link_part, unlink_part
+from raftalloc.core.state.fleet import node_index, node_search
+from raftalloc.core.state.fleet.node_index import (
     EMPTY_NODE_TREE,
     NodeTree,
     mark_stale,
     rebalance_leaves,
     reindex_stale,
 )
-from raftalloc.core.state.node_search import NO_NODES, add_to_devices
+from raftalloc.core.state.fleet.node_search import NO_NODES, add_to_devices
+from raftalloc.core.state.quotas.lending import parent_load_delta
+from raftalloc.core.state.reservations.spare_capacity import NO_SPARE
 from raftalloc.core.state.root import State
-from raftalloc.core.state.spare_capacity import NO_SPARE
 
 LOOPS: Final[Sequence[JitLoop[..., Any]]] = (
     columns.extent,

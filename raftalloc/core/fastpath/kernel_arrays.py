@@ -14,9 +14,9 @@ import numpy as np
 
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fastpath.eligibility import SLOW_PATH_COLUMNS
-from raftalloc.core.state.allocations import AllocationTable
-from raftalloc.core.state.node_search import NodeArrays
-from raftalloc.core.state.spare_capacity import SpareArrays
+from raftalloc.core.state.allocations.table import AllocationTable
+from raftalloc.core.state.fleet.node_search import NodeArrays
+from raftalloc.core.state.reservations.spare_capacity import SpareArrays
 
 Mask = Any
 """Boolean, shape (n,). Typed `Any` because numba distinguishes read-only from writable masks."""

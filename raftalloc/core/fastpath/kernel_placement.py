@@ -17,9 +17,8 @@ from raftalloc.core.fastpath.kernel_reservations import (
     limit_by_reservations,
     search_for_longest,
 )
-from raftalloc.core.state.bookings import FOREVER_MS
-from raftalloc.core.state.node_index import NodeTree, first_fit, intern_demand
-from raftalloc.core.state.node_search import (
+from raftalloc.core.state.fleet.node_index import NodeTree, first_fit, intern_demand
+from raftalloc.core.state.fleet.node_search import (
     CLOSED,
     NodeDemand,
     find_best_node,
@@ -29,6 +28,7 @@ from raftalloc.core.state.node_search import (
     pick_devices,
     ranks_before,
 )
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
 
 
 def try_place(
@@ -95,7 +95,7 @@ def choose_node(
     """Return the best unplanned node that no reservation needs before `end_ms`, or -1, and the end.
 
     A grant without a duration that can run indefinitely nowhere gets the latest end that fits, as in
-    `scheduler.imposed_end`.
+    `scheduler.reservations.imposed_end`.
     """
     least_ms = end_ms
     while True:

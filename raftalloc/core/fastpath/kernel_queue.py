@@ -15,7 +15,7 @@ from raftalloc.core.fastpath.kernel_arrays import (
     QueueGuard,
     QuotaArrays,
 )
-from raftalloc.core.state.node_search import add_to_devices
+from raftalloc.core.state.fleet.node_search import add_to_devices
 
 
 def may_unblock_pending(

@@ -1,6 +1,6 @@
 """The kernel's node search among future reservations.
 
-Best fit fills nodes up to their reservations, so the nodes whose horizon (see `state.node_search`)
+Best fit fills nodes up to their reservations, so the nodes whose horizon (see `state.fleet.node_search`)
 is too early for a grant gather at the front of the order. `NodeTree.horizons` lets a search skip them
 a leaf at a time.
 
@@ -13,14 +13,14 @@ from typing import Final
 
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fastpath.kernel_arrays import AllocationArrays, FleetArrays
-from raftalloc.core.state.bookings import FOREVER_MS
-from raftalloc.core.state.node_index import NodeTree, demand_fits, find_leaf, node_suits
-from raftalloc.core.state.node_search import (
+from raftalloc.core.state.fleet.node_index import NodeTree, demand_fits, find_leaf, node_suits
+from raftalloc.core.state.fleet.node_search import (
     add_to_devices,
     device_horizon,
     first_shortage,
 )
-from raftalloc.core.state.spare_capacity import SpareArrays
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.spare_capacity import SpareArrays
 
 
 def cached_horizon(row: int, demand: int, supply: FleetArrays, tree: NodeTree) -> int:

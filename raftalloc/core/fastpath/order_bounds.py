@@ -22,10 +22,11 @@ from raftalloc.core.fairshare import drf
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
-from raftalloc.core.scheduler import backfill, ordering
-from raftalloc.core.state.queue import OVERDUE
+from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.state.queue.pending import OVERDUE
+from raftalloc.core.state.quotas.shares import ShareCache, SharePath, compare_share_paths
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import ShareCache, SharePath, compare_share_paths
 
 _SHARE_KEY = cmp_to_key(compare_share_paths)
 
@@ -47,7 +48,7 @@ class OrderBounds:
             return not pending.behind and new_class > pending_class
         if new_class == OVERDUE or pending.terms.subpriority or not self._has_monotonic_shares:
             return False
-        least = drf.share_levels(self._min_usage_state, ordering.requester_key(state, pending))
+        least = drf.share_levels(self._min_usage_state, ranking.requester_key(state, pending))
         highest = self._new_shares(self._max_usage_state, quota)
         return all(compare_share_paths(share, least) < 0 for share in highest)
 
@@ -62,7 +63,7 @@ class OrderBounds:
         classes = list(map(self._pending_class, others))
         lowest = min(classes)
         rivals = {
-            ordering.requester_key(state, other): None
+            ranking.requester_key(state, other): None
             for other, own_class in zip(others, classes, strict=True)
             if own_class == lowest
         }
@@ -95,14 +96,14 @@ class OrderBounds:
         if state.queue.has_subpriorities():
             yield from slots.tolist()
             return
-        ids, classes = buckets.head[slots], ordering.slot_classes(state)[slots]
+        ids, classes = buckets.head[slots], ranking.slot_classes(state)[slots]
         requesters = np.full(len(slots), -1)  # For the buckets whose rank ignores shares.
         if state.queue.uses_shares():
-            numbers = ordering.requester_numbers(state, mask)[slots]
+            numbers = ranking.requester_numbers(state, mask)[slots]
             requesters = np.where(classes < OVERDUE, numbers, -1)
-        earliest, latest = self._rank_bounds(requesters) - classes * ordering.RANKS_PER_CLASS
-        in_order = np.lexsort((ids, latest))[: backfill.BUCKET_SCAN_MAX].tolist()
-        counted = (each for each in in_order if backfill.always_counts(state, slots.item(each)))
+        earliest, latest = self._rank_bounds(requesters) - classes * ranking.RANKS_PER_CLASS
+        in_order = np.lexsort((ids, latest))[: planning.BUCKET_SCAN_MAX].tolist()
+        counted = (each for each in in_order if planning.always_counts(state, slots.item(each)))
         found = np.arange(len(slots))
         for last in islice(counted, depth - 1, depth):
             found = np.flatnonzero(earliest - (ids <= ids[last]) < latest[last])
@@ -111,7 +112,7 @@ class OrderBounds:
         for each in work.counted(found[ids[found].argsort(kind="stable")].tolist(), 2):
             group = classes.item(each), requesters.item(each)
             if counts[group] < depth:
-                counts[group] += backfill.always_counts(state, slots.item(each))
+                counts[group] += planning.always_counts(state, slots.item(each))
                 yield slots.item(each)
 
     def _rank_bounds(self, numbers: Column) -> Column:
@@ -120,7 +121,7 @@ class OrderBounds:
         bounds = np.zeros((2, max(distinct, default=0) + 2), np.int64)  # The last is for -1.
         shares: list[tuple[SharePath, int | slice, int]] = []
         for number in work.counted(distinct, 20):
-            requester = ordering.decode_requester(state, number)
+            requester = ranking.decode_requester(state, number)
             if drf.ranking_quota(state, requester[0]) not in self._changed_quotas:
                 shares.append((drf.share_levels(state, requester), slice(2), number))
             elif self._has_monotonic_shares:
@@ -137,11 +138,11 @@ class OrderBounds:
         return found
 
     def _new_class(self, priority: int) -> int:
-        return ordering.priority_class(self._state, priority, None)
+        return ranking.priority_class(self._state, priority, None)
 
     def _pending_class(self, queued: Queued) -> int:
         pending = self._state.queue.requests[queued.request_id]
-        return ordering.priority_class(self._state, queued.priority, pending)
+        return ranking.priority_class(self._state, queued.priority, pending)
 
     def _new_shares(self, state: State, quota: int) -> Iterable[SharePath]:
         """Return a new request's share for each kind that may be its dominant one."""

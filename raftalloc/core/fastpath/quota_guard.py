@@ -34,10 +34,10 @@ from raftalloc.core.model.quota_spec import UNLIMITED_COUNT
 from raftalloc.core.quota import checks, commitments
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.quota.spending import has_tallies
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.lending import NO_LIMIT, UNSET, parent_load_delta
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.quotas.lending import NO_LIMIT, UNSET, parent_load_delta
+from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import tenant_of
 
 _EMPTY: Final = np.zeros(0, np.int64)
 _EMPTY_MATRIX: Final = np.zeros((0, 0), np.int64)
@@ -156,7 +156,7 @@ def fits_quotas(grant: int, inputs: KernelInput, limits: QuotaArrays) -> bool:
             ):
                 return False
             if limits.lending_active:
-                # Mirrors `state.lending`. `spare` is the unused private quota further down the
+                # Mirrors `state.quotas.lending`. `spare` is the unused private quota further down the
                 # path, which needs no borrowing.
                 load, borrow_limit = limits.load[quota, kind], limits.borrowing[quota, kind]
                 if limits.parents[quota] < 0:

@@ -12,7 +12,7 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.decide import allocations
-from raftalloc.core.decide.refusals import build_refused_event
+from raftalloc.core.decide.rejection_events import build_refused_event
 from raftalloc.core.encoding.blocks import RecordColumns, records_to_columns
 from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
 from raftalloc.core.fastpath import commit, job_arrays

@@ -9,7 +9,7 @@ from raftalloc.core.columnar.columns import Column
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.quota_guard import is_under
-from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 

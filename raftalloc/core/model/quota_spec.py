@@ -76,7 +76,7 @@ class QuotaSpec:
     """A quota's settings other than its limits and weight. Omitted kinds are unset.
 
     Attributes:
-        nominal: Guaranteed amount; see `state.lending`.
+        nominal: Guaranteed amount; see `state.quotas.lending`.
         borrowing: Maximum usage above the nominal quota.
         lending: Maximum nominal quota that others may borrow.
         agent_limits: Limits on each agent's usage in this subtree. For each kind, the nearest quota

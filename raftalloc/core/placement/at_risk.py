@@ -8,7 +8,7 @@ from raftalloc.core import work
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import NODE, kind_scope
-from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 

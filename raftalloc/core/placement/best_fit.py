@@ -15,10 +15,10 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import spare_table
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.state.bookings import FOREVER_MS
-from raftalloc.core.state.node_search import CLOSED, NodeArrays, NodeDemand, best_node, bit
+from raftalloc.core.state.fleet.node_search import CLOSED, NodeArrays, NodeDemand, best_node, bit
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.spare_capacity import NO_SPARE
 from raftalloc.core.state.root import State
-from raftalloc.core.state.spare_capacity import NO_SPARE
 
 _ALL_KINDS: Final = np.ones(KINDS_MAX, np.bool_)
 

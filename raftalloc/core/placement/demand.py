@@ -11,7 +11,7 @@ from raftalloc.core.model.commands import BEST_FIT, FGD, IN, LEAST_WASTE, POLICY
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.quantities import GPU, NODE, Vector, kind_scope
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)

@@ -10,10 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.model.quantities import DEVICE_UNITS
-from raftalloc.core.state.allocations import unpack_devices
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
-from raftalloc.core.state.node_search import pick_devices
+from raftalloc.core.state.allocations.table import unpack_devices
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.fleet.node_search import pick_devices
 
 INFEASIBLE = 1 << 40
 """A shortfall larger than any node's GPU capacity."""

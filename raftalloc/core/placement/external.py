@@ -16,8 +16,8 @@ from raftalloc.core.model.events import (
     NodeStateChanged,
 )
 from raftalloc.core.placement.timeline import capacity_profile
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

@@ -19,8 +19,8 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pools import members_after_scaling, usable_providers
 from raftalloc.core.placement.pressure import throttling_applies
 from raftalloc.core.placement.topology import eligible_nodes, topology_filters
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import CACHE_MAX, State
 
 

@@ -25,9 +25,9 @@ from raftalloc.core.model.placement_spec import TypicalDemand
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector, kind_scope
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
-from raftalloc.core.state.demand_mix import SHAPES_MAX
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.allocations.demand_mix import SHAPES_MAX
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 FREQUENCY_BITS = 20

@@ -9,7 +9,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.placement import timeline
 from raftalloc.core.placement.at_risk import awaited_rows, find_awaited_rows
-from raftalloc.core.state.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
 

@@ -6,10 +6,10 @@ import numpy as np
 
 from raftalloc.core import work
 from raftalloc.core.model.placement_spec import IMPLIED_LABELS, Label
-from raftalloc.core.state.allocation_indexes import NodeCounts
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.allocations.indexes import NodeCounts
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.tenancy import tenant_rows
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import tenant_rows
 
 _LABELS_MAX = 64
 _WALK_COST = 32

@@ -24,7 +24,7 @@ from raftalloc.core.placement.lookahead import (
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.scorers import cheapest_row, score_nodes
 from raftalloc.core.placement.topology import count_soft_violations
-from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 __all__ = ["choose_node", "fit_for_duration", "free_until", "place"]

@@ -14,8 +14,8 @@ from raftalloc.core.model.events import ReservationMade
 from raftalloc.core.model.pools import POOL_ATTRIBUTE, REMOVING, PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, Vector, kind_scope
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column, exact_sum
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column, exact_sum
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _MEMBERS_MAX: Final = 1 << 32

@@ -1,4 +1,4 @@
-"""Keep non-critical work off throttled nodes. `state.node_load` decides which those are.
+"""Keep non-critical work off throttled nodes. `state.fleet.node_load` decides which those are.
 
 A throttled node acts like a full one: it still counts as a topology domain, and a request that
 needs it must wait but is not unsatisfiable. Reservations and draws from them are exempt.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 

@@ -18,9 +18,9 @@ from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import choose_node
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import min_free_during, release_times
-from raftalloc.core.state.bookings import BookingColumns
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column, weighted_score
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column, weighted_score
+from raftalloc.core.state.reservations.bookings import BookingColumns
 from raftalloc.core.state.root import State
 
 

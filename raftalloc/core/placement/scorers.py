@@ -36,8 +36,8 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.fragmentation import FREQUENCY_BITS, fragmentation_delta
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.stranding import SHARE_BITS, stranding_delta
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 Scorer = Callable[[State, FreeCapacity, Demand, Column], Column]

@@ -17,8 +17,8 @@ from raftalloc.core import work
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
-from raftalloc.core.state.matrix import Column
-from raftalloc.core.state.quotas import ROOT
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.root import State
 
 SHARE_BITS = 40

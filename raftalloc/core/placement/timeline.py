@@ -19,13 +19,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core import work
-from raftalloc.core.state.allocations import Part
-from raftalloc.core.state.bookings import FOREVER_MS, BookingColumns, accumulate, join_bookings
-from raftalloc.core.state.matrix import Column
-from raftalloc.core.state.planned_starts import PlannedStart
+from raftalloc.core.state.allocations.table import Part
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.reservations.bookings import (
+    FOREVER_MS,
+    BookingColumns,
+    accumulate,
+    join_bookings,
+)
+from raftalloc.core.state.reservations.spare_capacity import Profile as Profile
+from raftalloc.core.state.reservations.spare_capacity import SpareCapacity
 from raftalloc.core.state.root import State
-from raftalloc.core.state.spare_capacity import Profile as Profile
-from raftalloc.core.state.spare_capacity import SpareCapacity
 
 _PROJECTIONS_MAX = 16
 """Maximum number of cached fleet projections: 2.6 MB each at 10,000 nodes."""

@@ -22,8 +22,8 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.label_counts import count_by_node, rows_with_label
 from raftalloc.core.placement.pools import awaits_new_domain, node_templates
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

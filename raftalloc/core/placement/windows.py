@@ -23,10 +23,10 @@ from raftalloc.core.placement.timeline import (
     release_times,
     releases_of,
 )
-from raftalloc.core.state.bookings import FOREVER_MS, accumulate
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
-from raftalloc.core.state.quotas import NO_LIMIT
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.tree import NO_LIMIT
+from raftalloc.core.state.reservations.bookings import FOREVER_MS, accumulate
 from raftalloc.core.state.root import State
 
 

@@ -24,10 +24,10 @@ from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import build_profile
 from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.preemption.holdings import Holdings
-from raftalloc.core.state.allocations import Part
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column, score_rows
-from raftalloc.core.state.planned_starts import PlannedStart
+from raftalloc.core.state.allocations.table import Part
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column, score_rows
+from raftalloc.core.state.queue.planned_starts import PlannedStart
 from raftalloc.core.state.root import State
 
 Kinds = tuple[int, ...]

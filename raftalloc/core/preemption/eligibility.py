@@ -14,8 +14,8 @@ from raftalloc.core.model.events import HOUR_MS
 from raftalloc.core.model.grades import GRADES_PER_CLASS, victim_grade
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.saved_request import SavedRequest, decode_saved_request
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 _EXEMPTING_COLUMNS = ("protected", "reservation_id", "replacement", "replaces")

@@ -12,12 +12,12 @@ from raftalloc.core.preemption.capacity import Target
 from raftalloc.core.preemption.eligibility import column, holders_of
 from raftalloc.core.quota import burst, checks
 from raftalloc.core.quota.claims import claimed_quota
+from raftalloc.core.scheduler.capacity_waits.replacements import Replacement
 from raftalloc.core.scheduler.feasibility import build_charge
-from raftalloc.core.scheduler.replacements import Replacement
-from raftalloc.core.state.allocations import Part
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.allocations.table import Part
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import Agent
 
 
 @dataclass(slots=True)

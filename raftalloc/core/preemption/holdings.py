@@ -9,7 +9,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.eligibility import column
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

@@ -12,10 +12,10 @@ from raftalloc.core.placement.topology import eligible_nodes, topology_filters
 from raftalloc.core.preemption.capacity import Target, victims_of
 from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.scheduler.feasibility import effective_spec
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.tenancy import current_tenant, in_tenant
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import current_tenant, in_tenant
 
 
 def affinity_targets(state: State) -> list[int]:

@@ -36,10 +36,10 @@ from raftalloc.core.model.grades import GRADE_MIN, GRADES_PER_CLASS, preemptor_g
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import column, grade, grades
-from raftalloc.core.state.allocations import Part
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.allocations.table import Part
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.shares import compare_share_paths
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import compare_share_paths
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,8 @@ from raftalloc.core import work
 from raftalloc.core.preemption.eligibility import column, grades
 from raftalloc.core.preemption.holdings import Holdings
 from raftalloc.core.preemption.trial import Trial
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
 
 _CHUNK = 256
 _TIERS_MAX = 16

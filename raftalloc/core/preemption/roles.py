@@ -13,7 +13,7 @@ from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.placement.roles import ORDERS_MAX, place_roles
 from raftalloc.core.preemption.capacity import CapacityTrial, Target
 from raftalloc.core.preemption.selection import Selection
-from raftalloc.core.state.matrix import Column, score_rows
+from raftalloc.core.state.fleet.matrix import Column, score_rows
 from raftalloc.core.state.root import State
 
 

@@ -23,8 +23,8 @@ from raftalloc.core.preemption.policy import VictimPolicy
 from raftalloc.core.preemption.ranking import NodeRanking
 from raftalloc.core.preemption.trial import Trial
 from raftalloc.core.preemption.victims import EXACT_MAX, VictimSearch, needs_all
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
 
 COMPARED_MAX = 16
 """Maximum workable nodes compared, divided among the members and the claims already made."""

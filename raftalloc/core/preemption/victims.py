@@ -19,7 +19,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import choose_devices, fits_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.preemption.eligibility import grades
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 EXACT_MAX = 10

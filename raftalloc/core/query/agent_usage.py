@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.state.agent_usage import AgentUsage as AgentTotals
+from raftalloc.core.state.quotas.agent_usage import AgentUsage as AgentTotals
 from raftalloc.core.state.root import State
 
 Rows = NDArray[np.int64]

@@ -58,11 +58,11 @@ from raftalloc.core.scheduler.feasibility import (
     end_time_ms,
     request_options,
 )
-from raftalloc.core.scheduler.imposed_end import shortest_run
 from raftalloc.core.scheduler.rejections import find_throttled_node
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
-from raftalloc.core.state.node_load import resume_level
+from raftalloc.core.scheduler.reservations.imposed_end import shortest_run
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.fleet.node_load import resume_level
 from raftalloc.core.state.root import State
 
 MEMBERS_TRIED_MAX: Final = 1_000

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
-from raftalloc.core.decide.migration import check_migratable, place_replacement, target_mask
+from raftalloc.core.decide.migration.moves import check_migratable, place_replacement, target_mask
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.records import (
@@ -24,11 +24,11 @@ from raftalloc.core.model.records import (
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain import explain_queued
-from raftalloc.core.scheduler.replacements import (
+from raftalloc.core.scheduler.capacity_waits.replacements import (
     build_moving_request,
     build_replacement_request,
 )
-from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 ELSEWHERE: Final = "ELSEWHERE"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 
 from raftalloc.core import work
+from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import Agent
 
 
 def usage_on_lost_nodes(

@@ -15,8 +15,8 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.scorers import score_nodes
 from raftalloc.core.placement.topology import count_soft_violations
 from raftalloc.core.scheduler.feasibility import request_options
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.node_load import FULL_UTILIZATION
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 from raftalloc.core.state.root import State
 
 

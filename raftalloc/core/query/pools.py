@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from raftalloc.core import work
-from raftalloc.core.decide.evictions import misplaced_ids
-from raftalloc.core.decide.scaling import is_scaling_due
+from raftalloc.core.decide.pools.evictions import misplaced_ids
+from raftalloc.core.decide.pools.scaling import is_scaling_due
 from raftalloc.core.model.pools import PoolNodeChanged, PoolSet
 from raftalloc.core.model.records import KindUse
 from raftalloc.core.query.pool_growth import growth_limits
 from raftalloc.core.query.views import usage_by_kind
-from raftalloc.core.scheduler.pool_sizes import PoolSize, compute_pool_sizes
+from raftalloc.core.scheduler.pools.sizes import PoolSize, compute_pool_sizes
 from raftalloc.core.state.root import State
 
 KEPT = "KEPT"

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import to_queued
-from raftalloc.core.decide.reservations import build_planner
+from raftalloc.core.decide.reservations.lifecycle import build_planner
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Reserve
 from raftalloc.core.model.rejections import Rejection
@@ -23,10 +23,10 @@ from raftalloc.core.query.unready_nodes import (
     unready_for_request,
     unready_for_reservation,
 )
-from raftalloc.core.state.bookings import FOREVER_MS
-from raftalloc.core.state.reservation_access import may_draw
+from raftalloc.core.state.quotas.tenancy import Agent, tenant_of
+from raftalloc.core.state.reservations.access import may_draw
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import Agent, tenant_of
 
 
 def add_rejection_details(

@@ -15,8 +15,8 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import min_free_during, releases_of
-from raftalloc.core.state.bookings import FOREVER_MS
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
 

@@ -10,7 +10,7 @@ from raftalloc.core import work
 from raftalloc.core.model.events import AWAITING_NODE, ReservationDefined
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import Reservation
-from raftalloc.core.state import reservations as stored
+from raftalloc.core.state.reservations import table as stored
 from raftalloc.core.state.root import State
 
 

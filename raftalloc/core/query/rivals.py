@@ -25,13 +25,15 @@ from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import allocations_on, releases_of
 from raftalloc.core.query.explain import PROMISED
 from raftalloc.core.quota import checks
-from raftalloc.core.scheduler import backfill, feasibility, ordering
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
-from raftalloc.core.state.planned_starts import build_planned_start
-from raftalloc.core.state.quotas import DEFAULT, ROOT
+from raftalloc.core.scheduler import feasibility
+from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue.planned_starts import build_planned_start
+from raftalloc.core.state.quotas.tenancy import agent_of
+from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import agent_of
 
 LISTED_MAX: Final = 100
 NAMED_MAX: Final = 5
@@ -59,7 +61,7 @@ def add_rivals(state: State, queued: Queued, analysis: BlockerSets) -> BlockerSe
         ]
     if any(each.what in records.FLEET_CHANGES for each in changes):
         waits = work.counted(state.waits.by_id.values(), 1)
-        if count := sum(not ordering.outranks_wait(state, queued, each.priority) for each in waits):
+        if count := sum(not ranking.outranks_wait(state, queued, each.priority) for each in waits):
             found.append(Change(AHEAD, WAITS, "", count, number))
     return replace(analysis, changes=(*changes, *found))
 
@@ -114,7 +116,7 @@ class _Contest:
         )
         if is_resubmitted or request_id not in state.queue.requests:
             return np.sort(ids[is_rival]), ids[:0]  # Any of them can start before it is submitted.
-        is_ahead = ordering.ahead_of(state, request_id)
+        is_ahead = ranking.ahead_of(state, request_id)
         is_ahead |= np.isin(ids, list(state.planned_starts.claims))
         overtakes = self._gains_rank()
         frees_plans = (
@@ -228,13 +230,13 @@ class _Contest:
             terms = replace(queued.terms, gang_min=0)
             queued = replace(queued, request_id=state.next_id, count=members, terms=terms)
         plans = [
-            each for each in backfill.plan_starts_ahead(state, queued) if isinstance(each, Promised)
+            each for each in planning.plan_starts_ahead(state, queued) if isinstance(each, Promised)
         ]
         owners = [*state.planned_starts.by_id, *(each.request_id for each in plans)]
         if not owners:
             return False
         capacity, extra = FreeCapacity(state), tuple(map(build_planned_start, plans))
-        capacity.planned_starts = ordering.ProtectedStarts(state, queued, extra)
+        capacity.planned_starts = ranking.ProtectedStarts(state, queued, extra)
         end_ms = feasibility.end_time_ms(state, queued)
         fits = feasibility.place_members(state, capacity, queued, self._demand, end_ms, members)
         return not fits or bool(np.isin(owners, leaving).any())
@@ -279,7 +281,7 @@ class _Contest:
             return np.zeros(len(self._slots), np.bool_)
         own, classes = (
             state.queue.requests[self._queued.request_id].slot,
-            ordering.slot_classes(state),
+            ranking.slot_classes(state),
         )
         peers: Mask = ((classes == classes[own]) & (types != types[own]))[self._slots]
         if any(each.what != FREE for each in self._fleet_changes):

@@ -19,9 +19,9 @@ from raftalloc.core.model.throttle import (
     Throttled,
     describe_limit,
 )
+from raftalloc.core.state.quotas.tenancy import tenant_filter
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import tenant_filter
-from raftalloc.core.state.throttle import HEALTHY, Health, Limit, Provider
+from raftalloc.core.state.throttle.limits import HEALTHY, Health, Limit, Provider
 from raftalloc.core.throttle import health
 from raftalloc.core.throttle.billing import Order
 from raftalloc.core.throttle.buckets import current_limit

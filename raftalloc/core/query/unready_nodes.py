@@ -17,8 +17,8 @@ from raftalloc.core.placement.gang import members_per_node
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.reservations import compile_reserved, suits_whole, window_capacity
 from raftalloc.core.scheduler.feasibility import end_time_ms, known_options
-from raftalloc.core.state.bookings import FOREVER_MS
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
 

@@ -32,16 +32,16 @@ from raftalloc.core.model.records import (
 from raftalloc.core.query.allocation_columns import AllocationBatch, read_allocation
 from raftalloc.core.quota import adjustment, burst, commitments
 from raftalloc.core.quota.spending import held_for_calls
-from raftalloc.core.scheduler import ordering
-from raftalloc.core.state import queue as state_queue
-from raftalloc.core.state.budgets import Account
-from raftalloc.core.state.delegations import Delegation
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import exact_sum
-from raftalloc.core.state.node_load import FULL_UTILIZATION
-from raftalloc.core.state.quotas import NO_LIMIT
+from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import exact_sum
+from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
+from raftalloc.core.state.queue import pending as state_queue
+from raftalloc.core.state.quotas.budgets import Account
+from raftalloc.core.state.quotas.delegations import Delegation
+from raftalloc.core.state.quotas.shares import to_millionths
+from raftalloc.core.state.quotas.tree import NO_LIMIT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import to_millionths
 
 _HISTOGRAM_BINS: Final = 1_024
 
@@ -148,7 +148,7 @@ def migration_counts(state: State, node_id: str) -> tuple[int, int]:
 def pending_request(state: State, request_id: int) -> PendingRequestView | None:
     """Return a pending request, or None."""
     found = state.queue.requests.get(request_id)
-    return _pending_record(found, ordering.position(state, request_id)) if found else None
+    return _pending_record(found, ranking.position(state, request_id)) if found else None
 
 
 def _pending_record(
@@ -237,7 +237,7 @@ def pending_by_ids(state: State, request_ids: Iterable[int]) -> list[PendingRequ
         return []
     positions = {
         pending_id: position
-        for position, pending_id in enumerate(ordering.ordered_request_ids(state), 1)
+        for position, pending_id in enumerate(ranking.ordered_request_ids(state), 1)
     }
     return [_pending_record(requests[pending_id], positions[pending_id]) for pending_id in found]
 
@@ -246,7 +246,7 @@ def queue(
     state: State, *, after: int = 0, limit: int = 100, view: TenantView | None = None
 ) -> list[QueueRow]:
     """Return a page of the queue in service order, after position `after`. O(n log n)."""
-    sort_keys = ordering.sort_keys(state)
+    sort_keys = ranking.sort_keys(state)
     order: Iterable[tuple[int, int]] = enumerate(
         sorted(sort_keys, key=sort_keys.__getitem__)[after:], after + 1
     )

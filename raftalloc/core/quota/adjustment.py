@@ -41,8 +41,8 @@ from raftalloc.core.model.quantities import AMOUNT_MAX
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.records import AdjustmentStatus
 from raftalloc.core.quota.nominal_shares import divide_nominal
-from raftalloc.core.state.lending import NO_LIMIT, UNSET
-from raftalloc.core.state.quotas import ROOT
+from raftalloc.core.state.quotas.lending import NO_LIMIT, UNSET
+from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.root import State
 
 _FOREVER: Final = 1 << 62

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from raftalloc.core import work
 from raftalloc.core.model.adjustments import NOMINAL, apply_adjustments
 from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
-from raftalloc.core.state.quotas import Quotas
+from raftalloc.core.state.quotas.tree import Quotas
 
 
 def divide_nominal(quotas: Quotas, rows: Iterable[int]) -> dict[int, dict[str, int]]:

@@ -12,9 +12,9 @@ import numpy as np
 from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.scheduler.feasibility import Blocked, compile_request, try_start
-from raftalloc.core.state import queue_buckets
-from raftalloc.core.state.matrix import Column
-from raftalloc.core.state.queue_buckets import NO_DURATION, SlotMask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue import buckets as queue_buckets
+from raftalloc.core.state.queue.buckets import NO_DURATION, SlotMask
 from raftalloc.core.state.root import State
 
 GROUP_MIN = 16

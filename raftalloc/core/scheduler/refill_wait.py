@@ -20,7 +20,7 @@ from raftalloc.core.scheduler.feasibility import (
     required_members,
     try_start,
 )
-from raftalloc.core.state.queue_buckets import QUOTA, UNKNOWN
+from raftalloc.core.state.queue.buckets import QUOTA, UNKNOWN
 from raftalloc.core.state.root import State
 
 

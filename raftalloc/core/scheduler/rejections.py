@@ -25,8 +25,8 @@ from raftalloc.core.placement.pools import (
 )
 from raftalloc.core.placement.pressure import throttling_applies
 from raftalloc.core.placement.topology import eligible_nodes
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column, exact_sum
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column, exact_sum
 from raftalloc.core.state.root import State
 
 

@@ -14,9 +14,9 @@ from __future__ import annotations
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.saved_request import RequeueSpec, decode_saved_request
-from raftalloc.core.state import queue
+from raftalloc.core.state.queue import pending as queue
+from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import allocation_tenant
 
 
 def build_requeue_spec(state: State, queued: Queued, waited_ms: int) -> RequeueSpec:

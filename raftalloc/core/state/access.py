@@ -20,7 +20,7 @@ from raftalloc.core.model.access import (
     TokenIssued,
 )
 from raftalloc.core.model.commands import CRITICAL
-from raftalloc.core.state.protected_time import Window
+from raftalloc.core.state.reservations.protected_time import Window
 
 INITIAL_BINDING: Final = RoleBound(LOCAL, ADMIN, "", "", CRITICAL)
 _NO_LIMITS: Final = PrincipalLimitsSet("")

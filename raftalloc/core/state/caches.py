@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.state.shares import ShareCache
-from raftalloc.core.state.spare_capacity import SpareCapacity
+from raftalloc.core.state.quotas.shares import ShareCache
+from raftalloc.core.state.reservations.spare_capacity import SpareCapacity
 
 if TYPE_CHECKING:
     from raftalloc.core.placement.demand import Demand

@@ -22,8 +22,8 @@ from raftalloc.core.model.throttle import (
     subtract_costs,
 )
 from raftalloc.core.model.throttle_events import RateDrawn
-from raftalloc.core.state.meters import advance_meter
 from raftalloc.core.state.root import State
+from raftalloc.core.state.throttle.meters import advance_meter
 from raftalloc.core.throttle import budgets
 from raftalloc.core.throttle.callers import ALLOCATION_RANK, Route
 

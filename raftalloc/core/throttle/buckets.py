@@ -20,7 +20,7 @@ from raftalloc.core.model.throttle import (
 )
 from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle import MILLI, Bucket, Limit, Provider
+from raftalloc.core.state.throttle.limits import MILLI, Bucket, Limit, Provider
 from raftalloc.core.throttle import fallback
 from raftalloc.core.throttle.grants import MINUTE_MS, granted_rates, reserved_rate
 

@@ -13,9 +13,9 @@ from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttle import Caller, describe_limit
 from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import tenant_of
-from raftalloc.core.state.throttle import Limit, Provider
+from raftalloc.core.state.throttle.limits import Limit, Provider
 from raftalloc.core.throttle.buckets import current_limit, max_cost
 from raftalloc.core.throttle.grants import PLAIN_KINDS, granted_rates, list_grants, reserved_rate
 

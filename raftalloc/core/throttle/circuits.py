@@ -6,9 +6,9 @@ from raftalloc.core import work
 from raftalloc.core.model import throttle
 from raftalloc.core.model.throttle import WHOLE_PROVIDER, Circuit
 from raftalloc.core.model.throttle_events import RateDrawn
-from raftalloc.core.state.quotas import DEFAULT
+from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle import Health
+from raftalloc.core.state.throttle.limits import Health
 from raftalloc.core.throttle.callers import Route
 
 

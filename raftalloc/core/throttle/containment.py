@@ -28,9 +28,9 @@ from raftalloc.core.model.throttle_events import (
     ProviderPaused,
     ProviderResumed,
 )
-from raftalloc.core.state.quotas import DEFAULT
+from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle import Provider
+from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.throttle import health, tallies
 from raftalloc.core.throttle.buckets import current_limit, lower_levels
 from raftalloc.core.throttle.circuits import Membership

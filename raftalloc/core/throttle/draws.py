@@ -23,9 +23,9 @@ from raftalloc.core.model.throttle import (
     subtract_costs,
 )
 from raftalloc.core.model.throttle_events import CallThrottled, HoldExpired, RateDrawn
+from raftalloc.core.state.quotas.tenancy import tenant_filter
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import tenant_filter
-from raftalloc.core.state.throttle import Limit, Provider
+from raftalloc.core.state.throttle.limits import Limit, Provider
 from raftalloc.core.throttle import billing, fallback, health, reports
 from raftalloc.core.throttle.buckets import earliest_ms, settle_hold
 from raftalloc.core.throttle.callers import (

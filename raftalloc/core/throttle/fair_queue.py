@@ -18,8 +18,8 @@ from raftalloc.core.model import throttle
 from raftalloc.core.model.quantities import DURATION_MS_MAX, Vector
 from raftalloc.core.model.throttle import Throttled, add_costs, cost_dimension, subtract_costs
 from raftalloc.core.model.throttle_events import RateDrawn
-from raftalloc.core.state.sleepers import awaited_scope
-from raftalloc.core.state.throttle import Bucket, Limit
+from raftalloc.core.state.throttle.limits import Bucket, Limit
+from raftalloc.core.state.throttle.sleepers import awaited_scope
 from raftalloc.core.throttle.callers import Route
 
 CLAIMS_MAX: Final = 256

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from raftalloc.core.model.throttle import LimitSpec, Rate
 from raftalloc.core.model.throttle_events import RateDrawn
-from raftalloc.core.state.throttle import MILLI, Limit, join_subject
+from raftalloc.core.state.throttle.limits import MILLI, Limit, join_subject
 
 
 def share(spec: LimitSpec) -> tuple[Rate, ...]:

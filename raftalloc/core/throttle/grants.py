@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from raftalloc.core.model.quantities import base_kind
-from raftalloc.core.state.quotas import ROOT
+from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.core.state.root import State
 
 MINUTE_MS: Final = 60_000

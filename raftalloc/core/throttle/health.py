@@ -26,7 +26,7 @@ from raftalloc.core.model.throttle_events import (
     ProviderResumed,
     RateAdapted,
 )
-from raftalloc.core.state.throttle import Health, Provider
+from raftalloc.core.state.throttle.limits import Health, Provider
 from raftalloc.core.throttle.circuits import Membership
 
 PAUSE_MS_DEFAULT: Final = 1_000

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttle import HALF_OPEN, OPEN, add_costs, split_tenant
-from raftalloc.core.state.sleepers import Sleepers
-from raftalloc.core.state.throttle import Provider, Throttle
+from raftalloc.core.state.throttle.limits import Provider, Throttle
+from raftalloc.core.state.throttle.sleepers import Sleepers
 from raftalloc.core.throttle.buckets import occupied
 
 

@@ -10,9 +10,9 @@ from raftalloc.core.model.commands import MEDIUM
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttle import NO_PROBE, Caller, Circuit, DrawRate, SettlePermit
 from raftalloc.core.model.throttle_events import ThrottleEvent
-from raftalloc.core.state.quotas import DEFAULT
+from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle import Provider
+from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.throttle import health
 from raftalloc.core.throttle.callers import ALLOCATION_RANK, Route, find_route, recorded_route
 from raftalloc.core.throttle.circuits import Membership

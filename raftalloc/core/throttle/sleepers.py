@@ -11,8 +11,8 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.throttle import DropClaims, Throttled
 from raftalloc.core.model.throttle_events import ClaimDropped, RateDrawn
 from raftalloc.core.state.root import State
-from raftalloc.core.state.sleepers import awaited_scope
-from raftalloc.core.state.throttle import Provider
+from raftalloc.core.state.throttle.limits import Provider
+from raftalloc.core.state.throttle.sleepers import awaited_scope
 from raftalloc.core.throttle import health
 from raftalloc.core.throttle.buckets import earliest_ms
 from raftalloc.core.throttle.callers import check_cost, current_route

@@ -7,8 +7,8 @@ from typing import Final
 
 from raftalloc.core.model.throttle import WHOLE_PROVIDER, Circuit
 from raftalloc.core.model.throttle_events import CallsReported, circuit_of
-from raftalloc.core.state.quotas import DEFAULT
-from raftalloc.core.state.throttle import Provider, Tally, Witness
+from raftalloc.core.state.quotas.tree import DEFAULT
+from raftalloc.core.state.throttle.limits import Provider, Tally, Witness
 from raftalloc.core.throttle.circuits import Membership, breaker_path
 
 TALLIES_MAX: Final = 16_384

@@ -9,7 +9,7 @@ from raftalloc.core.model.throttle import DAY_MS, PROVIDER_SCOPE, UNRESERVED_SCO
 from raftalloc.core.model.throttle_events import HoldExpired, RateLimitSwept, ThrottleEvent
 from raftalloc.core.state.deadlines import RateTimerType
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle import Provider, parse_circuit, split_subject
+from raftalloc.core.state.throttle.limits import Provider, parse_circuit, split_subject
 from raftalloc.core.throttle import health
 from raftalloc.core.throttle.buckets import current_limit
 from raftalloc.core.throttle.grants import reserved_rate

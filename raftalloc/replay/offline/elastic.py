@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from raftalloc.core import machine
-from raftalloc.core.decide.scaling import plan_scaling
+from raftalloc.core.decide.pools.scaling import plan_scaling
 from raftalloc.core.model.commands import Command, RegisterNode
 from raftalloc.core.model.events import Ended, Event, Granted, NodeRegistered
 from raftalloc.core.model.pools import (
@@ -28,7 +28,7 @@ from raftalloc.core.model.pools import (
     SetPool,
 )
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
-from raftalloc.core.scheduler.pool_sizes import compute_pool_sizes
+from raftalloc.core.scheduler.pools.sizes import compute_pool_sizes
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.offline.runner import ORIGIN_MS, OfflineReplay
 from raftalloc.replay.traces.fleet import NodeSpec

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from raftalloc.core.access.quota_changes import names, review
 from raftalloc.core.access.quota_changes.tree import QuotaCommand, Tree
 from raftalloc.core.model import rejections
-from raftalloc.core.state.tenancy import widest
+from raftalloc.core.state.quotas.tenancy import widest
 from raftalloc.errors import Forbidden, Rejected
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain_migration import explain_move
 from raftalloc.core.query.rivals import add_rivals, name_rivals
 from raftalloc.core.quota import checks
-from raftalloc.core.state.quotas import ROOT
+from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.server.convert import responses
 from raftalloc.service.reads import decisions
 

@@ -67,7 +67,7 @@ from raftalloc.core.model.quota_spec import (
 )
 from raftalloc.core.model.rejections import NUMBER_MAX
 from raftalloc.core.query.agent_usage import NO_RULE, AgentUsage
-from raftalloc.core.state.quotas import DEFAULT, ROOT
+from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests

@@ -11,7 +11,7 @@ from raftalloc.analytics.rollups.history import HistoryQuery
 from raftalloc.api.v1 import events_pb2, ledger_pb2
 from raftalloc.core.columnar.columns import INT64_MAX
 from raftalloc.core.model.quantities import unit_scale
-from raftalloc.core.state.quotas import QUOTA_DEPTH_MAX
+from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests

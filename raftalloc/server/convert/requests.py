@@ -36,9 +36,9 @@ from raftalloc.core.model.quantities import (
     format_quantity,
     kind_scope,
 )
-from raftalloc.core.state.node_load import FULL_UTILIZATION
-from raftalloc.core.state.planned_starts import PLANNED_STARTS_MAX
-from raftalloc.core.state.usage_history import HALF_LIFE_MS_MIN, PAST_WEIGHT_MAX
+from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
+from raftalloc.core.state.queue.planned_starts import PLANNED_STARTS_MAX
+from raftalloc.core.state.quotas.usage_history import HALF_LIFE_MS_MIN, PAST_WEIGHT_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import placement

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import reservations_pb2, types_pb2
 from raftalloc.core import work
-from raftalloc.core.decide.reservation_templates import to_command
+from raftalloc.core.decide.reservations.templates import to_command
 from raftalloc.core.model import commands
 from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope

@@ -12,7 +12,7 @@ from raftalloc.analytics.rollups.measures import (
 )
 from raftalloc.analytics.rollups.query import Query
 from raftalloc.api.v1 import rollups_pb2, types_pb2
-from raftalloc.core.state.quotas import QUOTA_DEPTH_MAX
+from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests

@@ -10,7 +10,7 @@ from raftalloc.api.v1 import throttle_pb2 as pb
 from raftalloc.core.model import throttle
 from raftalloc.core.model.billing import NO_READING
 from raftalloc.core.model.throttle import COST_MAX, DAY_MS, DIMENSIONS
-from raftalloc.core.state.quotas import DEFAULT
+from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.throttle import fallback
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation

@@ -20,7 +20,7 @@ from raftalloc.core import work
 from raftalloc.core.model import rejections
 from raftalloc.core.model.periods import step_ms
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.state.quotas import QUOTA_DEPTH_MAX, ROOT
+from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import costs, requests

@@ -12,7 +12,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import agent_usage, views
 from raftalloc.core.quota.spending import qualify_workflow
-from raftalloc.core.state.quotas import ROOT
+from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.server import validation
 from raftalloc.server.convert import quotas, requests
 from raftalloc.server.status import rejection_to_error

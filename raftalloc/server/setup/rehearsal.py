@@ -7,7 +7,7 @@ from typing import Any
 
 from raftalloc.config.quotas import ROOT
 from raftalloc.core import machine
-from raftalloc.core.decide.reservation_templates import check_definition
+from raftalloc.core.decide.reservations.templates import check_definition
 from raftalloc.core.model import commands, rejections
 from raftalloc.core.model.commands import Command
 from raftalloc.core.state.root import RULES_VERSION, State

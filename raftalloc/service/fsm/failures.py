@@ -13,10 +13,10 @@ from raftalloc.core.model.commands import Allocate, Command
 from raftalloc.core.model.events import Event, Queued
 from raftalloc.core.preemption import over_quota
 from raftalloc.core.quota import adjustment, burst
-from raftalloc.core.state.queue import PendingRequest
-from raftalloc.core.state.reservations import Reservation
+from raftalloc.core.state.queue.pending import PendingRequest
+from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle import Provider
+from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.errors import ReplicaFailed
 
 if TYPE_CHECKING:

@@ -36,7 +36,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.query import views
-from raftalloc.core.state.node_load import FULL_UTILIZATION, exceeded_thresholds
+from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION, exceeded_thresholds
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.quantities import Vector
     from raftalloc.core.model.records import Node
-    from raftalloc.core.state.matrix import Column
+    from raftalloc.core.state.fleet.matrix import Column
     from raftalloc.core.state.root import State
 
 _PAGE_SIZE: Final = 1000

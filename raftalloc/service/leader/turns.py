@@ -13,7 +13,7 @@ from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model import throttle_events as events
 from raftalloc.core.model.events import LeaderTook
 from raftalloc.core.model.throttle import OPEN, WHOLE_PROVIDER, DropClaims
-from raftalloc.core.state.sleepers import group_of, place_of
+from raftalloc.core.state.throttle.sleepers import group_of, place_of
 from raftalloc.core.throttle.circuits import quota_chain
 from raftalloc.core.throttle.sleepers import sleep_ms
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.throttle import Circuit
     from raftalloc.core.state.root import State
-    from raftalloc.core.state.sleepers import Group, Place
-    from raftalloc.core.state.throttle import Provider
+    from raftalloc.core.state.throttle.limits import Provider
+    from raftalloc.core.state.throttle.sleepers import Group, Place
 
 ABSENT_MS: Final = 2_000
 """How long a sleeper keeps its place while it neither listens nor draws."""

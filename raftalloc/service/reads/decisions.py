@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
 from raftalloc.core.decide.allocations import build_ended_event, to_queued
-from raftalloc.core.decide.reservations import end_reservation
+from raftalloc.core.decide.reservations.lifecycle import end_reservation
 from raftalloc.core.evolve.dispatch import evolve
 from raftalloc.core.model.commands import Allocate, Drain, Migrate, Origin
 from raftalloc.core.model.events import (
@@ -37,10 +37,10 @@ from raftalloc.core.query.explain import explain_queued
 from raftalloc.core.query.explain_migration import explain_move
 from raftalloc.core.query.node_comparison import Candidate, compare_nodes
 from raftalloc.core.query.rivals import add_rivals
-from raftalloc.core.scheduler.feasibility import role_requests
-from raftalloc.core.scheduler.replacements import (
+from raftalloc.core.scheduler.capacity_waits.replacements import (
     build_replacement_request,
 )
+from raftalloc.core.scheduler.feasibility import role_requests
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from raftalloc.core.model.commands import Command, CommandEnvelope
     from raftalloc.core.model.events import Event
     from raftalloc.core.model.records import Allocation
-    from raftalloc.core.state.fleet import Mask
+    from raftalloc.core.state.fleet.inventory import Mask
     from raftalloc.core.state.root import State
 
 DECISION_EVENTS: Final = (Granted, Queued, Refused, Preempting, Migrating)

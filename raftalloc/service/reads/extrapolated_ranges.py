@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from raftalloc.analytics.start_intervals import RequestClass, StartIntervals
     from raftalloc.core.model.events import Queued
-    from raftalloc.core.state.queue import PendingRequest
+    from raftalloc.core.state.queue.pending import PendingRequest
     from raftalloc.core.state.root import State
     from raftalloc.service.reads.start_ranges import StartRanges
 

@@ -27,7 +27,7 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.events import Ended, Granted, ReservationEnded, Withdrawn
 from raftalloc.core.model.quantities import DURATION_MS_MAX
-from raftalloc.core.state.throttle import Throttle
+from raftalloc.core.state.throttle.limits import Throttle
 from raftalloc.service.reads.whatif import Fork, TooMuch
 
 if TYPE_CHECKING:

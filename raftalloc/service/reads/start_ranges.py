@@ -21,7 +21,10 @@ from raftalloc.core.model.commands import MEDIUM, Allocate, CommandEnvelope
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quantities import DURATION_MS_MAX, GPU
-from raftalloc.core.scheduler.replacements import build_replacement_request, load_saved_request
+from raftalloc.core.scheduler.capacity_waits.replacements import (
+    build_replacement_request,
+    load_saved_request,
+)
 from raftalloc.service.reads import forecast
 from raftalloc.service.reads.forecast import (
     HYPOTHETICAL,
@@ -38,7 +41,7 @@ if TYPE_CHECKING:
 
     from raftalloc.analytics.run_times import Floats, RecentWork
     from raftalloc.core.model.events import Queued
-    from raftalloc.core.state.matrix import Column
+    from raftalloc.core.state.fleet.matrix import Column
     from raftalloc.core.state.root import State
     from raftalloc.service.reads.whatif import StepResult
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from raftalloc.client.throttle import bill as bills
 from raftalloc.core.invariants import check
 from raftalloc.core.model.commands import SwitchRules, Tick
-from raftalloc.core.state import meters
+from raftalloc.core.state.throttle import meters
 from tests.client.throttle.harness import Cluster, passed
 from tests.core.support.budgets import set_quota, spent
 

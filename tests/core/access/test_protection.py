@@ -9,7 +9,11 @@ from raftalloc.core.model.commands import HIGH, CancelReservation, Origin, Tick
 from raftalloc.core.model.events import ReservationEnded, ReservationOpened
 from raftalloc.core.model.records import DONE
 from raftalloc.core.model.reservation_templates import FireTrigger, ReservationNotBooked
-from raftalloc.core.state.protected_time import WINDOWS_MAX, merge_windows, record_window
+from raftalloc.core.state.reservations.protected_time import (
+    WINDOWS_MAX,
+    merge_windows,
+    record_window,
+)
 from raftalloc.service.series import due_extensions
 from tests.core.support.commands import code_of, node, quota, reserve
 from tests.core.support.harness import Harness

@@ -17,8 +17,8 @@ from raftalloc.core.model.reservation_templates import (
     ON_WORKFLOW_START,
     ReservationTriggered,
 )
-from raftalloc.core.state import lineage
-from raftalloc.core.state.tenancy import path_at
+from raftalloc.core.state.quotas import lineage
+from raftalloc.core.state.quotas.tenancy import path_at
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve
 from tests.core.support.harness import Harness
 

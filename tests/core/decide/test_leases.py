@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core.model import commands, events, rejections
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.query import views
-from raftalloc.core.state.allocations import pack_devices, unpack_devices
+from raftalloc.core.state.allocations.table import pack_devices, unpack_devices
 from tests.core.support.commands import allocate, code_of, node, not_none
 from tests.core.support.harness import Harness
 

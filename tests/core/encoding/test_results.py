@@ -9,7 +9,7 @@ import pytest
 from raftalloc.core.encoding.blocks import MixedRecords
 from raftalloc.core.encoding.results import EVENTS, EventColumns, count_by, filter_by_field
 from raftalloc.core.model.events import EventRecord, Queued, Refused
-from raftalloc.core.state.budgets import BudgetReached
+from raftalloc.core.state.quotas.budgets import BudgetReached
 
 # Integer, string, boolean and list fields, and fields that have no column because all rows hold the default.
 SAMPLES = [

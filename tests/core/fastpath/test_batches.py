@@ -25,8 +25,8 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.scheduler import admission
 from raftalloc.core.state import sessions
-from raftalloc.core.state.allocations import AllocationTable
-from raftalloc.core.state.quotas import Quotas
+from raftalloc.core.state.allocations.table import AllocationTable
+from raftalloc.core.state.quotas.tree import Quotas
 from raftalloc.core.state.root import State
 from tests.core.support.busy_walks import busy_walk
 from tests.core.support.commands import allocate

@@ -35,8 +35,8 @@ from raftalloc.core.model.placement_spec import PlacementSpec, Toleration
 from raftalloc.core.model.pools import SetPool
 from raftalloc.core.model.quota_spec import ANY_VERSION, QuotaNode, QuotaSpec
 from raftalloc.core.model.reservation_templates import ON_WORKFLOW_END
-from raftalloc.core.state import node_index
-from raftalloc.core.state.node_filters import FILTERS_MAX
+from raftalloc.core.state.fleet import node_index
+from raftalloc.core.state.fleet.node_filters import FILTERS_MAX
 from raftalloc.core.state.root import RULES_VERSION, State
 from tests.core.support.commands import allocate, code_of, node, provider, quota, reserve
 from tests.core.support.replicas import use_kernel

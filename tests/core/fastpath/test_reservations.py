@@ -22,8 +22,8 @@ from raftalloc.core.model.records import DONE, GRANTED, REJECTED
 from raftalloc.core.placement import lookahead, pipeline, timeline
 from raftalloc.core.placement.at_risk import awaited_rows
 from raftalloc.core.placement.invariants import check_reservation_caches
-from raftalloc.core.scheduler import imposed_end
-from raftalloc.core.state.bookings import FOREVER_MS, Booking, Bookings
+from raftalloc.core.scheduler.reservations import imposed_end
+from raftalloc.core.state.reservations.bookings import FOREVER_MS, Booking, Bookings
 from raftalloc.core.state.root import RULES_VERSION, State
 from tests.core.support.commands import allocate, node, provider, quota, reserve
 from tests.core.support.replicas import use_kernel

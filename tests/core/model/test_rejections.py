@@ -19,8 +19,9 @@ from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.recovery import PauseScheduling
 from raftalloc.core.model.rejections import CODES, Rejection, describe, suggest_remedy
 from raftalloc.core.model.reservation_templates import FireTrigger
-from raftalloc.core.scheduler import admission, booking
-from raftalloc.core.state import queue
+from raftalloc.core.scheduler import admission
+from raftalloc.core.scheduler.reservations.booking import search as booking
+from raftalloc.core.state.queue import pending as queue
 from tests.core.support.budgets import set_prices, set_quota
 from tests.core.support.commands import allocate, node, provider, quota, reserve
 from tests.core.support.harness import Harness

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import CommandEnvelope, DelegateBudget, ReturnBudget
 from raftalloc.core.model.events import BudgetDelegated, DelegationEnded
-from raftalloc.core.state.delegations import EXPIRED, RETURNED
+from raftalloc.core.state.quotas.delegations import EXPIRED, RETURNED
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import Request

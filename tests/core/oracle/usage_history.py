@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.core.model import events
-from raftalloc.core.state.usage_history import FIXED_ONE, SAMPLE_INTERVAL_MS, power_of_two
+from raftalloc.core.state.quotas.usage_history import FIXED_ONE, SAMPLE_INTERVAL_MS, power_of_two
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import World

@@ -12,7 +12,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
 from raftalloc.core.model.events import Granted, WeightsSet
 from raftalloc.core.model.quantities import AMOUNT_MAX
-from raftalloc.core.state.matrix import WEIGHT_UNIT
+from raftalloc.core.state.fleet.matrix import WEIGHT_UNIT
 from tests.core.support.commands import allocate, node, provider
 from tests.core.support.harness import Harness, new_state
 from tests.marks import campaign

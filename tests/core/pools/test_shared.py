@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftalloc.core.decide import pools as decide_pools
+from raftalloc.core.decide.pools import definitions as decide_pools
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.pools import DeletePool, PoolSet, SetPool
 from raftalloc.core.model.records import DONE, GRANTED

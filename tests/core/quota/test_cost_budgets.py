@@ -6,7 +6,7 @@ from raftalloc.core.model.commands import Renew, Resize
 from raftalloc.core.model.events import BudgetReached, Granted, Preempting, Spared
 from raftalloc.core.model.records import GRANTED, QUEUED
 from raftalloc.core.model.rejections import describe
-from raftalloc.core.state import budgets
+from raftalloc.core.state.quotas import budgets
 from raftalloc.errors import InvalidRequest
 from tests.core.support.budgets import set_prices, set_quota, spent
 from tests.core.support.commands import allocate, code_of, node

@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from raftalloc.core.decide.reservations import build_planner
+from raftalloc.core.decide.reservations.lifecycle import build_planner
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import SetQueue
 from raftalloc.core.model.events import ReservationMade
 from raftalloc.core.model.rejections import EARLIEST_START
 from raftalloc.core.query.rejection_details import add_rejection_details
-from raftalloc.core.scheduler.booking import Plan
+from raftalloc.core.scheduler.reservations.booking.search import Plan
 from tests.core.support.commands import allocate, node, quota, quota_with, reserve
 from tests.core.support.harness import MINUTE, Harness
 from tests.core.support.reservation_walk import NODES, PROVIDERS, random_demand, random_supplier

@@ -21,7 +21,7 @@ from raftalloc.core.model.reservation_templates import (
     ReservationTriggered,
 )
 from raftalloc.core.query import views
-from raftalloc.core.scheduler import sharing
+from raftalloc.core.scheduler.reservations.draws import sharing
 from tests.core.support import reservation_walk
 from tests.core.support.harness import Harness
 from tests.marks import campaign

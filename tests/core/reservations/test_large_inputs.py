@@ -12,7 +12,7 @@ from raftalloc.core.model.reservation_templates import (
     ExtendSeries,
     ReservationTriggered,
 )
-from raftalloc.core.state.reservations import RESERVATIONS_MAX
+from raftalloc.core.state.reservations.table import RESERVATIONS_MAX
 from tests.core.support.commands import allocate, code_of, node, quota, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
 

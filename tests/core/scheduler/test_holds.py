@@ -17,7 +17,9 @@ from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.model.rejections import describe
 from raftalloc.core.query import views
 from raftalloc.core.query.explain import explain
-from raftalloc.core.scheduler import admission, backfill, overdue
+from raftalloc.core.scheduler import admission
+from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.order import overdue
 from raftalloc.server.convert.responses import blocker_to_proto
 from tests.core.support.commands import allocate, node, quota, vector
 from tests.core.support.harness import HOUR, MINUTE, Harness
@@ -105,7 +107,7 @@ def test_hold_on_quota_leaves_capacity_to_other_teams():
 
 
 def test_requests_that_cannot_be_planned_hide_no_others(monkeypatch):
-    monkeypatch.setattr(backfill, "BUCKET_SCAN_MAX", 4)
+    monkeypatch.setattr(planning, "BUCKET_SCAN_MAX", 4)
     monkeypatch.setattr(overdue, "FAILURES_MAX", 4)
     stuck = [large(memory=amount) for amount in range(1, 9)]
     harness = new_harness(

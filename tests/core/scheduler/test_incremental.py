@@ -8,7 +8,9 @@ import pytest
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Promised
-from raftalloc.core.scheduler import admission, backfill, ordering
+from raftalloc.core.scheduler import admission
+from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.order import ranking
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 
@@ -49,7 +51,7 @@ def replica():
 
 
 def test_the_queue_is_sorted_again_only_after_a_waiting_tenants_share_changes(replica, spy):
-    sorts = spy(ordering, "slots_in_order")
+    sorts = spy(ranking, "slots_in_order")
     replica.submit(replica.grant("x", disk=1))
     assert not sorts.called
     replica.grant("b", disk=1)
@@ -72,7 +74,7 @@ def test_a_hopeless_search_is_repeated_only_after_a_release_that_makes_room(spy)
     replica.grant("x", cpu=3, duration_ms=HOUR_MS)
     replica.submit(allocate("a", cpu=10, wait_ms=2 * HOUR_MS))
     elsewhere = replica.grant("x", disk=1)
-    searches = spy(backfill, "earliest_start")
+    searches = spy(planning, "earliest_start")
     replica.submit(elsewhere, first)
     replica.grant("x", disk=1)
     assert not searches.called

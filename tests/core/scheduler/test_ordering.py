@@ -11,7 +11,7 @@ from raftalloc.core.model.commands import UNCHANGED, SetQueue
 from raftalloc.core.model.events import Aged, Granted, QueueSet
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.query import views
-from raftalloc.core.state import shares
+from raftalloc.core.state.quotas import shares
 from tests.core.support.commands import allocate, node, not_none, provider, quota, reserve
 from tests.core.support.harness import Harness
 

@@ -10,7 +10,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.commands import CRITICAL, LOW
 from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.query import views
-from raftalloc.core.state import queue
+from raftalloc.core.state.queue import pending as queue
 from tests.core.support.commands import allocate, node, not_none
 from tests.core.support.harness import Harness
 from tests.marks import slow_after_first

@@ -9,7 +9,7 @@ from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.events import Granted, ReservationMoved
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
 from raftalloc.core.query import views
-from raftalloc.core.state import queue
+from raftalloc.core.state.queue import pending as queue
 from tests.core.support.commands import (
     allocate,
     code_of,

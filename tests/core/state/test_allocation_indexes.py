@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftalloc.core.state.allocation_indexes import PARTS_MAX, SupplierIndex
+from raftalloc.core.state.allocations.indexes import PARTS_MAX, SupplierIndex
 
 ROWS = 12
 suppliers = st.lists(st.integers(0, 90), min_size=1, max_size=PARTS_MAX)

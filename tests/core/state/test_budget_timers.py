@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftalloc.core.model.quota_spec import Budget, QuotaSpec
-from raftalloc.core.state.budgets import Budgets
+from raftalloc.core.state.quotas.budgets import Budgets
 
 
 def test_rate_changes_keep_the_heap_bounded_and_lose_no_timer():

@@ -11,7 +11,7 @@ from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import SPREAD, Command, CommandEnvelope, Entry, Release
 from raftalloc.core.model.records import GRANTED
-from raftalloc.core.state import node_index
+from raftalloc.core.state.fleet import node_index
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness
 from tests.marks import slow_after_first

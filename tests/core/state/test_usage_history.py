@@ -15,7 +15,7 @@ from raftalloc.core.model.calendars import DAILY, DAY_MS, MONTHLY, WEEKLY, next_
 from raftalloc.core.model.commands import SetQueue
 from raftalloc.core.model.events import PastReset, QueueSet
 from raftalloc.core.query import views
-from raftalloc.core.state.usage_history import (
+from raftalloc.core.state.quotas.usage_history import (
     DEFAULT_HALF_LIFE_MS,
     FIXED_ONE,
     SAMPLE_INTERVAL_MS,

@@ -11,7 +11,7 @@ from raftalloc.core.fastpath import kernel, runner
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.invariants import check
 from raftalloc.core.machine import apply, fold
-from raftalloc.core.state.node_search import best_node
+from raftalloc.core.state.fleet.node_search import best_node
 from raftalloc.core.state.root import State
 
 SNAPSHOT_STEPS = 250

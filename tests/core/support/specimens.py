@@ -71,7 +71,7 @@ from raftalloc.core.model.quota_spec import (
 )
 from raftalloc.core.model.saved_request import RequeueSpec, SavedRequest
 from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
-from raftalloc.core.state.delegations import EXPIRED
+from raftalloc.core.state.quotas.delegations import EXPIRED
 from raftalloc.core.state.root import State
 from tests.core.support.commands import allocate, node, provider, quota, reserve
 

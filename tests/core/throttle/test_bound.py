@@ -125,7 +125,7 @@ def test_the_runs_come_close_to_the_bound():
 
 
 def test_the_check_catches_an_implementation_that_ignores_holds(monkeypatch):
-    monkeypatch.setattr("raftalloc.core.state.throttle.Limit.held_in", lambda *_: 0)
+    monkeypatch.setattr("raftalloc.core.state.throttle.limits.Limit.held_in", lambda *_: 0)
     assert peak_excess(0) > BURST
 
 

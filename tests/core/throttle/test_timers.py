@@ -28,7 +28,7 @@ def test_a_backlog_of_expired_holds_is_spread_over_entries_and_delays_no_allocat
 
 
 def test_superseded_timers_do_not_accumulate(monkeypatch):
-    monkeypatch.setattr("raftalloc.core.state.throttle.STALE_TIMERS_MIN", 10)
+    monkeypatch.setattr("raftalloc.core.state.throttle.limits.STALE_TIMERS_MIN", 10)
     harness = ThrottleHarness(rate(10))
     idle, busy = Holder(harness), Holder(harness)
     idle.draw()

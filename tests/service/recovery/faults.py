@@ -2,7 +2,7 @@
 
 import sys
 
-from raftalloc.core.decide import reservations
+from raftalloc.core.decide.reservations import lifecycle as reservations
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.scheduler import admission
 from raftalloc.server.main import main

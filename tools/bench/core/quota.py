@@ -41,8 +41,8 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.quota import checks
+from raftalloc.core.state.quotas.usage_history import DEFAULT_HALF_LIFE_MS
 from raftalloc.core.state.root import State
-from raftalloc.core.state.usage_history import DEFAULT_HALF_LIFE_MS
 from tools.bench.figures import Figures
 from tools.bench.registry import Bench, Context
 from tools.support.genesis import new_state

@@ -74,7 +74,7 @@ def _refill_too_fast(carry_over):
 
 
 def _break_on_opening(open_reservation):
-    from raftalloc.core.decide.reservations import end_reservation
+    from raftalloc.core.decide.reservations.lifecycle import end_reservation
     from raftalloc.core.model.events import BROKEN
 
     def patched(state, reservation):
@@ -129,7 +129,7 @@ BUGS: Final = {
         "guarantee", {"raftalloc.core.settle:open_reservation": _break_on_opening}
     ),
     "pools-open": Bug(
-        "isolation", {"raftalloc.core.state.fleet.Fleet:access_mask": _open_every_pool}
+        "isolation", {"raftalloc.core.state.fleet.inventory.Fleet:access_mask": _open_every_pool}
     ),
     "rollups-late": Bug("rollups", {"raftalloc.analytics.rollups.fold.Fold:add": _fold_late}),
     "wall-clock": Bug(

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from raftalloc.core.decide.idempotency import lookup_outcome
-from raftalloc.core.decide.scaling import plan_scaling, scale_pool
+from raftalloc.core.decide.pools.scaling import plan_scaling, scale_pool
 from raftalloc.core.model.pools import ORDERED
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.reservation_templates import FireTrigger

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from raftalloc.client.throttle.state import LimiterState
 from raftalloc.core import machine
-from raftalloc.core.decide import scaling
+from raftalloc.core.decide.pools import scaling
 from raftalloc.core.evolve import dispatch
 from raftalloc.core.quota import spending
-from raftalloc.core.state.bookings import Bookings
-from raftalloc.core.state.fleet import Fleet
-from raftalloc.core.state.reservation_templates import Template
+from raftalloc.core.state.fleet.inventory import Fleet
+from raftalloc.core.state.reservations.bookings import Bookings
+from raftalloc.core.state.reservations.templates import Template
 from raftalloc.core.state.sessions import Sessions
 from raftalloc.core.throttle import timers
 from raftalloc.raft.protocol.adapter import Adapter, LogView

@@ -22,7 +22,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.pools import POOL_ATTRIBUTE, PoolDeleted, PoolSet
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, KINDS_MAX, NODE, Vector, kind_scope
-from raftalloc.core.state.fleet import Fleet
+from raftalloc.core.state.fleet.inventory import Fleet
 
 InventoryEvent = (
     NodeRegistered | NodeStateChanged | NodeRemoved | PoolSet | PoolDeleted | WeightsSet

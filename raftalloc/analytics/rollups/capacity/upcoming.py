@@ -10,7 +10,7 @@ import numpy as np
 from raftalloc.analytics.rollups.capacity.inventory import Inventory
 from raftalloc.analytics.rollups.frames import Array
 from raftalloc.analytics.rollups.reservations import Reservations
-from raftalloc.core.state.reservations import DISTANT_MS
+from raftalloc.core.state.reservations.table import DISTANT_MS
 
 Booked = Callable[[int], Array]
 """Returns the amounts, by row and kind, whose windows open during a run of some duration."""

@@ -9,8 +9,8 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.access.quota_changes.tree import Tree
 from raftalloc.core.model.throttle import NO_LIMIT_SPEC, QUOTA_PREFIX
+from raftalloc.core.state.quotas.tenancy import former_ancestors
 from raftalloc.core.state.root import State
-from raftalloc.core.state.tenancy import former_ancestors
 
 
 def check_new_names(after: Tree, within: tuple[str, ...]) -> Iterator[str]:

@@ -18,7 +18,7 @@ from raftalloc.core.access.quota_changes.tree import QuotaCommand, Tree
 from raftalloc.core.model.adjustments import WEIGHT
 from raftalloc.core.model.commands import WEIGHT_ONE, ApplyQuotas
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
-from raftalloc.core.state.quotas import DEFAULT, ROOT
+from raftalloc.core.state.quotas.tree import DEFAULT, ROOT
 from raftalloc.core.state.root import State
 
 

@@ -10,7 +10,7 @@ from raftalloc.core.fairshare.borrowers import BorrowingOverlay, TreePath, commo
 from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.preemption.eligibility import in_victim_order
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 

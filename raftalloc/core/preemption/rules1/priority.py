@@ -47,8 +47,8 @@ from raftalloc.core.scheduler.feasibility import (
     quota_blocker,
     try_start,
 )
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column, weighted_score
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column, weighted_score
 from raftalloc.core.state.root import State
 
 ROWS_MAX = 256

@@ -55,8 +55,8 @@ from raftalloc.core.scheduler.feasibility import (
     known_options,
     try_start,
 )
-from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 ROWS_MAX = 64

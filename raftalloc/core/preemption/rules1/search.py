@@ -9,9 +9,9 @@ from raftalloc.core.model.events import Event, Queued, Sought
 from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS, build_preempting_event
 from raftalloc.core.preemption.rules1 import priority, reclaim
 from raftalloc.core.preemption.rules1.priority import PreemptionPlan
-from raftalloc.core.scheduler.backfill import build_planned_start_event
-from raftalloc.core.state.planned_starts import PLANNED_STARTS_MAX
-from raftalloc.core.state.queue import PendingRequest
+from raftalloc.core.scheduler.backfill.planning import build_planned_start_event
+from raftalloc.core.state.queue.pending import PendingRequest
+from raftalloc.core.state.queue.planned_starts import PLANNED_STARTS_MAX
 from raftalloc.core.state.root import State
 
 

@@ -1,0 +1,157 @@
+"""Define and delete pools, and move nodes between them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import fields, replace
+from itertools import accumulate
+
+from raftalloc.core import work
+from raftalloc.core.decide.admin import define_kinds
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.pools import evictions
+from raftalloc.core.decide.reservations.guarantees import check_supplier
+from raftalloc.core.model import rejections
+from raftalloc.core.model.events import Event
+from raftalloc.core.model.pools import (
+    CREATE,
+    MOVED,
+    POOLS_MAX,
+    REMOVED,
+    DeletePool,
+    MoveNodes,
+    NodeMoved,
+    PoolDeleted,
+    PoolSet,
+    SetPool,
+    with_pool,
+)
+from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.pools import growth_left
+from raftalloc.core.scheduler.pools.nodes import template_serves
+from raftalloc.core.state.root import State
+
+
+def set_pool(state: State, command: SetPool) -> Decision:
+    """Create or replace a pool. Running work stays; other tenants' reservations move out."""
+    existing = state.pools.by_name.get(command.name)
+    pool = PoolSet(**{field.name: getattr(command, field.name) for field in fields(command)})
+    rejection = _check_change(state, command, existing)
+    if rejection is None and existing is not None:
+        rejection = _check_promised_nodes(state, existing, pool)
+    if rejection is not None:
+        return rejection
+    rejection = yield from define_kinds(state, (kind for kind, _ in command.capacity), "template")
+    if rejection is not None:
+        return rejection
+    if existing is None or existing != replace(pool, version=existing.version):
+        yield replace(pool, version=state.index)
+        node_ids = sorted(state.fleet.ids[row] for row in state.fleet.members(pool.name))
+        for node_id in work.counted(node_ids, 5):
+            yield from check_supplier(state, node_id)
+    return Outcome(DONE)
+
+
+def _check_change(state: State, command: SetPool, existing: PoolSet | None) -> Rejection | None:
+    if existing is None:
+        if command.version not in (CREATE, ANY_VERSION):
+            return Rejection(rejections.UNKNOWN_POOL, "name", command.name)
+        if len(state.pools.by_name) >= POOLS_MAX:
+            return Rejection(rejections.LIMIT_REACHED, "name", "pools", (("limit", POOLS_MAX),))
+        return None
+    if command.version == CREATE:
+        return Rejection(rejections.POOL_EXISTS, "name", command.name)
+    if command.version not in (ANY_VERSION, existing.version):
+        numbers = (("given", command.version), ("version", existing.version))
+        return Rejection(rejections.POOL_CHANGED, "version", command.name, numbers)
+    return None if command.capacity else _check_no_managed_nodes(state, command.name)
+
+
+def _check_promised_nodes(state: State, old: PoolSet, new: PoolSet) -> Rejection | None:
+    """Reject a template or maximum that leaves out reservations which wait for the pool to grow."""
+    at_risk = map(state.reservations.by_id.__getitem__, state.reservations.at_risk)
+    waiting = [
+        each
+        for each in work.counted(at_risk if old.capacity else (), 20)
+        if not each.event.node_id and template_serves(state, old, each)
+    ]
+    if not waiting:
+        return None
+    edges = [(each.event.start_ms, +1) for each in waiting]
+    edges += [(each.until_ms, -1) for each in waiting]
+    at_once = max(accumulate(change for _, change in sorted(edges)))
+    nodes = min(old.max_nodes - growth_left(state, old) + at_once, old.max_nodes)
+    if new.max_nodes >= nodes and all(template_serves(state, new, each) for each in waiting):
+        return None
+    numbers = (("reservations", len(waiting)), ("nodes", nodes))
+    return Rejection(rejections.POOL_IN_USE, "max_nodes", old.name, numbers)
+
+
+def _check_no_managed_nodes(state: State, name: str) -> Rejection | None:
+    managed = len(state.pools.managed_in(name))
+    if managed:
+        return Rejection(rejections.POOL_IN_USE, "template", name, (("nodes", managed),))
+    return None
+
+
+def delete_pool(state: State, command: DeletePool) -> Decision:
+    """Delete a pool that has no members, and that no request or reservation names."""
+    name = command.name
+    nodes = len(state.fleet.members(name))
+    if name not in state.pools.by_name and not nodes:
+        return Rejection(rejections.UNKNOWN_POOL, "name", name)
+    if rejection := _check_no_managed_nodes(state, name):
+        return rejection
+    pending = work.counted(state.queue.requests.values(), 1)
+    requests = sum(each.queued.terms.pool == name for each in pending)
+    reservations = sum(each.event.pool == name for each in state.reservations.by_id.values())
+    reservations += sum(each.event.pool == name for each in state.templates.by_id.values())
+    if nodes or requests or reservations:
+        numbers = (("nodes", nodes), ("requests", requests), ("reservations", reservations))
+        return Rejection(rejections.POOL_IN_USE, "name", name, numbers)
+    yield PoolDeleted(name)
+    return Outcome(DONE)
+
+
+def move_nodes(state: State, command: MoveNodes) -> Decision:
+    """Move all nodes or none, then deal with the work that may not use their new pool."""
+    node_ids = list(dict.fromkeys(command.node_ids))
+    rejection = _check_move(state, node_ids, command.pool)
+    if rejection is not None:
+        return rejection
+    for node_id in node_ids:
+        yield from evictions.cancel(state, node_id)
+        yield from _relabel(state, node_id, command.pool)
+    # Reservations go first: they have first call on capacity, and their draws follow them.
+    for node_id in work.counted(node_ids, 5):
+        yield from check_supplier(state, node_id)
+    for node_id in work.counted(node_ids, 5):
+        yield from evictions.start(state, node_id, command.running, command.timeout_ms)
+    return Outcome(DONE, count=len(node_ids))
+
+
+def _check_move(state: State, node_ids: list[str], pool: str) -> Rejection | None:
+    if pool and pool not in state.pools.by_name and not state.fleet.members(pool):
+        return Rejection(rejections.UNKNOWN_POOL, "pool", pool)
+    for node_id in node_ids:
+        if state.fleet.row(node_id) < 0:
+            return Rejection(rejections.UNKNOWN_NODE, "node_ids", node_id)
+        if state.pools.is_retired(node_id):
+            return Rejection(rejections.NODE_STATE, "stage", node_id)
+    return None
+
+
+def _relabel(state: State, node_id: str, pool: str) -> Iterator[Event]:
+    row = state.fleet.row(node_id)
+    registered, previous = state.fleet.registered[row], state.fleet.pool(row)
+    assert registered is not None, "a known node is not registered"
+    managed = state.pools.managed.get(node_id)
+    if pool == (managed.pool if managed else state.pools.assigned.get(node_id)):
+        return
+    if managed:
+        yield replace(managed, stage=REMOVED, deadline_ms=0, reason=MOVED)
+    yield NodeMoved(node_id, pool, previous)
+    if pool != previous:
+        yield replace(registered, attributes=with_pool(registered.attributes, pool))

@@ -1,0 +1,133 @@
+"""Clear a moved node of the allocations that may not use its new pool."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import replace
+from typing import Final
+
+from raftalloc.core import work
+from raftalloc.core.decide.allocations import build_ended_event
+from raftalloc.core.decide.migration.moves import evacuate
+from raftalloc.core.model.constraints import satisfies
+from raftalloc.core.model.events import DRAINED, MIGRATED, Event
+from raftalloc.core.model.pools import KEEP, POOL_ATTRIBUTE, PREEMPT, PoolEviction
+from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.model.waits import CapacityWaitEnded
+from raftalloc.core.preemption.eligibility import (
+    Gangs,
+    in_same_gangs,
+    is_row_preemptible,
+    is_running,
+)
+from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
+from raftalloc.core.scheduler.reservations.draws.from_reservation import is_left_behind
+from raftalloc.core.state.root import State
+
+RETRY_MS: Final = 30_000
+
+Events = Generator[Event, None, None]
+
+
+def misplaced_ids(state: State, supplier: int) -> list[int]:
+    """Return the allocations on a fleet row that its pool excludes, or that asked for another."""
+    ids = state.allocations.ids_on_supplier(supplier)
+    return [
+        allocation_id
+        for allocation_id in work.counted(ids, 20)
+        if _is_misplaced(state, state.allocations.row(allocation_id), supplier)
+    ]
+
+
+def _is_misplaced(state: State, row: int, supplier: int) -> bool:
+    get, text, fleet = state.allocations.get, state.strings.text, state.fleet
+    if not state.may_use(text(get(row, "agent_type")), supplier):
+        return True
+    if get(row, "reservation_id"):
+        booking = state.reservations.by_id[get(row, "reservation_id")].event
+        return is_left_behind(state, row) and fleet.ids[supplier] not in booking.suppliers
+    if not fleet.is_node[supplier]:
+        return False
+    saved = decode_saved_request(text(get(row, "wish")))
+    on_pool = tuple(each for each in saved.constraints if each.key == POOL_ATTRIBUTE)
+    is_elsewhere = saved.terms.pool not in ("", fleet.pool(supplier))
+    return is_elsewhere or not satisfies(fleet.attributes(supplier), on_pool)
+
+
+def cancel(state: State, node_id: str) -> Events:
+    """End a node's eviction, if it has one, and spare its victims."""
+    if eviction := state.pools.evictions.get(node_id):
+        for allocation_id in state.allocations.victim_ids(eviction.eviction_id):
+            yield build_spared_event(state, allocation_id)
+        yield replace(eviction, retry_ms=0)
+
+
+def start(state: State, node_id: str, running: int, timeout_ms: int) -> Events:
+    """Start the eviction that a move asks for, if the node has anything to evict."""
+    if running != KEEP and misplaced_ids(state, state.fleet.row(node_id)):
+        deadline_ms = state.now_ms + timeout_ms if timeout_ms else 0
+        eviction = PoolEviction(node_id, state.next_id, running == PREEMPT, deadline_ms, 0)
+        yield _with_retry(state, eviction)
+        yield from _attempt(state, eviction)
+
+
+def retry(state: State, node_id: str) -> Events:
+    """Try again, end what remains at the deadline, and finish once the node is clear."""
+    eviction, allocations = state.pools.evictions[node_id], state.allocations
+    supplier = state.fleet.row(node_id)
+    if 0 < eviction.deadline_ms <= state.now_ms:
+        for allocation_id in misplaced_ids(state, supplier):
+            row = allocations.row(allocation_id)
+            has_moved = allocations.row(allocations.get(row, "replacement")) >= 0
+            yield build_ended_event(state, row, MIGRATED if has_moved else DRAINED)
+    yield from _attempt(state, eviction)
+    is_over = not misplaced_ids(state, supplier) and eviction.eviction_id not in allocations.victims
+    yield replace(eviction, retry_ms=0) if is_over else _with_retry(state, eviction)
+
+
+def _with_retry(state: State, eviction: PoolEviction) -> PoolEviction:
+    retry_ms = state.now_ms + RETRY_MS
+    if eviction.deadline_ms > state.now_ms:
+        retry_ms = min(retry_ms, eviction.deadline_ms)
+    return replace(eviction, retry_ms=retry_ms)
+
+
+def _attempt(state: State, eviction: PoolEviction) -> Events:
+    """Notify or spare the victims, and migrate the allocations that are not preempted."""
+    supplier = state.fleet.row(eviction.node_id)
+    ids = misplaced_ids(state, supplier)
+    for wait in list(state.waits.by_id.values()) if supplier not in state.fleet.drains else ():
+        if wait.node_id == eviction.node_id and wait.owner_id not in ids:
+            yield CapacityWaitEnded(wait.owner_id)
+    if eviction.preempts:
+        yield from _update_victims(state, eviction, ids)
+    yield from evacuate(state, supplier, ids, eviction.deadline_ms)
+
+
+def _update_victims(state: State, eviction: PoolEviction, misplaced: list[int]) -> Events:
+    """Make the victims exactly the preemptible misplaced allocations and the gangs they break."""
+    allocations = state.allocations
+    notified = dict.fromkeys(map(allocations.row, allocations.victim_ids(eviction.eviction_id)))
+    rows = work.counted(map(allocations.row, misplaced), 5)
+    victims = [row for row in rows if row in notified or is_row_preemptible(state, row)]
+    victims = _with_broken_gangs(state, victims, list(notified))
+    deadline_ms = state.now_ms + state.queue.settings.grace_ms
+    deadline_ms = min(deadline_ms, eviction.deadline_ms or deadline_ms)
+    for row in victims:
+        if row in notified:
+            del notified[row]
+        else:
+            yield build_preempting_event(state, row, eviction.eviction_id, deadline_ms)
+    for row in notified:
+        yield build_spared_event(state, allocations.get(row, "id"))
+
+
+def _with_broken_gangs(state: State, victims: list[int], notified: list[int]) -> list[int]:
+    saved = dict.fromkeys(state.allocations.get(row, "wish") for row in victims)
+    gangs = [each for each in saved if decode_saved_request(state.strings.text(each)).gang_size]
+    if not gangs:
+        return victims
+    among = is_running(state)
+    work.spend(100 + len(among) // 100)
+    among[notified] = True
+    return Gangs(state, among & in_same_gangs(state, gangs)).with_stranded(victims)

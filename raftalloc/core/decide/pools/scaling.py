@@ -1,0 +1,166 @@
+"""Order and retire the nodes of elastic pools.
+
+An order is in the log before any machine is created, and only the call that made it learns of it.
+A restart or failover can therefore lose an order, which then times out, but cannot repeat one.
+Deletion works the other way around: a node stays `REMOVING` until its removal is confirmed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from raftalloc.core import work
+from raftalloc.core.decide.admin import remove_node
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.migration.moves import migrate
+from raftalloc.core.decide.pools.consolidation import plan_moves
+from raftalloc.core.decide.reservations.guarantees import check_supplier
+from raftalloc.core.decide.termination import end_lost_allocations
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import Migrate, RemoveNode
+from raftalloc.core.model.events import AWAITING_NODE, DRAINED, DRAINING, NodeStateChanged
+from raftalloc.core.model.pools import (
+    ACTIVE,
+    FAILED,
+    IDLE,
+    LOST,
+    MISMATCHED,
+    ORDERED,
+    REMOVED,
+    REMOVING,
+    TIMED_OUT,
+    AbandonOrder,
+    ConfirmRemoval,
+    PoolNodeChanged,
+    PoolSet,
+    ScalePool,
+    ordered_node_id,
+)
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.scheduler.pools.nodes import is_in_use, matches_template
+from raftalloc.core.scheduler.pools.sizes import PoolSize, compute_pool_sizes
+from raftalloc.core.state.root import State
+
+
+def scale_pool(state: State, command: ScalePool) -> Decision:
+    """Apply `plan_scaling`. The outcome names the first new order and counts them."""
+    pool = state.pools.by_name.get(command.name)
+    if pool is None or not pool.capacity:
+        return Rejection(rejections.UNKNOWN_POOL, "template" if pool else "name", command.name)
+    size = compute_pool_sizes(state, [pool.name])[pool.name]
+    changes = plan_scaling(state, pool, size)
+    yield from changes
+    retired = [each.node_id for each in changes if each.stage == REMOVING]
+    retired = [node_id for node_id in retired if state.fleet.row(node_id) >= 0]
+    # Drain them all first, so that no reservation moves from one to another.
+    yield from (NodeStateChanged(node_id, DRAINING) for node_id in retired)
+    for node_id in retired:
+        yield from end_lost_allocations(state, node_id)
+        yield from check_supplier(state, node_id, AWAITING_NODE)
+    for move in plan_moves(state, pool, size):
+        yield from migrate(state, move) if isinstance(move, Migrate) else (move,)
+    orders = [each.order_id for each in changes if each.stage == ORDERED]
+    return Outcome(DONE, orders[0] if orders else 0, len(orders))
+
+
+def is_scaling_due(state: State, pool: PoolSet, size: PoolSize) -> bool:
+    """Return whether `ScalePool` would change anything."""
+    return bool(plan_scaling(state, pool, size)) or any(plan_moves(state, pool, size))
+
+
+def plan_scaling(state: State, pool: PoolSet, size: PoolSize) -> list[PoolNodeChanged]:
+    """Return the changes of stage that are due."""
+    changes = list(_review_nodes(state, state.pools.as_registered(pool), size))
+    count = min(size.desired - size.ready - size.ordered, pool.max_nodes - size.total)
+    count = min(count, state.pools.orders_allowed(pool, state.now_ms))
+    first_id = end_id = state.next_id
+    while end_id - first_id < count:  # Find consecutive IDs whose names no node has taken.
+        work.spend(2)
+        end_id += 1
+        if state.fleet.row(ordered_node_id(pool.name, end_id - 1)) >= 0:
+            first_id = end_id
+    deadline_ms = state.now_ms + pool.startup_ms
+    return changes + [
+        PoolNodeChanged(ordered_node_id(pool.name, each), pool.name, each, ORDERED, deadline_ms)
+        for each in work.counted(range(first_id, end_id), 2)
+    ]
+
+
+def _review_nodes(state: State, pool: PoolSet, size: PoolSize) -> Iterator[PoolNodeChanged]:
+    """Abandon late orders, start and stop cooldowns, and retire nodes, newest first."""
+    surplus, cooled_ms = size.ready - size.desired, state.now_ms + pool.cooldown_ms
+    for node in work.counted(state.pools.managed_in(pool.name)[::-1], 10):
+        row, is_due = state.fleet.row(node.node_id), node.deadline_ms <= state.now_ms
+        if node.stage == ORDERED and is_due:
+            yield _retire(node, TIMED_OUT)
+        elif node.stage not in (ACTIVE, IDLE):
+            continue
+        elif _is_dead(state, pool, row):
+            yield _retire(node, LOST)
+        elif is_in_use(state, pool, row):
+            if node.stage == IDLE:
+                yield replace(node, stage=ACTIVE, deadline_ms=0)
+        elif node.stage == ACTIVE or node.deadline_ms > cooled_ms:
+            yield replace(node, stage=IDLE, deadline_ms=cooled_ms)
+        elif is_due and (reason := _removal_reason(state, pool, size, row, surplus)):
+            surplus -= reason not in (LOST, DRAINED)
+            yield _retire(node, reason)
+
+
+def _is_dead(state: State, pool: PoolSet, row: int) -> bool:
+    """Return whether a lost node has had time to restart, and nothing else would end its work."""
+    fleet, allocations = state.fleet, state.allocations
+    if not (state.rules.adaptive_scaling and row in fleet.lost_ms and fleet.allocations[row]):
+        return False
+    wait_ms = max(pool.cooldown_ms, pool.startup_ms, state.queue.settings.lost_timeout_ms)
+    # A lease that is still being renewed shows that the machine is alive.
+    return fleet.lost_ms[row] + wait_ms <= state.now_ms and not any(
+        allocations.get(allocations.row(each), "lease_ttl_ms")
+        for each in work.counted(allocations.ids_on_supplier(row), 2)
+    )
+
+
+def _removal_reason(state: State, pool: PoolSet, size: PoolSize, row: int, surplus: int) -> str:
+    """Return why a node whose cooldown is over should go, or an empty string."""
+    fleet = state.fleet
+    if fleet.is_lost(row):
+        return LOST
+    if fleet.states[row] == DRAINING and state.rules.adaptive_scaling:
+        return DRAINED
+    if not fleet.is_ready[row] or size.keeps_idle:
+        return ""
+    if state.reservations.on_supplier(fleet.ids[row]):
+        # Its reservations need another node later, so the pool must be able to grow back.
+        return IDLE if surplus > 0 and not size.needed and size.total <= pool.max_nodes else ""
+    # While orders are outstanding, a gang may be waiting for them with this node.
+    is_complete = size.needed and not size.ordered
+    if state.rules.adaptive_scaling:
+        pool = replace(pool, capacity=size.largest_load)
+    if is_complete and not matches_template(state, pool, row):
+        return MISMATCHED
+    return IDLE if surplus > 0 else ""
+
+
+def _retire(node: PoolNodeChanged, reason: str) -> PoolNodeChanged:
+    return replace(node, stage=REMOVING, deadline_ms=0, reason=reason)
+
+
+def abandon_order(state: State, command: AbandonOrder) -> Decision:
+    """Retire an order, unless its node has registered after all."""
+    node = state.pools.managed.get(command.node_id)
+    if node is None or node.stage != ORDERED:
+        return Outcome(DONE)
+    yield _retire(node, FAILED)
+    return Outcome(DONE, count=1)
+
+
+def confirm_removal(state: State, command: ConfirmRemoval) -> Decision:
+    """Remove a retired node. For any other node, including one already removed, do nothing."""
+    if not state.pools.is_retired(command.node_id):
+        return Outcome(DONE)
+    if state.fleet.row(command.node_id) >= 0:
+        yield from remove_node(state, RemoveNode(command.node_id, force=True))
+    yield replace(state.pools.managed[command.node_id], stage=REMOVED)
+    return Outcome(DONE, count=1)

@@ -1,0 +1,353 @@
+"""Keep every reservation on suppliers that can serve it, from rules version 2.
+
+A reservation moves as soon as a supplier fails it, before or during its window. If it fits nowhere
+it is at risk: it keeps its quota and its other suppliers, and is retried on a timer and whenever
+capacity appears (see `evolve.reservations`). Scarce capacity goes to the highest priority, then the
+oldest. A reservation never displaces another that is being served.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import PRIORITIES
+from raftalloc.core.model.events import (
+    AWAITING_CAPACITY,
+    AWAITING_NODE,
+    DRAINED,
+    HOUR_MS,
+    NODE_CHANGED,
+    NODE_LOST,
+    OVERBOOKED,
+    Event,
+    ReservationAtRisk,
+    ReservationChecked,
+    ReservationMoved,
+)
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.placement.pools import pool_nodes, reserved_on_new_node
+from raftalloc.core.placement.reservations import (
+    compile_reserved,
+    cordoned_nodes,
+    place_reservation,
+    placement_ids,
+    window_capacity,
+)
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.preemption import for_reservation
+from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
+from raftalloc.core.scheduler.capacity_waits import wait_turns, waits
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.pools.history import USUAL_DEVIATION_PERCENT
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.table import SERVING_STATES, Reservation
+from raftalloc.core.state.root import State
+
+RETRY_MS_MIN: Final = 30_000
+RETRY_MS_MAX: Final = HOUR_MS
+SIZES_TRIED: Final = 4
+_UNPLACED: Final = ""
+
+Events = Generator[Event, None, None]
+
+
+def check_supplier(state: State, node_id: str, reason: str = "") -> Events:
+    """Move the reservations that a changed node or provider cannot serve, or all for a `reason`."""
+    if not state.rules.guaranteed_reservations:
+        return
+    reservations = sorted(state.reservations.on_supplier(node_id), key=Reservation.rank)
+    for reservation in work.counted(reservations, 5):
+        if failure := reason or _find_failure(state, reservation, node_id):
+            yield from _relocate(state, reservation, node_id, failure)
+    if reservations:
+        yield from _resolve_overbooking(state, node_id)
+    for reservation in state.reservations.on_supplier(node_id):
+        yield from _preempt(state, reservation)
+
+
+def serve_awaiting(state: State, pool: str) -> Events:
+    """Offer an ordered node to the reservations that wait for its pool, earliest start first.
+
+    A later one has time for another order, so it must not take the node whatever its priority.
+    """
+    at_risk = map(state.reservations.by_id.__getitem__, state.reservations.at_risk)
+    awaiting = [
+        each
+        for each in work.counted(at_risk, 2)
+        if each.event.pool == pool and not each.event.node_id
+    ]
+    awaiting.sort(key=lambda each: (each.event.start_ms, each.rank()))
+    for reservation in work.counted(awaiting):
+        yield from check_reservation(state, reservation)
+
+
+def check_reservation(state: State, reservation: Reservation) -> Events:
+    """Retry or verify a reservation's placement, notify its victims, and set its timer."""
+    reservation_id = reservation.event.reservation_id
+    if reservation.until_ms > state.now_ms:
+        if hold := _give_way(state, reservation):
+            yield hold
+        elif reservation_id in state.reservations.at_risk:
+            yield from _move(state, reservation, _UNPLACED)
+        for node_id in reservation.supplier_ids():
+            if failure := _find_failure(state, reservation, node_id):
+                yield from _relocate(state, reservation, node_id, failure)
+        for node_id in reservation.supplier_ids():
+            profile = for_reservation.profile_after_evictions(
+                state,
+                state.fleet.row(node_id),
+                reservation.event.start_ms,
+                reservation.until_ms,
+            )
+            if for_reservation.is_overbooked(profile):
+                yield from _resolve_overbooking(state, node_id)
+        yield from _preempt(state, reservation)
+        yield from _wait(state, reservation)
+    next_ms = _next_check_ms(state, reservation)
+    if next_ms != reservation.check_ms:
+        yield ReservationChecked(reservation_id, next_ms)
+
+
+def _next_check_ms(state: State, reservation: Reservation) -> int:
+    times = [state.notice_ms(reservation)]
+    if reservation.event.reservation_id in state.reservations.at_risk:
+        times.append(state.now_ms + retry_delay_ms(state, reservation.event.start_ms))
+    return min((at_ms for at_ms in times if at_ms > state.now_ms), default=0)
+
+
+def retry_delay_ms(state: State, start_ms: int) -> int:
+    """Return the time until the next attempt, which is shortest around the start of the window."""
+    return min(max(abs(start_ms - state.now_ms) // 8, RETRY_MS_MIN), RETRY_MS_MAX)
+
+
+def _find_failure(state: State, reservation: Reservation, node_id: str) -> str:
+    """Return the reason, other than capacity, why a supplier cannot serve a reservation."""
+    fleet, booking, row = state.fleet, reservation.event, state.fleet.row(node_id)
+    if row in fleet.lost_ms:
+        return NODE_LOST
+    if fleet.states[row] not in SERVING_STATES:
+        return DRAINED
+    matches = not fleet.is_node[row] or (
+        fleet.constraint_mask(booking.constraints)[row]
+        and booking.pool in ("", fleet.pool(row))
+        and not fleet.count_untolerated_taints(())[row]
+        and all(fleet.model_mask(booking.gpu_models)[row, int(each)] for each, _ in booking.devices)
+    )
+    return "" if matches and state.may_use(booking.agent_type, row) else NODE_CHANGED
+
+
+def _resolve_overbooking(state: State, node_id: str) -> Events:
+    # A departing reservation takes its right to preempt with it, which can displace lower ones.
+    for _ in PRIORITIES:
+        displaced = _select_displaced(state, node_id)
+        if not displaced:
+            return
+        for reservation in displaced:
+            yield from _relocate(state, reservation, node_id, OVERBOOKED)
+
+
+def _select_displaced(state: State, node_id: str) -> list[Reservation]:
+    """Book a supplier's reservations again in rank order, and return those that no longer fit."""
+    profile = for_reservation.profile_after_evictions(state, state.fleet.row(node_id))
+    if not for_reservation.is_overbooked(profile):
+        return []
+    # Reversing the devices lets `~number` index them.
+    spare = np.hstack([profile.free, profile.device_free[:, ::-1]])
+    bookings = []
+    for reservation in work.counted(
+        sorted(state.reservations.on_supplier(node_id), key=Reservation.rank)
+    ):
+        event = reservation.event
+        needs = {
+            state.kinds.column(kind): amount
+            for kind, amount in event.demand
+            if reservation.supplier(kind) == node_id
+        }
+        if event.node_id == node_id:
+            needs.update((~int(device), units) for device, units in event.devices)
+        cells = (
+            slice(*profile.times.searchsorted((event.start_ms, reservation.until_ms))),
+            list(needs),
+        )
+        spare[cells] += list(needs.values())
+        bookings.append((reservation, cells, list(needs.values())))
+    displaced = []
+    for reservation, cells, amounts in work.counted(bookings):
+        if (spare[cells] >= amounts).all():
+            spare[cells] -= amounts
+        else:
+            displaced.append(reservation)
+    return displaced
+
+
+def _relocate(state: State, reservation: Reservation, node_id: str, reason: str) -> Events:
+    """Move a reservation off a supplier, or report that it is at risk."""
+    booking = reservation.event
+    for allocation_id in state.allocations.victim_ids(booking.reservation_id):
+        yield build_spared_event(state, allocation_id)
+    if not (yield from _move(state, reservation, node_id)):
+        yield ReservationAtRisk(
+            booking.reservation_id, reason, booking.agent_id, booking.workflow_id, node_id
+        )
+
+
+def _move(state: State, reservation: Reservation, node_id: str) -> Generator[Event, None, bool]:
+    """Replace one supplier, preferring free capacity to preemption. Return whether it worked."""
+    moved = _plan_move(state, reservation, (node_id,))
+    if moved is None and reservation.event.whole_node:
+        moved = _move_to_smaller_node(state, reservation, node_id)
+    if moved is None:
+        evictable = for_reservation.evictable_rows(state, reservation.event.priority)
+        moved = _plan_move(state, reservation, (node_id,), evictable) if len(evictable) else None
+    if moved is not None:
+        yield moved
+    return moved is not None
+
+
+def _move_to_smaller_node(
+    state: State, reservation: Reservation, node_id: str
+) -> ReservationMoved | None:
+    """Give an unused reservation of a whole node one that is about the size of its pool's machines."""
+    fleet, booking = state.fleet, reservation.event
+    if state.allocations.by_reservation.get(booking.reservation_id):
+        return None
+    columns = [state.kinds.column(kind) for kind, _ in booking.demand]
+    rows = [row for row in pool_nodes(state, booking.pool) if not fleet.allocations[row]]
+    sizes = dict.fromkeys(
+        tuple(fleet.matrix.capacity[row, columns].tolist()) for row in work.counted(rows[::-1], 3)
+    )
+    expected = dict(reserved_on_new_node(state, booking))
+    for size in list(sizes)[:SIZES_TRIED]:
+        lost = tuple(
+            (kind, amount - real)
+            for (kind, amount), real in zip(booking.demand, size, strict=True)
+            if real < amount and real * 100 >= expected[kind] * (100 - USUAL_DEVIATION_PERCENT)
+        )
+        demand = tuple((kind, amount - dict(lost).get(kind, 0)) for kind, amount in booking.demand)
+        smaller = replace(reservation, event=replace(booking, demand=demand))
+        if lost and (moved := _plan_move(state, smaller, (node_id,))):
+            return replace(moved, reduced_by=lost)
+    return None
+
+
+def move_to_fixed_node(state: State, reservation: Reservation) -> ReservationMoved | None:
+    """Plan a move to a node that the autoscaler does not manage, which placement prefers."""
+    moved = _plan_move(state, reservation, (reservation.event.node_id,))
+    return None if moved is None or moved.node_id in state.pools.managed else moved
+
+
+def _plan_move(
+    state: State, reservation: Reservation, leaving: Sequence[str], ended: Column | None = None
+) -> ReservationMoved | None:
+    """Place the resources that the suppliers in `leaving` provide. The rest stay in place."""
+    booking = reservation.event
+    resources = tuple(pair for pair in booking.demand if reservation.supplier(pair[0]) in leaving)
+    placement = _place(state, reservation, resources, ended)
+    if placement is None:
+        return None
+    node_id, chosen, devices = placement_ids(state, resources, placement)
+    replacements = iter(chosen)
+    suppliers = tuple(next(replacements) if old in leaving else old for old in booking.suppliers)
+    if not node_id:
+        node_id, devices = booking.node_id, booking.devices
+    return ReservationMoved(booking.reservation_id, node_id, suppliers, devices)
+
+
+def _place(
+    state: State, reservation: Reservation, resources: Vector, ended: Column | None
+) -> Placement | None:
+    """Place some of a reservation's resources, supposing that these allocation rows have ended."""
+    booking = reservation.event
+    demand = compile_reserved(state, booking, resources)
+    assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
+    window = max(booking.start_ms, state.now_ms), reservation.until_ms
+    free = window_capacity(state, *window, moving_id=booking.reservation_id, ended=ended)
+    if booking.reservation_id in state.reservations.at_risk:
+        ahead = waits.holds_ahead(state, booking.priority, booking.reservation_id)
+        waits.subtract_plans(state, free, ahead, *window)
+    taken, eligible = [], eligible_nodes(state, demand).copy()
+    for each in work.counted(state.reservations.group(reservation.group_id), 2):
+        row = state.fleet.row(_tentative_supplier(state, each))
+        if row >= 0 and each.event.demand != booking.demand:
+            taken.append(row)  # No other node may be large enough for that one.
+        elif row >= 0 and not state.fleet.is_ready[row]:
+            eligible[row] = cordoned_nodes(state, demand)[row]
+        if each is not reservation:
+            taken.append(state.fleet.row(each.event.node_id))
+            wait = state.waits.by_id.get(each.event.reservation_id)
+            if wait and wait.owner_id < booking.reservation_id:
+                taken += map(state.fleet.row, wait.nodes)
+    return place_reservation(state, free, demand, [row for row in taken if row >= 0], eligible)
+
+
+def _tentative_supplier(state: State, reservation: Reservation) -> str:
+    """Return the occupied node or provider over which a reservation was accepted, if it still waits."""
+    risk = state.reservations.at_risk.get(reservation.event.reservation_id)
+    return risk.node_id if risk and risk.reason == AWAITING_CAPACITY else ""
+
+
+def _need(state: State, reservation: Reservation) -> CapacityAwaited:
+    booking = reservation.event
+    missing = tuple(pair for pair in booking.demand if not reservation.supplier(pair[0]))
+    window = max(booking.start_ms, state.now_ms), booking.end_ms
+    return CapacityAwaited(
+        booking.reservation_id, booking.priority, missing, booking.constraints, *window
+    )
+
+
+def _give_way(state: State, reservation: Reservation) -> CapacityAwaited | None:
+    """Unlike one that lost its place, a tentative reservation has no right to pass higher priorities."""
+    if not (reservation.open and _tentative_supplier(state, reservation)):
+        return None
+    need = _need(state, reservation)
+    placement = _place(state, reservation, need.demand, None)
+    return wait_turns.give_way(state, need, [(need.demand, placement)]) if placement else None
+
+
+def _wait(state: State, reservation: Reservation) -> Events:
+    """Keep freed capacity for a reservation at risk. A tentative one waits for work of any age."""
+    booking = reservation.event
+    risk = state.reservations.at_risk.get(booking.reservation_id)
+    horizons_ms = [*waits.HORIZONS_MS]
+    if _tentative_supplier(state, reservation):
+        horizons_ms.append(FOREVER_MS)
+    is_due = state.rules.capacity_waits and booking.start_ms <= state.now_ms + horizons_ms[-1]
+    if risk is None or not is_due or (risk.reason == AWAITING_NODE and not reservation.open):
+        yield from waits.end_wait(state, booking.reservation_id)
+        return
+    need = _need(state, reservation)
+
+    def place_after(ended: Column) -> list[waits.Slot]:
+        ended = np.union1d(ended, for_reservation.evictable_rows(state, booking.priority))
+        placement = _place(state, reservation, need.demand, ended)
+        return [(need.demand, placement)] if placement else []
+
+    for wait in waits.keep_waiting(state, need, place_after, reservation.until_ms, horizons_ms):
+        # Releases retry it anyway, so a wait is of use only with a hold.
+        yield from (wait,) if wait.suppliers else waits.end_wait(state, wait.owner_id)
+
+
+def _preempt(state: State, reservation: Reservation) -> Events:
+    """Notify the allocations in the way of an imminent or open reservation, unless it can move."""
+    booking = reservation.event
+    if not 0 < state.notice_ms(reservation) <= state.now_ms:
+        return
+    victims = for_reservation.select_victims(state, reservation)
+    if victims and not reservation.open and booking.reservation_id not in state.allocations.victims:
+        moved = _plan_move(state, reservation, booking.suppliers)
+        if moved and (moved.suppliers, moved.devices) != (booking.suppliers, booking.devices):
+            yield moved
+            victims = for_reservation.select_victims(state, reservation)
+    deadline_ms = state.now_ms + state.queue.settings.grace_ms
+    if reservation.check_ms == state.notice_ms(reservation) and state.now_ms < booking.start_ms:
+        deadline_ms = booking.start_ms  # A timer that fires late must not delay the window.
+    for row in victims:
+        yield build_preempting_event(state, row, booking.reservation_id, deadline_ms)

@@ -1,0 +1,223 @@
+"""Book, open, relocate and end reservations."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+from raftalloc.core.access import protection
+from raftalloc.core.decide.allocations import Decision, build_ended_event, to_queued
+from raftalloc.core.decide.reservations import guarantees
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import Allocate, CancelReservation, Origin, Reserve
+from raftalloc.core.model.events import (
+    AWAITING_CAPACITY,
+    AWAITING_NODE,
+    BROKEN,
+    CANCELLED,
+    COMPLETED,
+    RESERVATION_ENDED,
+    Event,
+    Promised,
+    ReservationAtRisk,
+    ReservationEnded,
+    ReservationMade,
+    ReservationMoved,
+    ReservationOpened,
+    Unpromised,
+)
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.pools import node_templates
+from raftalloc.core.placement.reservations import (
+    compile_reserved,
+    place_reservation,
+    placement_ids,
+    window_capacity,
+)
+from raftalloc.core.preemption.for_reservation import evictable_rows
+from raftalloc.core.scheduler.admission import ensure_quota
+from raftalloc.core.scheduler.backfill.planning import plan_starts_ahead
+from raftalloc.core.scheduler.order.overdue import overdue_slots
+from raftalloc.core.scheduler.reservations.booking.search import (
+    Plan,
+    Planner,
+    check_reservation_limit,
+)
+from raftalloc.core.state.quotas.tenancy import check_not_deleted, tenant_of
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.table import SERVING_STATES, Reservation
+from raftalloc.core.state.root import State
+
+
+def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
+    """Book a reservation on the best-fitting rows if quota and capacity allow it."""
+    if 0 < command.start_ms < state.now_ms and not command.earliest:
+        late = (("late_ms", state.now_ms - command.start_ms),)
+        return Rejection(rejections.WINDOW_PAST, "start_ms", "", late)
+    if deleted := check_not_deleted(state, origin.principal, command.agent_type):
+        return deleted
+    if rejection := check_reservation_limit(state, 1):
+        return rejection
+    yield from plan_overdue_starts(state, command)
+    planner = build_planner(state, command, origin.principal)
+    if isinstance(planner, Rejection):
+        return planner
+    start_ms = max(command.start_ms, state.now_ms)
+    plan = planner.earliest(start_ms) if command.earliest else planner.at(start_ms)
+    plan = limit_protection(state, command, plan, origin.principal)
+    if isinstance(plan, Rejection):
+        return plan
+    reservation_id = yield from book(state, command, plan, origin.principal)
+    return Outcome(DONE, reservation_id, len(plan.slots))
+
+
+def plan_overdue_starts(state: State, command: Reserve) -> list[Promised | Unpromised]:
+    """Starts are planned only when something would overtake them, as this reservation may."""
+    if not overdue_slots(state).any():
+        return []
+    known = tuple(pair for pair in command.demand if state.kinds.column(pair[0]) >= 0)
+    request = Allocate(command.agent_id, command.agent_type, "", command.priority, known)
+    return plan_starts_ahead(state, to_queued(state, request, Origin()))
+
+
+def build_planner(
+    state: State, command: Reserve, principal: str, template_id: int = 0
+) -> Planner | Rejection:
+    demand = compile_reserved(state, command, command.demand)
+    if not isinstance(demand, Demand):
+        return Rejection(rejections.UNKNOWN_KIND, f"resources.{demand}", demand)
+    tenant = tenant_of(state, principal, command.agent_type)
+    evictable = evictable_rows(state, command.priority)
+    return Planner(state, command, demand, evictable, tenant, template_id or state.next_id)
+
+
+def limit_protection(
+    state: State, command: Reserve, plan: Plan | Rejection, principal: str
+) -> Plan | Rejection:
+    """Replace a plan with a rejection if its owner may not cover that much time."""
+    if isinstance(plan, Rejection):
+        return plan
+    return protection.check_window(state, command, principal, (plan.start_ms, plan.end_ms)) or plan
+
+
+def book(
+    state: State, command: Reserve, plan: Plan, principal: str, template_id: int = 0
+) -> Generator[Event, None, int]:
+    """Make one reservation for each node of a plan, and return the first ID."""
+    yield from ensure_quota(state, command.agent_type)
+    first_id = state.next_id
+    is_elastic = state.rules.adaptive_scaling and command.pool in node_templates(state).indexes
+    for reservation_id, (resources, placement) in enumerate(plan.slots, first_id):
+        node_id, suppliers, devices = placement_ids(state, resources, placement)
+        yield ReservationMade(
+            reservation_id=reservation_id,
+            agent_id=command.agent_id,
+            agent_type=command.agent_type,
+            workflow_id=command.workflow_id,
+            principal=principal,
+            priority=command.priority,
+            demand=resources,
+            node_id=node_id,
+            suppliers=suppliers,
+            devices=devices,
+            start_ms=plan.start_ms,
+            end_ms=0 if plan.end_ms == FOREVER_MS else plan.end_ms,
+            gpu_models=command.gpu_models,
+            constraints=command.constraints,
+            pool=command.pool,
+            group_id=first_id if len(plan.slots) > 1 else 0,
+            shared_with=command.shared_with,
+            idle_ms=command.idle_ms,
+            template_id=template_id,
+            whole_node=is_elastic and not command.demand,
+        )
+        if not all(suppliers):
+            yield ReservationAtRisk(
+                reservation_id, AWAITING_NODE, command.agent_id, command.workflow_id, ""
+            )
+        for row in plan.occupied[reservation_id - first_id] if plan.occupied else ():
+            owner = command.agent_id, command.workflow_id
+            yield ReservationAtRisk(reservation_id, AWAITING_CAPACITY, *owner, state.fleet.ids[row])
+    return first_id
+
+
+def can_open(state: State, reservation: Reservation) -> bool:
+    """Return whether a reservation's booked rows can supply it now."""
+    booking, fleet = reservation.event, state.fleet
+    for (kind, amount), supplier in zip(booking.demand, booking.suppliers, strict=True):
+        row = fleet.row(supplier)
+        if row < 0 or fleet.states[row] not in SERVING_STATES:
+            return False
+        if fleet.matrix.free[row, state.kinds.column(kind)] < amount:
+            return False
+    node = fleet.row(booking.node_id)
+    return all(int(fleet.device_free[node, int(d)]) >= amount for d, amount in booking.devices)
+
+
+def open_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
+    """Open a reservation, first relocating it if necessary."""
+    reservation_id = reservation.event.reservation_id
+    if state.rules.guaranteed_reservations:
+        yield from guarantees.check_reservation(state, reservation)
+    elif not can_open(state, reservation):
+        yield from relocate_reservation(state, reservation)
+    if reservation_id in state.reservations.by_id:
+        yield ReservationOpened(reservation_id)
+
+
+def relocate_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
+    """Under rules version 1, move a reservation, or end it as `BROKEN` if open or unplaceable."""
+    booking = reservation.event
+    placement = None
+    if not reservation.open:
+        demand = compile_reserved(state, booking, booking.demand)
+        assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
+        start_ms = max(booking.start_ms, state.now_ms)
+        free = window_capacity(state, start_ms, booking.end_ms, moving_id=booking.reservation_id)
+        placement = place_reservation(state, free, demand)
+    if placement is None:
+        yield from end_reservation(state, reservation, BROKEN)
+        return
+    yield ReservationMoved(booking.reservation_id, *placement_ids(state, booking.demand, placement))
+
+
+def end_reservation(
+    state: State, reservation: Reservation, reason: str
+) -> Generator[Event, None, None]:
+    """End the allocations drawn from a reservation, then the reservation itself."""
+    booking = reservation.event
+    for allocation_id in state.allocations.ids_in_reservation(booking.reservation_id):
+        yield build_ended_event(state, state.allocations.row(allocation_id), RESERVATION_ENDED)
+    yield ReservationEnded(booking.reservation_id, reason, booking.agent_id, booking.workflow_id)
+
+
+def complete_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
+    """End a reservation that has reached its end time."""
+    is_at_risk = reservation.event.reservation_id in state.reservations.at_risk
+    yield from end_reservation(state, reservation, BROKEN if is_at_risk else COMPLETED)
+
+
+def end_group(state: State, group: list[Reservation], reason: str) -> Generator[Event, None, None]:
+    """End all nodes of a reservation."""
+    for reservation in group:
+        yield from end_reservation(state, reservation, reason)
+
+
+def cancel_reservation(state: State, command: CancelReservation, origin: Origin) -> Decision:
+    """End a reservation early at its owner's request. A template takes its bookings with it."""
+    reservations, reservation_id = state.reservations, command.reservation_id
+    template = state.templates.by_id.get(reservation_id)
+    groups = reservations.booked_by(reservation_id)
+    if reservation_id in reservations.by_id:
+        groups = [reservations.resolve(reservation_id)]
+    owner = template.event if template else groups[0][0].event if groups else None
+    if owner is None:
+        return Rejection(rejections.UNKNOWN_RESERVATION, "id", str(reservation_id))
+    if owner.principal != origin.principal:
+        return Rejection(rejections.WRONG_OWNER, "id", f"reservation {reservation_id}")
+    for group in groups:
+        yield from end_group(state, group, CANCELLED)
+    if reservation_id in state.templates.by_id:
+        yield ReservationEnded(reservation_id, CANCELLED, owner.agent_id, owner.workflow_id)
+    return Outcome(DONE, reservation_id, 1)

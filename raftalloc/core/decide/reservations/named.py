@@ -1,0 +1,130 @@
+"""Create and change named reservations.
+
+A name is unique within the quota that is charged, which keeps the names of tenants apart. Every
+named reservation is a template, so its ID stays the same when its bookings are replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.reservations import templates
+from raftalloc.core.decide.reservations.lifecycle import (
+    book,
+    build_planner,
+    end_group,
+    limit_protection,
+    plan_overdue_starts,
+)
+from raftalloc.core.model import rejections
+from raftalloc.core.model.access import LOCAL
+from raftalloc.core.model.audit import CONFIG_PRINCIPAL
+from raftalloc.core.model.commands import Origin, Reserve
+from raftalloc.core.model.events import REPLACED, Event, ReservationDefined
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.scheduler.reservations.booking.search import Plan
+from raftalloc.core.state.reservations.table import Reservation
+from raftalloc.core.state.root import State
+
+
+def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
+    """Make a reservation match its definition. After a rejection it holds what it held before."""
+    template = state.templates.by_name.get(command.name, {}).get(command.agent_type)
+    old = template.event if template else None
+    if old and _definition(templates.to_command(old)) == _definition(command):
+        return Outcome(DONE, old.reservation_id, 1)
+    # Nobody can act as the configuration file, so its reservations go to the first administrator.
+    creator = LOCAL if origin.principal == CONFIG_PRINCIPAL else origin.principal
+    owner = old.principal if old else creator
+    outdated = _outdated_bookings(state, old, command) if old else []
+    rejection = (
+        _check_change(state, old, outdated, command, origin)
+        if old
+        else templates.check_template_limit(state)
+    )
+    if (
+        rejection := rejection
+        or _check_window(state, command)
+        or templates.check_definition(state, command, owner)
+    ):
+        return rejection
+    is_window = not (command.cron or command.trigger)
+    if is_window:
+        yield from plan_overdue_starts(state, command)
+    # The planner must see the capacity and quota of the old bookings as free.
+    undo = list(_rebook(state, outdated))
+    yield from end_group(state, outdated, REPLACED)
+    plan = _plan_window(state, command, owner) if is_window else None
+    if isinstance(plan, Rejection):
+        yield from undo
+        return plan
+    reservation_id = old.reservation_id if old else state.next_id
+    yield templates.build_defined_event(state, command, reservation_id, owner)
+    if plan is not None:
+        yield from book(state, command, plan, owner, reservation_id)
+    return Outcome(DONE, reservation_id, 1)
+
+
+def _definition(command: Reserve) -> Reserve:
+    """Clear the fields that describe the caller's rights."""
+    return replace(command, overrides_owner=False, limited_protection=False)
+
+
+def _outdated_bookings(state: State, old: ReservationDefined, new: Reserve) -> list[Reservation]:
+    """Return the bookings to replace. A series keeps its open window, and changes from the next."""
+    groups = state.reservations.booked_by(old.reservation_id)
+    keeps_open = old.cron and new.cron
+    return [each for group in groups if not (keeps_open and group[0].open) for each in group]
+
+
+def _check_change(
+    state: State, old: ReservationDefined, outdated: list[Reservation], new: Reserve, origin: Origin
+) -> Rejection | None:
+    if old.principal != origin.principal and not new.overrides_owner:
+        return Rejection(rejections.WRONG_OWNER, "id", f"reservation {old.reservation_id}")
+    draws = state.allocations.by_reservation
+    if count := sum(len(draws.get(each.event.reservation_id, ())) for each in outdated):
+        return Rejection(rejections.RESERVATION_IN_USE, "name", old.name, (("allocations", count),))
+    return None
+
+
+def _fixed_end_ms(command: Reserve) -> int:
+    is_fixed = command.start_ms and command.duration_ms and not (command.earliest or command.cron)
+    return command.start_ms + command.duration_ms if is_fixed else 0
+
+
+def _check_window(state: State, command: Reserve) -> Rejection | None:
+    """Reject a window that is over. One that has begun is booked for the time that is left."""
+    if not 0 < _fixed_end_ms(command) <= state.now_ms:
+        return None
+    late = (("late_ms", state.now_ms - command.start_ms),)
+    return Rejection(rejections.WINDOW_PAST, "start_ms", "", late)
+
+
+def _plan_window(state: State, command: Reserve, owner: str) -> Plan | Rejection:
+    planner, start_ms = build_planner(state, command, owner), max(command.start_ms, state.now_ms)
+    if isinstance(planner, Rejection):
+        return planner
+    plan = (
+        planner.earliest(start_ms)
+        if command.earliest
+        else planner.at(start_ms, _fixed_end_ms(command))
+    )
+    return limit_protection(state, command, plan, owner)
+
+
+def _rebook(state: State, bookings: list[Reservation]) -> Iterator[Event]:
+    """Yield the events that book the same windows and suppliers again, under new IDs."""
+    group_ids = {0: 0}
+    for new_id, each in enumerate(bookings, state.next_id):
+        yield replace(
+            each.event,
+            reservation_id=new_id,
+            group_id=group_ids.setdefault(each.event.group_id, new_id),
+            start_ms=max(each.event.start_ms, state.now_ms),
+        )
+        if risk := state.reservations.at_risk.get(each.event.reservation_id):
+            yield replace(risk, reservation_id=new_id)

@@ -1,0 +1,251 @@
+"""Define, extend, trigger and retry recurring and conditional reservations."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import fields, replace
+from functools import partial
+from typing import Any, Final
+
+from raftalloc.core import work
+from raftalloc.core.access.scope import Scope
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.reservations.guarantees import retry_delay_ms
+from raftalloc.core.decide.reservations.lifecycle import book, build_planner, limit_protection
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import Origin, Reserve
+from raftalloc.core.model.events import (
+    EXPIRED,
+    Event,
+    ReservationChecked,
+    ReservationDefined,
+    ReservationEnded,
+)
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.reservation_templates import (
+    ON_NAME,
+    ON_WORKFLOW_START,
+    TEMPLATES_MAX,
+    ExtendSeries,
+    FireTrigger,
+    ReservationNotBooked,
+    ReservationTriggered,
+    SeriesExtended,
+)
+from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.scheduler.admission import check_agent_type
+from raftalloc.core.scheduler.capacity_waits import wait_turns, waits
+from raftalloc.core.scheduler.reservations.booking.search import Plan, Planner
+from raftalloc.core.state.quotas.tenancy import check_not_deleted, tenant_of
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.templates import Template
+from raftalloc.core.state.root import State
+
+Events = Generator[Event, None, None]
+
+_COMMON_FIELDS: Final = tuple(
+    field.name for field in fields(Reserve) if hasattr(ReservationDefined, field.name)
+)
+
+
+def _common_values(record: Reserve | ReservationDefined) -> dict[str, Any]:
+    return {name: getattr(record, name) for name in _COMMON_FIELDS}
+
+
+def to_command(event: ReservationDefined) -> Reserve:
+    """Return the request that a template stands for."""
+    return Reserve(**_common_values(event))
+
+
+def define_template(state: State, command: Reserve, origin: Origin) -> Decision:
+    """Create a recurring or conditional reservation, unless it could never be booked."""
+    if rejection := check_template_limit(state) or check_definition(
+        state, command, origin.principal
+    ):
+        return rejection
+    defined = build_defined_event(state, command, state.next_id, origin.principal)
+    yield defined
+    return Outcome(DONE, defined.reservation_id, 1)
+
+
+def check_template_limit(state: State) -> Rejection | None:
+    if len(state.templates.by_id) < TEMPLATES_MAX:
+        return None
+    subject, limit = "recurring and conditional reservations", (("limit", TEMPLATES_MAX),)
+    return Rejection(rejections.LIMIT_REACHED, "workflow_id", subject, limit)
+
+
+def check_definition(state: State, command: Reserve, principal: str) -> Rejection | None:
+    """Return a rejection if no window could ever be booked."""
+    if deleted := check_not_deleted(state, principal, command.agent_type):
+        return deleted
+    planner = build_planner(state, command, principal)
+    if isinstance(planner, Rejection):
+        return planner
+    return (
+        check_agent_type(state, command.agent_type)
+        or planner.check_satisfiable()
+        or planner.check_quota_limits()
+    )
+
+
+def build_defined_event(
+    state: State, command: Reserve, reservation_id: int, principal: str
+) -> ReservationDefined:
+    recorded = command if command.name else replace(command, earliest=False, wait_ms=0)
+    return ReservationDefined(
+        reservation_id=reservation_id,
+        principal=principal,
+        expires_ms=state.now_ms + command.wait_ms if command.trigger else 0,
+        tenant=tenant_of(state, principal, command.agent_type),
+        **_common_values(recorded),
+    )
+
+
+def extend_series(state: State, command: ExtendSeries) -> Decision:
+    """Book the occurrences that are new. A repeat, or one for a cancelled series, does nothing."""
+    template = state.templates.by_id.get(command.reservation_id)
+    if template is None or not template.event.cron:
+        return Outcome(DONE)
+    if command.defined_index not in (0, template.index):
+        return Outcome(DONE)  # The schedule has changed since the leader read it.
+    starts = sorted({each: None for each in command.starts if each > template.through_ms})
+    if starts:
+        known_ms = max(template.schedule, default=0)
+        schedule = sorted({each: None for each in command.schedule if each > known_ms})
+        yield SeriesExtended(command.reservation_id, starts[-1], tuple(schedule))
+        yield from _book_occurrences(state, template, starts)
+        yield from _wait(state, template)
+        yield from _set_timer(state, template, latest_ms=template.check_ms)
+    return Outcome(DONE, command.reservation_id, len(starts))
+
+
+def fire_trigger(state: State, command: FireTrigger, origin: Origin) -> Decision:
+    """Fire every reservation that waits for a name, highest priority first."""
+    waiting = [
+        template
+        for template in work.counted(state.templates.by_id.values(), 1)
+        if (template.event.trigger, template.event.trigger_on) == (command.name, ON_NAME)
+        and not template.is_triggered
+        and (not command.quotas or Scope(command.quotas).covers(state, template.event.agent_type))
+    ]
+    if not waiting:
+        return Rejection(rejections.UNKNOWN_TRIGGER, "name", command.name)
+    waiting.sort(key=lambda template: -template.event.priority)
+    for template in waiting:
+        yield _build_triggered_event(template, origin.principal)
+        yield from check_template(state, template)
+    return Outcome(DONE, waiting[0].event.reservation_id, len(waiting))
+
+
+def check_template(state: State, template: Template) -> Events:
+    """Retry unbooked occurrences, or test, book or expire a conditional reservation."""
+    event = template.event
+    if event.cron:
+        yield from _book_occurrences(state, template, sorted(template.unbooked))
+    elif event.expires_ms <= state.now_ms:
+        yield ReservationEnded(event.reservation_id, EXPIRED, event.agent_id, event.workflow_id)
+    else:
+        if not template.is_triggered and _is_condition_met(state, template):
+            yield _build_triggered_event(template, "")
+        if template.is_triggered:
+            start_ms = max(event.start_ms, state.now_ms)
+            yield from _book(state, template, 0, _build_planner(state, event).earliest(start_ms))
+    is_booked = not event.cron and state.reservations.find_group(event.reservation_id)
+    if event.reservation_id in state.templates.by_id and not is_booked:
+        yield from _wait(state, template)
+        yield from _set_timer(state, template)
+
+
+def _is_condition_met(state: State, template: Template) -> bool:
+    """A workflow starts with its first grant, and ends when it neither holds nor awaits any."""
+    event = template.event
+    if event.trigger_on == ON_NAME or not template.has_started:
+        return False
+    if event.trigger_on == ON_WORKFLOW_START:
+        return True
+    watched = state.templates.watched[event.trigger][event.tenant]
+    return not (watched.live or watched.pending)
+
+
+def _build_triggered_event(template: Template, principal: str) -> ReservationTriggered:
+    event = template.event
+    return ReservationTriggered(event.reservation_id, principal, event.agent_id, event.workflow_id)
+
+
+def _build_planner(state: State, event: ReservationDefined) -> Planner:
+    planner = build_planner(state, to_command(event), event.principal, event.reservation_id)
+    assert not isinstance(planner, Rejection), "a reservation has an unknown resource kind"
+    return planner
+
+
+def _book_occurrences(state: State, template: Template, starts: list[int]) -> Events:
+    """Book what is left of each occurrence, or report why it cannot be booked."""
+    planner = _build_planner(state, template.event)  # Bookings change nothing that it caches.
+    for start_ms in work.counted(starts):
+        end_ms = template.end_ms(start_ms)
+        plan: Plan | Rejection = Rejection(rejections.WINDOW_PAST, "start_ms", "")
+        if end_ms > state.now_ms:
+            plan = planner.at(max(start_ms, state.now_ms), end_ms)
+        yield from _book(state, template, start_ms, plan)
+
+
+def _book(state: State, template: Template, start_ms: int, plan: Plan | Rejection) -> Events:
+    """Book a plan, or report a new rejection. `start_ms` is 0 for a conditional reservation."""
+    event, command = template.event, to_command(template.event)
+    plan = limit_protection(state, command, plan, event.principal)
+    if isinstance(plan, Plan) and (hold := _give_way(state, template, start_ms, plan)):
+        yield hold
+    elif isinstance(plan, Plan):
+        yield from book(state, command, plan, event.principal, event.reservation_id)
+    elif template.unbooked.get(start_ms) != plan.code:
+        yield ReservationNotBooked(
+            event.reservation_id, start_ms, plan.code, event.agent_id, event.workflow_id
+        )
+
+
+def _need(state: State, template: Template) -> CapacityAwaited | None:
+    """Describe the window for which a template competes. A conditional one has no fixed end."""
+    event, start_ms = template.event, waits.awaited_start_ms(state, template)
+    if not start_ms:
+        return None
+    key = template.first_without_capacity()
+    window = start_ms, template.end_ms(key) if key else 0
+    return CapacityAwaited(
+        event.reservation_id, event.priority, event.demand, event.constraints, *window
+    )
+
+
+def _give_way(state: State, template: Template, key: int, plan: Plan) -> CapacityAwaited | None:
+    need = _need(state, template) if key == template.first_without_capacity() else None
+    is_placed = all(len(each.suppliers) == len(resources) for resources, each in plan.slots)
+    if need is None or not is_placed or plan.start_ms > state.now_ms:
+        return None
+    return wait_turns.give_way(state, need, plan.slots)
+
+
+def _wait(state: State, template: Template) -> Events:
+    """Keep freed capacity for the first window that lacks it."""
+    event, need = template.event, _need(state, template)
+    if need is None or 0 < need.end_ms <= state.now_ms:
+        yield from waits.end_wait(state, event.reservation_id)
+        return
+    end_ms = need.end_ms or (need.start_ms + event.duration_ms if event.duration_ms else FOREVER_MS)
+    place = partial(_build_planner(state, event).place_after, need.start_ms, end_ms)
+    yield from waits.keep_waiting(state, need, place, need.end_ms or event.expires_ms)
+
+
+def _set_timer(state: State, template: Template, latest_ms: int = 0) -> Events:
+    """Schedule the next check. An unbooked occurrence is also tried at its start and at its end."""
+    event, now_ms = template.event, state.now_ms
+    times = [event.expires_ms, latest_ms]
+    if (wait := state.waits.by_id.get(event.reservation_id)) and wait.review_ms > now_ms:
+        times.append(wait.review_ms)
+    for start_ms in work.counted(template.unbooked, 2):
+        times.append(now_ms + retry_delay_ms(state, start_ms or now_ms))
+        if event.cron:
+            times.append(start_ms if start_ms > now_ms else template.end_ms(start_ms))
+    next_ms = min(filter(None, times), default=0)
+    if next_ms != template.check_ms:
+        yield ReservationChecked(event.reservation_id, next_ms)

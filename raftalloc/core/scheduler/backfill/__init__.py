@@ -1,0 +1,1 @@
+"""Backfill: planned starts, and the requests that may overtake them."""

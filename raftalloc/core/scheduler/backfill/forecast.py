@@ -1,0 +1,166 @@
+"""Forecast the fleet's free capacity for a start search."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.placement_spec import Label
+from raftalloc.core.placement import timeline
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.label_counts import rows_with_label
+from raftalloc.core.placement.timeline import ReleaseSchedule
+from raftalloc.core.state.fleet.matrix import Column, score_rows
+from raftalloc.core.state.queue.planned_starts import (
+    PlannedStart,
+)
+from raftalloc.core.state.root import State
+
+_PROJECTIONS_MAX = 32
+"""Maximum projections cached per search. Every candidate start reuses them."""
+
+EarlierStarts = tuple[PlannedStart, ...]
+
+
+class ReleaseForecast:
+    """Lazily built release schedules. Valid only while the state is unchanged."""
+
+    def __init__(self, state: State) -> None:
+        self.state = state
+        self._schedules: dict[bool, ReleaseSchedule] = {}
+        self._ends: Column | None = None
+
+    def end_times(self) -> Column:
+        """Return the distinct future end times of allocations, sorted."""
+        if self._ends is None:
+            buckets = self.state.allocations.table
+            ends = buckets.columns["ends_ms"][: buckets.high_water]
+            self._ends = _sorted_unique(ends[ends > self.state.now_ms])
+        return self._ends
+
+    def schedule(self, *, victims: bool) -> ReleaseSchedule:
+        """Return the schedule. `victims` treats preemption deadlines as end times."""
+        victims = victims and bool(self.state.allocations.victims)
+        if victims not in self._schedules:
+            self._schedules[victims] = ReleaseSchedule(self.state, victims=victims)
+        return self._schedules[victims]
+
+
+def _sorted_unique(times: Column) -> Column:
+    ordered = np.sort(times)
+    distinct: Column = ordered[np.diff(ordered, prepend=-1) != 0]
+    return distinct
+
+
+def known_ends(forecast: ReleaseForecast, ahead: EarlierStarts) -> Column:
+    """Return the sorted future times at which capacity is released."""
+    state, ends = forecast.state, forecast.end_times()
+    others = [r.event.end_ms for r in state.reservations.by_id.values()]
+    others += [planned.event.end_ms for planned in ahead]
+    more = _sorted_unique(np.array([t for t in others if t > state.now_ms], np.int64))
+    indexes = np.searchsorted(ends, more)
+    is_new = np.append(ends, 0)[indexes] != more
+    return np.insert(ends, indexes[is_new], more[is_new])
+
+
+class IntervalCapacity:
+    """Minimum free capacity over time intervals, net of reservations and earlier plans.
+
+    `awaited` holds the rows of open-ended allocations that are assumed to have ended.
+    """
+
+    def __init__(self, forecast: ReleaseForecast, ahead: EarlierStarts, awaited: Column) -> None:
+        """Collect reservation and plan starts, the only times at which capacity falls."""
+        self._forecast, self._ahead = forecast, ahead
+        self._awaited = awaited
+        self._returned = _held_by(forecast.state, awaited) if len(awaited) else None
+        windows = forecast.state.reservations.upcoming()
+        starts = [r.event.start_ms for r in windows] + [planned.event.start_ms for planned in ahead]
+        self._starts = dict.fromkeys(starts)
+        self._held = dict.fromkeys(planned.event.start_ms for planned in ahead if planned.is_claim)
+        self._cache: dict[int, tuple[Column, Column]] = {}
+
+    def free_during(self, start_ms: int, end_ms: int) -> FreeCapacity:
+        """Return the capacity free throughout `[start_ms, end_ms)`; 0 means no end."""
+        free, device_free = self._project(start_ms)
+        for time_ms in self._starts:
+            if time_ms > start_ms and (not end_ms or time_ms < end_ms):
+                if time_ms not in self._cache and len(self._cache) < _PROJECTIONS_MAX:
+                    self._cache[time_ms] = self._project(time_ms)
+                free_then, devices_then = self._cache.get(time_ms) or self._project(time_ms)
+                np.minimum(free, free_then, out=free)
+                np.minimum(device_free, devices_then, out=device_free)
+        return self._wrap(free, device_free)
+
+    def upper_bound(self, at_ms: int) -> FreeCapacity:
+        """Return the capacity without bookings and plans, which never decreases with time."""
+        releases = self._forecast.schedule(victims=True)
+        return self._wrap(*timeline.project_releases(releases, at_ms))
+
+    def ended_by(self, at_ms: int) -> Column:
+        """Return the rows of the allocations that are gone at `at_ms`."""
+        released = timeline.allocations_released_by(self._forecast.state, at_ms)
+        return np.concatenate([released, self._awaited])
+
+    def label_counts(self, label: Label, tenant: str, at_ms: int) -> Column:
+        """Count a tenant's allocations with a label that remain on each node at `at_ms`."""
+        state = self._forecast.state
+        rows = rows_with_label(state, label, tenant)
+        nodes = state.allocations.table.columns["node"][rows[~np.isin(rows, self.ended_by(at_ms))]]
+        return np.bincount(nodes[nodes >= 0], minlength=len(state.fleet.is_node))
+
+    def _wrap(self, free: Column, device_free: Column) -> FreeCapacity:
+        """Wrap projected arrays, disabling further lookahead."""
+        state = self._forecast.state
+        work.spend(50 + free.size // 100)
+        capacity = FreeCapacity(state)
+        capacity.free, capacity.device_free = np.asfortranarray(free), device_free
+        capacity.score = score_rows(capacity.free, capacity.weights)
+        capacity.planned_starts = None
+        if self._returned is not None:
+            capacity.free += self._returned[0]
+            capacity.device_free += self._returned[1]
+            # Best fit then prefers the nodes on which the least has yet to end.
+            capacity.score = score_rows(self._returned[0], capacity.weights)
+        return capacity
+
+    def _project(self, time_ms: int) -> tuple[Column, Column]:
+        releases = self._forecast.schedule(victims=time_ms in self._held)
+        free, device_free = timeline.project_fleet(releases, time_ms)
+        for planned in self._ahead:
+            if planned.is_active(time_ms):
+                subtract_plan(self._forecast.state, planned, free, device_free)
+        return free, device_free
+
+
+def subtract_plan(state: State, planned: PlannedStart, free: Column, device_free: Column) -> None:
+    for node_id, amounts in planned.amounts.items():
+        row = state.fleet.row(node_id)
+        for kind, amount in amounts.items():
+            free[row, state.kinds.column(kind)] -= amount
+        for device, units in planned.devices.get(node_id, {}).items():
+            device_free[row, device] -= units
+
+
+def open_ended_rows(state: State, since_ms: int, request_id: int) -> Column:
+    """Return other requests' allocations, granted from `since_ms` on, that have no known end."""
+    rows, columns = state.allocations.live_rows(), state.allocations.table.columns
+    is_open = (state.allocations.known_ends()[rows] == 0) & (
+        columns["request_id"][rows] != request_id
+    )
+    found: Column = rows[is_open & (columns["granted_ms"][rows] >= since_ms)]
+    return found
+
+
+def _held_by(state: State, rows: Column) -> tuple[Column, Column]:
+    """Total the allocations' resources as `(rows, kinds)` and `(rows, devices)`."""
+    work.spend(len(rows) // 5)
+    columns = state.allocations.table.columns
+    amounts, units = np.zeros_like(state.fleet.matrix.free), np.zeros_like(state.fleet.device_free)
+    used = np.arange(columns["kinds"].shape[1]) < columns["kind_count"][rows, None]
+    cells = columns["suppliers"][rows][used], columns["kinds"][rows][used]
+    np.add.at(amounts, cells, columns["amounts"][rows][used])
+    rows = rows[columns["devices"][rows] != 0]
+    on_device = (columns["devices"][rows, None] >> np.arange(units.shape[1])) & 1
+    np.add.at(units, columns["node"][rows], on_device * columns["device_amount"][rows, None])
+    return amounts, units

@@ -1,0 +1,60 @@
+"""Name the pending request for which the resources that block another are kept."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+
+from raftalloc.core.model import rejections
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.quota.checks import Shortfall
+from raftalloc.core.scheduler.feasibility import Blocked, try_around
+from raftalloc.core.scheduler.order.ranking import ProtectedStarts
+from raftalloc.core.state.queue.planned_starts import PlannedStart, PlannedStarts
+from raftalloc.core.state.root import State
+
+KEPT_FOR_WAIT = Rejection(rejections.NO_CAPACITY, "priority")
+"""The capacity is kept for a migration or reservation, which may be another tenant's."""
+
+
+def check_held(
+    state: State, queued: Queued, demand: Demand, extra_starts: tuple[PlannedStart, ...] = ()
+) -> Rejection | None:
+    """Return a rejection if only planned starts stop a request that `try_start` has blocked."""
+    if not state.rules.recorded_blockers or not (state.has_plans or extra_starts):
+        return None
+    if isinstance(try_around(state, FreeCapacity(state), queued, demand, ()), Blocked):
+        return None
+    protected = ProtectedStarts(state, queued, extra_starts)
+    plans = list(filter(protected.includes, (*state.planned_starts.by_id.values(), *extra_starts)))
+    with_quota = protected.without_claims()
+
+    def blocker_through(last: int) -> Blocked | None:
+        capacity, subset = FreeCapacity(state), PlannedStarts()
+        for plan in plans[: last + 1]:
+            subset.add(plan.event)
+        capacity.planned_starts = subset
+        included = [plan for plan in with_quota if plan.event.request_id in subset.by_id]
+        result = try_around(state, capacity, queued, demand, included)
+        return result if isinstance(result, Blocked) else None
+
+    last = bisect_left(range(len(plans)), True, key=lambda index: bool(blocker_through(index)))
+    blocker = blocker_through(last)
+    if blocker is None:
+        return KEPT_FOR_WAIT if state.waits.holds else None
+    return held_rejection(state, plans[last], blocker.shortfall if blocker.held_for else None)
+
+
+def held_rejection(state: State, plan: PlannedStart, rule: Shortfall | None = None) -> Rejection:
+    """Build the rejection for capacity that a plan needs, or for headroom under a quota rule."""
+    event = plan.event
+    field = rejections.HELD_FOR
+    numbers: tuple[tuple[str, int], ...] = (("request", event.request_id),)
+    if not plan.is_claim and event.start_ms > state.now_ms:
+        field = "duration_ms"
+        numbers += (("starts_in_ms", event.start_ms - state.now_ms),)
+    if rule is None:
+        return Rejection(rejections.NO_CAPACITY, field, "", numbers)
+    return Rejection(rejections.QUOTA_EXCEEDED, field, state.quotas.names[rule.row], numbers)

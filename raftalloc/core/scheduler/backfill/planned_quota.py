@@ -1,0 +1,199 @@
+"""Forecast quota headroom, so that a planned start covers quota as well as capacity.
+
+A request delays a planned start if it is still running then, and takes headroom that the plan needs
+under some rule. Budgets are not forecast: they are consumed over time, and no release refills them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.placement.timeline import allocations_released_by
+from raftalloc.core.quota import burst, checks
+from raftalloc.core.quota.checks import Charge, Shortfall
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.quotas.lending import NO_LIMIT, Headroom, parent_load_delta
+from raftalloc.core.state.quotas.tenancy import Agent
+from raftalloc.core.state.root import State
+
+_COUNT = -1
+"""The column that stands for the number of allocations."""
+_NO_ROWS: Column = np.zeros(0, np.int64)
+
+
+class QuotaForecast:
+    """Quota usage at `at_ms`, when the allocations in rows `ended` are gone."""
+
+    def __init__(self, state: State, at_ms: int, ended: Column = _NO_ROWS) -> None:
+        self._state, self._at_ms, self._ended = state, max(at_ms, state.now_ms), ended
+        self._released: dict[tuple[int, Agent | None], dict[int, int]] = {}
+
+    def allows(self, charge: Charge, others: Sequence[Charge]) -> bool:
+        """Return whether `charge` could start in addition to `others`."""
+        return not self.shortfalls(charge, others)
+
+    def shortfalls(self, charge: Charge, others: Sequence[Charge]) -> list[Shortfall]:
+        """Return the rules that `charge` would violate in addition to `others`."""
+        return [rule for rule in self.rules(charge, others) if rule.free < rule.requested]
+
+    def conflict(
+        self, planned: Charge, others: Sequence[Charge], new: Sequence[Charge]
+    ) -> Shortfall | None:
+        """Return a rule under which `new` takes headroom that `planned` needs, as it was before."""
+        with_new = list(self.rules(planned, [*others, *new]))
+        if all(each.free >= each.requested for each in with_new):
+            return None
+        for before, after in zip(self.rules(planned, others), with_new, strict=True):
+            if after.free < min(after.requested, before.free):
+                return before
+        return None
+
+    def rules(self, charge: Charge, others: Sequence[Charge]) -> Iterator[Shortfall]:
+        """Yield the headroom under every hard rule that applies to a charge, violated or not."""
+        state = self._state
+        chain = list(state.quotas.chain(state.quotas.charged_row(charge.agent_type)))
+
+        def change(row: int, column: int, agent: Agent | None) -> int:
+            booked = checks.booked_during(state, charge, self._at_ms, row, column, agent)
+            return booked + self._change(row, column, others, agent)
+
+        def position(rule: Shortfall) -> int:
+            is_by_quota = rule.rule in (checks.LIMIT, checks.ALLOCATIONS)
+            return chain.index(rule.row) if is_by_quota else len(chain)
+
+        bounds = partial(self._borrowing, charge, others, chain)
+        for rule in sorted(
+            checks.rule_headroom(state, charge, chain, change, bounds), key=position
+        ):
+            if rule.rule == checks.LIMIT and rule.requested > rule.limit:
+                limit = burst.max_limit(state, charge.priority, rule.row, rule.column)
+                yield replace(rule, free=rule.free + limit - rule.limit, limit=limit)
+            else:
+                yield rule
+
+    def _borrowing(
+        self, charge: Charge, others: Sequence[Charge], chain: list[int], column: int
+    ) -> Iterator[Headroom]:
+        state = self._state
+        if next(state.quotas.lending.bounds(chain, column), None) is None:
+            return
+        lending = copy(state.quotas.lending)
+        load = lending.load = lending.load.copy()
+        for leaf, amount in self._changes(column, others):
+            change = amount
+            for row in state.quotas.chain(leaf):
+                before = load.item(row, column)
+                load[row, column] = min(before + change, NO_LIMIT)
+                change = parent_load_delta(before, change, lending.private.item(row, column))
+
+        def booked(row: int) -> int:
+            return checks.booked_peak(state, row, column, self._at_ms, charge.until_ms)
+
+        yield from lending.bounds(chain, column, booked)
+
+    def _change(
+        self, row: int, column: int, others: Sequence[Charge], agent: Agent | None = None
+    ) -> int:
+        """Return the change in a subtree's usage, or in one agent's part of it."""
+        changes, quotas = self._changes(column, others, agent), self._state.quotas
+        return sum(amount for leaf, amount in changes if quotas.in_subtree(leaf, row))
+
+    def _changes(
+        self, column: int, others: Sequence[Charge], agent: Agent | None = None
+    ) -> Iterator[tuple[int, int]]:
+        """Yield `(quota row, change in usage)` for the releases and for `others`."""
+        if (column, agent) not in self._released:
+            self._released[column, agent] = self._sum_released(column, agent)
+        for leaf, amount in work.counted(self._released[column, agent].items(), 2):
+            yield leaf, -amount
+        for other in work.counted(others, 2):
+            if agent is None or agent.owns(self._state, other.agent_id, other.agent_type):
+                yield self._state.quotas.charged_row(other.agent_type), _total(other, column)
+
+    def _sum_released(self, column: int, agent: Agent | None) -> dict[int, int]:
+        state, rows = self._state, self._ended
+        if rows is _NO_ROWS:
+            return {}
+        work.spend(50 + len(rows) // 10)
+        columns = state.allocations.table.columns
+        rows = rows[columns["replaces"][rows] == 0]  # A migration is charged to the original.
+        if agent:
+            rows = agent.select(state, rows)
+        totals = np.zeros(len(state.quotas.parents), np.int64)
+        if column == _COUNT:
+            np.add.at(totals, columns["quota"][rows], 1)
+        else:
+            amounts = np.where(columns["kinds"][rows] == column, columns["amounts"][rows], 0)
+            np.add.at(totals, columns["quota"][rows], amounts.sum(axis=1))
+            for each in () if agent else state.reservations.by_id.values():
+                if each.open and each.until_ms <= self._at_ms:
+                    amount = dict(each.event.demand).get(state.kinds.names[column], 0)
+                    totals[state.quotas.row(each.event.agent_type)] += amount
+        return {leaf: totals.item(leaf) for leaf in np.flatnonzero(totals).tolist()}
+
+
+def _total(charge: Charge, column: int) -> int:
+    if column == _COUNT:
+        return charge.members
+    return charge.multiple * dict(charge.parts).get(column, 0)
+
+
+def planned_charge(state: State, plan: PlannedStart) -> Charge:
+    """Return the charge that a request will make at its planned start."""
+    event, queued = plan.event, state.queue.requests[plan.event.request_id].queued
+    parts = tuple(state.kinds.columns(event.total()).items())
+    return Charge(
+        queued.agent_type,
+        queued.agent_id,
+        parts,
+        event.members,
+        event.end_ms,
+        priority=queued.priority,
+        tenant=queued.tenant,
+        is_total=True,
+    )
+
+
+def active_charges(state: State, plans: Iterable[PlannedStart], at_ms: int) -> list[Charge]:
+    """Return the charges of the plans that cover `at_ms`."""
+    return [planned_charge(state, plan) for plan in plans if plan.is_active(at_ms)]
+
+
+def bounded_quotas(state: State, agent_type: str) -> list[int]:
+    """Return the rows on an agent type's quota path that may bound its usage."""
+    quotas = state.quotas
+    chain = quotas.chain(quotas.charged_row(agent_type))
+    return [row for row in chain if row in quotas.specs or quotas.limit[row].min() < NO_LIMIT]
+
+
+def find_conflict(
+    state: State, charge: Charge, plans: Sequence[PlannedStart], *, is_resize: bool = False
+) -> tuple[PlannedStart, Shortfall] | None:
+    """Return the first of `plans` that a charge would leave short of quota, and the rule."""
+    quotas, bounded = state.quotas, bounded_quotas(state, charge.agent_type)
+    if not bounded:
+        return None
+    # A resize leaves the number of allocations unchanged.
+    new = [charge, replace(charge, parts=(), members=-1)] if is_resize else [charge]
+    charges = [(plan, planned_charge(state, plan)) for plan in plans]
+    for plan, planned in work.counted(charges):
+        start_ms = plan.event.start_ms
+        is_shared = quotas.in_subtree(quotas.charged_row(planned.agent_type), bounded[-1])
+        if not is_shared or 0 < charge.until_ms <= start_ms:
+            continue
+        others = [
+            each for other, each in charges if other is not plan and other.is_active(start_ms)
+        ]
+        # The first forecast counts no releases, which usually saves a pass over all allocations.
+        if QuotaForecast(state, start_ms).conflict(planned, others, new):
+            forecast = QuotaForecast(state, start_ms, allocations_released_by(state, start_ms))
+            if shortfall := forecast.conflict(planned, others, new):
+                return plan, shortfall
+    return None

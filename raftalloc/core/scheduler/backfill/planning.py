@@ -1,0 +1,431 @@
+"""Backfill: let a request overtake others only if it delays none of their planned starts.
+
+Planning is lazy. When a request would overtake blocked ones, each of them first gets its earliest
+known start time and placement, and the request is retried around those plans. A plan lasts until
+its request starts or leaves, or until it becomes infeasible.
+
+- The heads of the first `depth` blocked buckets are protected. This is conservative backfill with
+  bounded depth, as in Slurm's backfill.c. Depth 1 is EASY backfill.
+- A request blocked by a quota is planned only when overtaken from within that quota.
+- Plans rely on known end times (`start_search`). An overdue request is protected at any depth
+  (`overdue`), and gets a hold if it must wait for allocations that have no end time.
+- Short work passes a hold until only known end times stand in the way of its request.
+- An overdue request's plan is searched again at intervals, and replaced if it can start earlier.
+- A request that needs a throttled node gets no plan until it is overdue, because the node's future
+  load is unknown.
+- After a failed search (`Unpromised`), the request can be overtaken and is not planned again for
+  `REPLAN_INTERVAL_MS`.
+
+Rules 1 plan neither quota nor holds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import chain, islice
+
+from raftalloc.core import work
+from raftalloc.core.fairshare.drf import ranking_quota
+from raftalloc.core.fairshare.hierarchy import is_flat
+from raftalloc.core.model.commands import CRITICAL, NO_BACKFILL
+from raftalloc.core.model.events import Event, Promised, PromiseDropped, Queued, Unpromised
+from raftalloc.core.placement import timeline
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.placement.pools import usable_providers
+from raftalloc.core.placement.pressure import is_throttled_everywhere
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.quota import checks
+from raftalloc.core.scheduler.backfill.forecast import ReleaseForecast
+from raftalloc.core.scheduler.backfill.planned_quota import bounded_quotas
+from raftalloc.core.scheduler.backfill.precedence import short_run_ms
+from raftalloc.core.scheduler.backfill.start_search import Start, earliest_start, known_start
+from raftalloc.core.scheduler.feasibility import (
+    build_charge,
+    compile_request,
+    end_time_ms,
+    known_options,
+    options_within_quota,
+    required_members,
+    role_requests,
+)
+from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.state.queue import buckets as queue_buckets
+from raftalloc.core.state.queue.planned_starts import (
+    PLANNED_STARTS_MAX,
+    PlannedStart,
+    build_planned_start,
+)
+from raftalloc.core.state.root import State
+
+REPLAN_INTERVAL_MS = 15_000
+"""Minimum delay before repeating a failed search."""
+BUCKET_SCAN_MAX = 128
+"""Maximum buckets scanned for requests that need a plan."""
+
+
+# Planning
+
+
+def plan_starts_ahead(
+    state: State, queued: Queued, in_place_of: Queued | None = None
+) -> list[Promised | Unpromised]:
+    """Plan starts for the requests that `queued` would overtake. Few searches run per call.
+
+    A request that takes the turn of another (`in_place_of`) overtakes only what that one would.
+    """
+    duration_ms, queued = queued.duration_ms, in_place_of or queued
+    if not state.queue.requests:
+        return []
+    if state.rules.firm_claims and queued.request_id in state.planned_starts.claims:
+        return []  # A preemptor yields to no plan.
+    forecast = ReleaseForecast(state)
+    events: list[Promised | Unpromised] = []
+    new_starts: list[PlannedStart] = []
+    for head in chain(
+        overdue.unplanned(state, queued, new_starts), _unplanned_ahead(state, queued, new_starts)
+    ):
+        start = earliest_start(forecast, head, tuple(new_starts))
+        plan = state.planned_starts.by_id.get(head.request_id)
+        is_review = plan is not None and not overdue.is_outdated(state, plan)
+        if plan and is_review and (start is None or start.start_ms >= plan.event.start_ms):
+            # Record the attempt without deferring the next, in case the plan is dropped.
+            events.append(Unpromised(head.request_id, state.now_ms))
+        elif start is not None:
+            event = _to_event(state, start)
+            events.append(event)
+            new_starts.append(build_planned_start(event))
+        elif overdue.may_hold(state, pending := state.queue.requests[head.request_id]):
+            delay_ms = min(REPLAN_INTERVAL_MS, state.queue.hold_ms(pending))
+            events.append(Unpromised(head.request_id, state.now_ms + delay_ms))
+        elif head.request_id not in state.caches.unplannable:
+            # Emit nothing for a request that can never fit: a restored replica lacks that cache and
+            # must emit the same events.
+            events.append(Unpromised(head.request_id, state.now_ms + REPLAN_INTERVAL_MS))
+    if 0 < duration_ms <= short_run_ms(state):
+        events += _close_holds(forecast, queued, state.now_ms + duration_ms, new_starts)
+        events = list({event.request_id: event for event in events}.values())
+    return events
+
+
+def _close_holds(
+    forecast: ReleaseForecast, queued: Queued, end_ms: int, new_starts: list[PlannedStart]
+) -> Iterator[Promised]:
+    """Turn a hold into a planned start if short work until `end_ms` would now delay its request."""
+    state = forecast.state
+    plans = state.planned_starts.by_id | {plan.event.request_id: plan for plan in new_starts}
+    for request_id, plan in sorted(plans.items()):
+        pending = state.queue.requests[request_id]
+        if plan.is_overdue_hold and request_id != queued.request_id:
+            earlier = tuple(each for each in new_starts if each.event.request_id < request_id)
+            start = known_start(forecast, pending, earlier)
+            if start is not None and start.start_ms < end_ms:
+                yield (event := _to_event(state, start))
+                new_starts.append(build_planned_start(event))
+
+
+def _to_event(state: State, start: Start) -> Promised:
+    event = build_planned_start_event(
+        state, start.option, start.placements, start.start_ms, start.end_ms, held=False
+    )
+    return replace(event, members=start.members, expires_ms=start.expires_ms)
+
+
+def _unplanned_ahead(
+    state: State, queued: Queued, new_starts: Sequence[PlannedStart]
+) -> Iterator[Queued]:
+    """Yield the heads within the backfill depth that are due for a search, unless overdue."""
+    depth, plans = state.queue.backfill_depth(), state.planned_starts
+    if not depth or not _can_plan(state):
+        return
+    key = _order_key(state)
+    if state.caches.backfill_key == key and (
+        state.caches.shares.watched or not _shares_matter(state)
+    ):
+        return
+    exempt = len(plans.claims) if state.rules.firm_claims else 0
+    for head in _blocked_ahead(state, queued, depth):
+        below_limit = len(plans.by_id) - exempt + len(new_starts) < PLANNED_STARTS_MAX
+        if (
+            below_limit
+            and _needs_plan(state, head.request_id)
+            and not overdue.must_wait_for_turn(state, head, new_starts)
+        ):
+            yield head
+    # Under `none`, any release can outdate a hold.
+    if state.queue.settings.backfill != NO_BACKFILL and _all_heads_planned(state, depth):
+        state.caches.backfill_key = key
+        names = state.queue.buckets.agent_types(state.queue.buckets.all_slots())
+        state.caches.shares.watched = {
+            ranking_quota(state, name): None for name in work.counted(names, 3)
+        }
+
+
+def unplanned_heads(
+    state: State, slots_within: Callable[[int], Iterable[int]]
+) -> Iterator[tuple[Queued, list[int] | None]]:
+    """Yield the bucket heads that may need a plan if overtaken.
+
+    Each comes with the quota rows that the overtaking request must be under, or None for any.
+    `slots_within` lists the buckets that a scan to some depth may reach.
+    """
+    yield from ((head, None) for head in overdue.unplanned(state))
+    depth, buckets = state.queue.backfill_depth(), state.queue.buckets
+    if not depth or not _can_plan(state):
+        return
+    slots = buckets.all_slots() & (buckets.next_plan_ms <= state.now_ms)
+    slots &= ~overdue.overdue_slots(state)
+    if not state.rules.planned_quota:
+        slots &= buckets.status != queue_buckets.QUOTA
+    for slot in work.counted(filter(slots.item, slots_within(depth)) if slots.any() else (), 10):
+        head = state.queue.requests[buckets.at(slot).head].queued
+        if not _needs_plan(state, head.request_id) or _is_throttled(state, head):
+            continue
+        if buckets.status[slot] == queue_buckets.QUOTA:
+            yield head, [buckets.quota_row.item(slot)]
+        elif buckets.status[slot] == queue_buckets.CAPACITY or _quota_allows(state, head):
+            yield head, None
+        elif state.rules.planned_quota:
+            # A new request blocked by quota stays blocked until something is released.
+            yield head, _blocking_quotas(state, head)
+
+
+def lacks_end_times(state: State) -> bool:
+    """Return whether backfill is enabled but has no end time to plan from."""
+    return state.queue.backfill_depth() > 0 and not _can_plan(state)
+
+
+def always_counts(state: State, slot: int) -> bool:
+    """Return whether a bucket takes one of the `depth` places at its own rank, under any usage."""
+    head = state.queue.requests[state.queue.buckets.at(slot).head]
+    queued = head.queued
+    if queued.behind or queued.request_id in state.planned_starts.by_id:
+        return not queued.behind
+    return not (
+        queued.terms.budget
+        or bounded_quotas(state, queued.agent_type)
+        or overdue.is_overdue(state, head)
+        or _is_throttled(state, queued)
+    )
+
+
+def _all_heads_planned(state: State, depth: int) -> bool:
+    """Return whether every protected bucket head already has a planned start."""
+    heads = (state.queue.buckets.at(slot).head for slot in ranking.slots_in_order(state, depth))
+    return all(head in state.planned_starts.by_id for head in islice(heads, depth))
+
+
+def _shares_matter(state: State) -> bool:
+    queue = state.queue
+    return queue.uses_shares() and (queue.buckets.agent_type_count() > 1 or not is_flat(state))
+
+
+def _order_key(state: State) -> tuple[object, ...]:
+    """Return a cache key for the plans and the order. `ShareCache.watched` covers the shares."""
+    queue = state.queue
+    return (
+        queue.version,
+        queue.buckets.candidate_version,
+        state.planned_starts.version,
+        queue.settings,
+    )
+
+
+def _needs_plan(state: State, request_id: int) -> bool:
+    """Return whether a request within the backfill depth is due for a search."""
+    pending, plan = state.queue.requests[request_id], state.planned_starts.by_id.get(request_id)
+    if pending.next_plan_ms > state.now_ms or overdue.is_overdue(state, pending):
+        return False
+    if state.queue.settings.backfill == NO_BACKFILL:
+        return plan is None or overdue.is_outdated(state, plan)
+    return plan is None and request_id not in state.caches.unplannable
+
+
+def _can_plan(state: State) -> bool:
+    """Return whether some end time is known, or holds make that unnecessary."""
+    return state.queue.settings.backfill == NO_BACKFILL or bool(
+        state.allocations.timed_count or state.reservations.by_id or state.planned_starts.by_id
+    )
+
+
+def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]:
+    """Yield the first `depth` bucket heads ahead of `queued` that have a plan or lack capacity.
+
+    Also yield up to `depth` heads among them that compete with it for quota.
+    """
+    buckets, requests, quotas = state.queue.buckets, state.queue.requests, state.quotas
+    count, rank = 0, ranking.QueueRank(state, queued)
+    quota_depth = depth if state.rules.planned_quota else 0
+    path = list(quotas.chain(quotas.charged_row(queued.agent_type)))
+    for slot in islice(ranking.slots_in_order(state, BUCKET_SCAN_MAX), BUCKET_SCAN_MAX):
+        work.spend(20)
+        head = requests[buckets.at(slot).head]
+        if head.queued.request_id == queued.request_id or not rank.is_behind(head):
+            return
+        if head.queued.request_id not in state.planned_starts.by_id:
+            is_cached = buckets.status[slot] == queue_buckets.QUOTA and not _quota_was_freed(
+                state, slot
+            )
+            if is_cached and not (quota_depth and buckets.quota_row.item(slot) in path):
+                continue
+            if overdue.is_overdue(state, head) or _is_throttled(state, head.queued):
+                continue
+            if not _quota_allows(state, head.queued):
+                if quota_depth and any(row in path for row in _blocking_quotas(state, head.queued)):
+                    quota_depth -= 1
+                    yield head.queued
+                continue
+        yield head.queued
+        count += 1
+        if count == depth:
+            return
+
+
+def _blocking_quotas(state: State, queued: Queued) -> list[int]:
+    """Return the blocking quota nearest to the leaf, for each option that has one."""
+    path, rows = list(state.quotas.chain(state.quotas.charged_row(queued.agent_type))), []
+    for option, demand in known_options(state, queued):
+        members = required_members(state, option)
+        charge = build_charge(option, demand, members, end_time_ms(state, option))
+        blocking = [shortfall.row for shortfall in checks.find_shortfalls(state, charge)]
+        rows += [row for row in path if row in blocking][:1]
+    return rows
+
+
+def _quota_was_freed(state: State, slot: int) -> bool:
+    """Return whether a bucket's cached quota blocker may be stale."""
+    freed = state.freed
+    return freed.everything or int(state.queue.buckets.quota_row[slot]) in freed.quotas
+
+
+def _quota_allows(state: State, queued: Queued) -> bool:
+    """Return whether quotas allow the request or one of its alternatives."""
+    return any(options_within_quota(state, queued))
+
+
+def _is_throttled(state: State, queued: Queued) -> bool:
+    """Return whether throttling blocks the request and all its alternatives on every node."""
+    return bool(state.fleet.throttled) and all(
+        any(is_throttled_everywhere(state, role) for role, _ in demand.by_role(1))
+        for _, demand in known_options(state, queued)
+    )
+
+
+def build_planned_start_event(
+    state: State,
+    queued: Queued,
+    placements: Sequence[Placement],
+    start_ms: int,
+    end_ms: int,
+    *,
+    held: bool,
+) -> Promised:
+    """Build the `Promised` event, converting fleet rows to node IDs."""
+    ids = state.fleet.ids
+    columns = [
+        [state.kinds.column(kind) for kind, _ in each.demand] for each in role_requests(queued)
+    ]
+    return Promised(
+        request_id=queued.request_id,
+        start_ms=start_ms,
+        end_ms=end_ms,
+        held=held,
+        members=len(placements),
+        demand=queued.demand,
+        nodes=tuple(ids[placement.node] if placement.node >= 0 else "" for placement in placements),
+        suppliers=tuple(
+            each.supplier_id(state, c) for each in placements for c in columns[each.role]
+        ),
+        devices=tuple(
+            (str(d), units) for placement in placements for d, units in placement.devices
+        ),
+        roles=queued.terms.roles,
+    )
+
+
+# Invalidation
+
+
+def drop_infeasible_starts(state: State) -> Iterator[Event]:
+    """Drop planned starts made infeasible by changes to their rows."""
+    while state.planned_starts.unchecked:
+        request_id = min(
+            state.planned_starts.unchecked
+        )  # Insertion order differs between replicas.
+        planned = state.planned_starts.by_id[request_id]
+        if not _is_feasible(state, planned):
+            yield PromiseDropped(request_id)
+        state.planned_starts.unchecked.pop(request_id, None)
+
+
+def drop_missed_starts(state: State) -> Iterator[Event]:
+    """Drop expired holds, and starts that were missed because of a quota or an earlier request."""
+    for request_id, planned in state.planned_starts.by_id.items():
+        pending = state.queue.requests[request_id]
+        is_disabled = planned.is_overdue_hold and not overdue.may_hold(state, pending)
+        is_missed = planned.missed_ms <= state.now_ms and not _is_claim_in_progress(
+            state, request_id
+        )
+        if is_disabled or is_missed:
+            yield PromiseDropped(request_id)
+
+
+def _is_claim_in_progress(state: State, request_id: int) -> bool:
+    """Return whether a claim's victims or members may be left over for the next `settle`."""
+    return state.has_firm_claim(request_id) and (
+        state.freed.any() or state.deadlines.due(state.now_ms) is not None
+    )
+
+
+def _may_supply(state: State, queued: Queued, row: int, planned: PlannedStart) -> bool:
+    """Return whether a ready row's pool, attributes and taints admit a request."""
+    demand = compile_request(state, queued)
+    assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
+    node_id = state.fleet.ids[row]
+    if state.fleet.is_node[row]:
+        nodes = iter(planned.event.nodes)
+        here = [role for role, count in demand.roles if node_id in list(islice(nodes, count))]
+        return all(eligible_nodes(state, each)[row] for each in here or [demand])
+    kinds = planned.amounts[node_id]
+    return all(row in usable_providers(state, demand, state.kinds.column(kind)) for kind in kinds)
+
+
+def _is_feasible(state: State, planned: PlannedStart) -> bool:
+    """Return whether a plan's rows still accept its request and will have capacity for it."""
+    event = planned.event
+    start_ms = max(event.start_ms, state.now_ms)
+    queued = state.queue.requests[event.request_id].queued
+    for node_id, amounts in planned.amounts.items():
+        row = state.fleet.row(node_id)
+        if row < 0 or not state.fleet.is_ready[row]:
+            return False
+        # The load may come from the allocations that a hold waits for.
+        if (
+            row in state.fleet.throttled
+            and queued.priority < CRITICAL
+            and not planned.is_overdue_hold
+        ):
+            return False
+        if state.rules.pools and not _may_supply(state, queued, row, planned):
+            return False
+        if planned.is_overdue_hold:
+            # The awaited capacity is in use, so only the row's size can rule the hold out.
+            sizes = state.fleet.matrix.capacity[row]
+            if any(sizes[state.kinds.column(kind)] < amount for kind, amount in amounts.items()):
+                return False
+            continue
+        starts = [r.event.start_ms for r in state.reservations.upcoming_on(node_id)]
+        ahead = [t for t in starts if t > start_ms and (not event.end_ms or t < event.end_ms)]
+        devices = planned.devices.get(node_id, {})
+        for time_ms in (start_ms, *ahead):
+            free, device_free = timeline.project_row_cached(
+                state, row, time_ms, victims=planned.is_claim
+            )
+            for kind, amount in amounts.items():
+                if free.item(state.kinds.column(kind)) < amount:
+                    return False
+            for device, units in devices.items():
+                if device_free.item(device) < units:
+                    return False
+    return True

@@ -1,0 +1,73 @@
+"""Fill the time before a planned start with the shortest requests first (Tsafrir et al., 2007).
+
+The queue order still decides which requests get plans, and all grants on nodes without one.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import CONSERVATIVE, EASY, FIFO
+from raftalloc.core.model.events import Promised, Queued
+from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.backfill.precedence import could_evict
+from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
+from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.state.queue.buckets import SlotMask
+from raftalloc.core.state.queue.pending import PendingRequest
+from raftalloc.core.state.root import State
+
+HEADS_MAX = 32
+"""Maximum bucket heads considered for one turn, shortest first."""
+
+
+def may_yield(state: State, pending: PendingRequest) -> bool:
+    """Return whether a request lets shorter ones backfill before it."""
+    settings = state.queue.settings
+    return (
+        state.rules.shortest_backfill
+        and pending.queued.duration_ms > 0
+        and settings.backfill in (CONSERVATIVE, EASY)
+        and settings.order != FIFO
+        and pending.queued.request_id not in state.planned_starts.by_id
+        and not overdue.is_long_overdue(state, pending)
+    )
+
+
+def find_shorter(
+    state: State, pending: PendingRequest, candidates: SlotMask
+) -> PendingRequest | None:
+    """Return the bucket head that takes the turn of `pending`, if that would be backfilled."""
+    queued, buckets = pending.queued, state.queue.buckets
+    slots = (buckets.duration_ms > 0) & (buckets.duration_ms < queued.duration_ms)
+    slots &= buckets.all_slots() & (buckets.priority >= queued.priority)
+    work.spend(10 + len(slots) // 100)
+    if not (slots & candidates).any():
+        return None
+    placements = try_start(state, queued, compile_pending(state, queued))
+    if isinstance(placements, Blocked) or (node := placements[0].node) < 0:
+        return None
+    if not _is_backfill(state, queued, state.fleet.ids[node]):
+        return None
+    found = np.flatnonzero(buckets.filter_fitting(state.fleet.matrix.free[node], slots))
+    work.spend(len(found) // 10)
+    # Truncate before filtering, because the candidates differ between replicas.
+    found = found[np.lexsort((buckets.head[found], buckets.duration_ms[found]))][:HEADS_MAX]
+    for slot in work.counted(found[candidates[found]].tolist()):
+        head = state.queue.requests[buckets.at(slot).head]
+        other = head.queued
+        if not (other.behind or could_evict(state, queued, other)) and not isinstance(
+            try_start(state, other, compile_pending(state, other)), Blocked
+        ):
+            return head
+    return None
+
+
+def _is_backfill(state: State, queued: Queued, node_id: str) -> bool:
+    """Return whether a request ahead of this one has a plan on the node, or is about to get one."""
+    plans = ranking.ProtectedStarts(state, queued).on_supplier(node_id)
+    return any(not plan.is_claim for plan in plans) or any(
+        isinstance(event, Promised) and node_id in event.nodes
+        for event in planning.plan_starts_ahead(state, queued)
+    )

@@ -1,0 +1,349 @@
+"""Find the earliest time at which a pending request has both capacity and quota.
+
+A search relies on the end times of allocations, reservations and earlier plans. For an overdue
+request it may also assume that open-ended allocations end. The result is then a hold, which keeps
+freed resources for the request until it expires.
+
+Allocations that outlast a hold are not awaited again, so one that never ends idles resources once.
+The request's next hold is twice as long, so one of them eventually outlasts any finite run time.
+
+Only the head of a bucket has a plan, so its hold also covers the overdue members and requests behind
+it. Otherwise each of those would wait for another generation of holders.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+
+import numpy as np
+
+from raftalloc.core.model.commands import BEST_FIT, NO_BACKFILL
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.gang import place_gang
+from raftalloc.core.quota import checks
+from raftalloc.core.scheduler.backfill.forecast import (
+    EarlierStarts,
+    IntervalCapacity,
+    ReleaseForecast,
+    known_ends,
+    open_ended_rows,
+)
+from raftalloc.core.scheduler.backfill.planned_quota import (
+    QuotaForecast,
+    active_charges,
+    bounded_quotas,
+)
+from raftalloc.core.scheduler.backfill.planned_topology import repelling_rules
+from raftalloc.core.scheduler.feasibility import (
+    build_charge,
+    end_time_ms,
+    known_options,
+    options_within_quota,
+    place_members,
+    required_members,
+)
+from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, PendingRequest
+from raftalloc.core.state.root import State
+
+SCAN_MAX = 32
+"""Consecutive start times tried per search. Rules 2 then go on in doubling steps."""
+MEMBERS_MAX = 1_024
+"""A hold for several gangs has at most this many members."""
+NARROW_HOLD_FACTOR = 3
+"""A hold on few nodes lasts longer: expiry wastes the time for which they have been emptying."""
+_NEVER_MS = 1 << 62
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """A possible start of one option. A hold has `expires_ms`, and no placements if only on quota."""
+
+    option: Queued
+    members: int
+    placements: list[Placement]
+    start_ms: int
+    end_ms: int
+    expires_ms: int = 0
+
+
+def earliest_start(
+    forecast: ReleaseForecast, queued: Queued, extra_starts: EarlierStarts
+) -> Start | None:
+    """Find a request's earliest start that respects the plans ahead of it, if any."""
+    state, pending = forecast.state, forecast.state.queue.requests[queued.request_id]
+    ahead = _plans_ahead(state, queued, extra_starts)
+    best = _Search(forecast, pending, ahead, np.zeros(0, np.int64)).run()
+    if not overdue.may_hold(state, pending):
+        return best
+    hold_ms = state.queue.hold_ms(pending)
+    for awaited in _awaitable(state, pending):
+        if best and best.start_ms < min(state.now_ms + hold_ms, queued.deadline_ms):
+            break
+        start = _Search(forecast, pending, ahead, awaited).run()
+        if start is None or (best and best.start_ms <= start.start_ms):
+            continue
+        # A more certain start is worth waiting for, but not for longer than the hold would last.
+        if best is None or best.start_ms >= min(start.start_ms + hold_ms, queued.deadline_ms):
+            best = _to_hold(state, pending, start)
+    best = best or _hold_on_throttled_nodes(forecast, pending, ahead)
+    if best is not None and (count := overdue.waiting_starts(state, pending)) > 1:
+        best = _cover_bucket(forecast, pending, ahead, best, count)
+    if best is not None and state.queue.settings.backfill == NO_BACKFILL:
+        hold = best if best.expires_ms else _to_hold(state, pending, best)
+        return replace(hold, start_ms=state.now_ms)
+    return best
+
+
+def known_start(
+    forecast: ReleaseForecast, pending: PendingRequest, extra_starts: EarlierStarts
+) -> Start | None:
+    """Find a request's earliest start that depends only on known end times."""
+    ahead = _plans_ahead(forecast.state, pending.queued, extra_starts)
+    return _Search(forecast, pending, ahead, np.zeros(0, np.int64)).run()
+
+
+def _plans_ahead(state: State, queued: Queued, extra_starts: EarlierStarts) -> EarlierStarts:
+    plans = (*ranking.planned_starts_ahead(state, queued), *extra_starts)
+    return tuple({plan.event.request_id: plan for plan in plans}.values())
+
+
+def _hold_on_throttled_nodes(
+    forecast: ReleaseForecast, pending: PendingRequest, ahead: EarlierStarts
+) -> Start | None:
+    """Search again, assuming that throttled nodes recover once allocations on them end."""
+    state = forecast.state
+    if not state.fleet.throttled:
+        return None
+    awaited = _all_awaitable(state, pending)
+    start = _Search(forecast, pending, ahead, awaited, awaits_throttled=True).run()
+    return start and _to_hold(state, pending, start)
+
+
+def _cover_bucket(
+    forecast: ReleaseForecast,
+    pending: PendingRequest,
+    ahead: EarlierStarts,
+    first: Start,
+    count: int,
+) -> Start:
+    """Extend the first start of a bucket into a hold for as many of `count` as will fit."""
+    state = forecast.state
+    search = _Search(forecast, pending, ahead, _all_awaitable(state, pending))
+    members = min(count, MEMBERS_MAX // first.members) * first.members
+    placements = search.add_members(first, members, first.start_ms + state.queue.hold_ms(pending))
+    if len(placements) <= first.members:
+        return first
+    end_ms = first.start_ms + first.option.duration_ms if first.option.duration_ms else 0
+    start = Start(first.option, len(placements), placements, first.start_ms, end_ms)
+    return _to_hold(state, pending, start)
+
+
+def _all_awaitable(state: State, pending: PendingRequest) -> Column:
+    is_first = pending.long_running_ms == NOT_OVERDUE_YET
+    since_ms = state.queue.long_running_ms if is_first else pending.long_running_ms
+    if pending.started:  # Each member that starts renews the hold, which may thus never expire.
+        since_ms = max(since_ms, state.now_ms - state.queue.hold_ms(pending))
+    return open_ended_rows(state, since_ms, pending.queued.request_id)
+
+
+def _awaitable(state: State, pending: PendingRequest) -> Iterator[Column]:
+    """Yield the allocations that a hold may wait for: first only recent ones, then all."""
+    rows, request_id = _all_awaitable(state, pending), pending.queued.request_id
+    recent = open_ended_rows(state, state.now_ms - state.queue.hold_ms(pending), request_id)
+    if 0 < len(recent) < len(rows):
+        yield recent
+    if len(rows):
+        yield rows
+
+
+def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
+    """Extend a start into a hold. It keeps no capacity if only quota is short."""
+    ((option, demand),) = known_options(state, start.option)
+    hold_ms, capacity = state.queue.hold_ms(pending), FreeCapacity(state)
+    capacity.planned_starts = ranking.ProtectedStarts(state, option)
+    end_ms, members = end_time_ms(state, option), start.members
+    lacks_only_quota = not any(options_within_quota(state, pending.queued)) and (
+        place_gang(state, capacity, demand, members, members, end_ms)
+        if (option.gang or members > 1) and not demand.roles
+        else place_members(state, capacity, option, demand, end_ms)
+    )
+    if not lacks_only_quota and _is_narrow(state, demand, start):
+        hold_ms *= NARROW_HOLD_FACTOR
+    return replace(
+        start,
+        placements=[] if lacks_only_quota else start.placements,
+        end_ms=start.end_ms + hold_ms if start.end_ms else 0,
+        expires_ms=start.start_ms + hold_ms,
+    )
+
+
+def _is_narrow(state: State, demand: Demand, start: Start) -> bool:
+    """Return whether a hold takes at most a quarter of its request's nodes, and no provider."""
+    if not state.rules.bounded_holds or demand.provider_parts:
+        return False
+    held = dict.fromkeys(placement.node for placement in start.placements)
+    return 4 * len(held) <= int(overdue.usable_nodes(state, demand).sum())
+
+
+def _best_fit(demand: Demand) -> Demand:
+    roles = tuple((_best_fit(role), count) for role, count in demand.roles)
+    return replace(demand, policy=BEST_FIT, spec=replace(demand.spec, scorers=()), roles=roles)
+
+
+class _Search:
+    """One search, which assumes that the open-ended allocations in rows `awaited` have ended."""
+
+    def __init__(
+        self,
+        forecast: ReleaseForecast,
+        pending: PendingRequest,
+        ahead: EarlierStarts,
+        awaited: Column,
+        *,
+        awaits_throttled: bool = False,
+    ) -> None:
+        state = self._state = forecast.state
+        self._throttled = sorted(state.fleet.throttled) if awaits_throttled else []
+        self._queued, self._ahead, self._is_hold = pending.queued, ahead, len(awaited) > 0
+        self._capacity = IntervalCapacity(forecast, ahead, awaited)
+        self._times = known_ends(forecast, ahead)
+        if self._is_hold:
+            self._times = np.insert(self._times, 0, state.now_ms)
+        self._plans_quota = state.rules.planned_quota and bool(
+            bounded_quotas(state, pending.queued.agent_type)
+        )
+
+    def run(self) -> Start | None:
+        """Return the earliest start of any option. The first listed wins a tie."""
+        state = self._state
+        options = known_options if state.rules.planned_quota else options_within_quota
+        starts = (self._plan_option(*each) for each in options(state, self._queued))
+        return min(filter(None, starts), key=lambda start: start.start_ms, default=None)
+
+    def add_members(self, first: Start, members: int, until_ms: int) -> list[Placement]:
+        """Place up to `members`, including those of `first`, where room appears soonest."""
+        ((option, demand),) = known_options(self._state, first.option)
+        demand, placements = _best_fit(demand), list(first.placements)
+        later = self._times[(self._times > first.start_ms) & (self._times < until_ms)]
+        steps = [(1 << power) - 1 for power in range(len(later).bit_length())]
+        for at_ms in dict.fromkeys((first.start_ms, *later[steps].tolist(), *later[-1:].tolist())):
+            for end_ms in self._possible_ends(option, at_ms):
+                has_quota = partial(self._has_quota, option, demand, at_ms, end_ms, self._ahead)
+                capacity = self._capacity.free_during(at_ms, end_ms)
+                found: list[Placement] | None = placements
+                while found is not None:
+                    for placement in found:
+                        capacity.take(demand, placement)
+                    total = len(placements) + first.members
+                    if total > members:
+                        return placements
+                    if not has_quota(total):
+                        break
+                    found = self._place(capacity, option, demand, at_ms, first.members)
+                    placements += found or ()
+        return placements
+
+    def _plan_option(self, option: Queued, demand: Demand) -> Start | None:
+        state, times = self._state, self._times
+        if self._is_hold:
+            demand = _best_fit(demand)
+        if self._throttled:
+            roles = tuple((replace(role, throttleable=False), n) for role, n in demand.roles)
+            demand = replace(demand, throttleable=False, roles=roles)
+
+        def has_capacity(at_ms: int) -> bool:
+            return bool(self._place(self._capacity.upper_bound(at_ms), option, demand, at_ms))
+
+        # A placement spec can add topology rules or alternatives, so do not cache its failure.
+        if self._queued.terms == NO_PLACEMENT_SPEC and not has_capacity(_NEVER_MS):
+            state.caches.unplannable[option.request_id] = (
+                None  # Until long-term capacity increases.
+            )
+            return None
+        if self._lacks_budget(option, demand):
+            return None
+
+        def may_fit(index: int) -> bool:
+            at_ms = times.item(index)
+            return self._has_quota(option, demand, at_ms, at_ms + 1, ()) and has_capacity(at_ms)
+
+        for index in self._indexes_from(bisect_left(range(len(times)), True, key=may_fit)):
+            start_ms = times.item(index)
+            for end_ms in self._possible_ends(option, start_ms):
+                if not self._has_quota(option, demand, start_ms, end_ms, self._ahead):
+                    continue
+                capacity = self._capacity.free_during(start_ms, end_ms)
+                if placements := self._place(capacity, option, demand, start_ms):
+                    return Start(option, len(placements), placements, start_ms, end_ms)
+        return None
+
+    def _indexes_from(self, first: int) -> Iterator[int]:
+        last = len(self._times) - 1
+        yield from range(first, min(first + SCAN_MAX, last + 1))
+        index, step = first + SCAN_MAX - 1, 1
+        while self._state.rules.planned_quota and index < last:
+            index, step = min(index + step, last), 2 * step
+            yield index
+
+    def _possible_ends(self, option: Queued, start_ms: int) -> Iterator[int]:
+        """Yield the end of the run. One without a duration may also stop at a reservation."""
+        yield start_ms + option.duration_ms if option.duration_ms else 0
+        may_be_cut = self._state.rules.imposed_ends and not option.duration_ms
+        if may_be_cut and (cutoff_ms := self._state.reservations.earliest_cutoff_ms(start_ms)):
+            yield cutoff_ms
+
+    def _place(
+        self, capacity: FreeCapacity, option: Queued, demand: Demand, at_ms: int, members: int = 0
+    ) -> list[Placement] | None:
+        state = self._state
+        if rows := self._throttled:  # A node stays throttled unless an allocation on it ends.
+            is_unchanged = (capacity.free[rows] <= state.fleet.matrix.free[rows]).all(axis=1)
+            capacity.free[np.array(rows)[is_unchanged]] = 0
+        if state.rules.planned_quota:
+            for rule in repelling_rules(demand.spec):
+                capacity.label_counts[rule.label] = self._capacity.label_counts(
+                    rule.label, demand.tenant, at_ms
+                )
+        # Quota is checked, and resources are held, only for an elastic gang's minimum.
+        if not members and (self._is_hold or self._plans_quota):
+            members = required_members(state, option)
+        return place_members(state, capacity, option, demand, 0, members)
+
+    def _has_quota(
+        self,
+        option: Queued,
+        demand: Demand,
+        start_ms: int,
+        end_ms: int,
+        plans: EarlierStarts,
+        members: int = 0,
+    ) -> bool:
+        """Check quota at the start, and at each start of `plans` during the run."""
+        if not self._plans_quota:
+            return True
+        state = self._state
+        charge = build_charge(option, demand, members or required_members(state, option), end_ms)
+        starts = (max(start_ms, plan.event.start_ms) for plan in plans)
+        return all(
+            QuotaForecast(state, at_ms, self._capacity.ended_by(at_ms)).allows(
+                charge, active_charges(state, plans, at_ms)
+            )
+            for at_ms in dict.fromkeys((start_ms, *starts))
+            if not end_ms or at_ms < end_ms
+        )
+
+    def _lacks_budget(self, option: Queued, demand: Demand) -> bool:
+        state = self._state
+        members = required_members(state, option)
+        charge = build_charge(option, demand, members, end_time_ms(state, option))
+        return any(
+            each.rule in checks.BUDGET_RULES for each in checks.find_shortfalls(state, charge)
+        )

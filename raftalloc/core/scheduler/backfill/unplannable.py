@@ -1,0 +1,57 @@
+"""Keep a failed start search from being repeated until its result can differ.
+
+`Caches.unplannable` lists the requests that would not fit even after every known end. Of all
+releases, only that of an allocation without a known end adds to this long-term capacity.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.root import State
+
+
+def may_enable_plan(state: State, rows: Column) -> Mask:
+    """Select the allocations whose release, with that of the others, may allow such a plan."""
+    allocations, buckets, requests = state.allocations, state.queue.buckets, state.queue.requests
+    columns = allocations.table.columns
+    # Include victims, since the search does not always count on those of an exceeded quota.
+    enables: Mask = columns["ends_ms"][rows] == 0
+    ending = rows[enables]
+    if not len(ending):
+        return enables
+    slots = np.array([requests[each].slot for each in state.caches.unplannable if each in requests])
+    if not len(slots) or buckets.provider_needs(slots).any():
+        return enables
+    nodes, places = np.unique(columns["node"][ending], return_inverse=True)
+    free, fits = _long_term_free(state, nodes, ending), np.zeros(len(nodes), np.bool_)
+    for need in work.counted(buckets.node_needs(slots), 5 + len(nodes) // 50):
+        kinds = need.nonzero()[0]
+        fits |= (free[:, kinds] >= need[kinds]).all(axis=1)
+    enables[enables] = (fits & (nodes >= 0))[places]
+    return enables
+
+
+def _is_open_ended(state: State, rows: Column) -> Mask:
+    columns = state.allocations.table.columns
+    is_open: Mask = (columns["ends_ms"][rows] == 0) & (columns["preempt_ms"][rows] == 0)
+    return is_open
+
+
+def _long_term_free(state: State, nodes: Column, ending: Column) -> Column:
+    """Bound the `(nodes, kinds)` capacity left by the open-ended allocations not in `ending`."""
+    allocations, gone = state.allocations, dict.fromkeys(ending.tolist())
+    on_nodes = map(allocations.supplier_index.rows, work.counted(nodes.tolist(), 5))
+    rows = np.array([row for found in on_nodes for row in found if row not in gone], np.int64)
+    is_draw = allocations.table.columns["reservation_id"][rows] != 0
+    _, kinds, amounts, suppliers, _ = allocations.all_parts(
+        rows[_is_open_ended(state, rows) & ~is_draw]
+    )
+    on_node = state.fleet.is_node[suppliers]
+    free = state.fleet.matrix.capacity[nodes]
+    cells = nodes.searchsorted(suppliers[on_node]), kinds[on_node]
+    np.subtract.at(free, cells, amounts[on_node])
+    return free

@@ -1,0 +1,1 @@
+"""Migrations and reservations that compete with pending requests for capacity."""

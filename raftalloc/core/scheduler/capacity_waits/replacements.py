@@ -1,0 +1,93 @@
+"""Describe the replacement of a migrating allocation as a request."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.saved_request import NO_SAVED_REQUEST, SavedRequest, decode_saved_request
+from raftalloc.core.state.allocations.indexes import decode_labels
+from raftalloc.core.state.quotas.tenancy import allocation_tenant
+from raftalloc.core.state.reservations.table import SERVING_STATES
+from raftalloc.core.state.root import State
+
+
+@dataclass(frozen=True, slots=True)
+class Replacement(Queued):
+    """A request that needs no quota, because `allocation_id` bears its charge. It is never stored."""
+
+    allocation_id: int = 0
+
+
+def build_replacement_request(state: State, row: int) -> Replacement:
+    """Build a request for an allocation's current resources and remaining duration."""
+    allocations, names = state.allocations, state.strings
+    saved, ends_ms = load_saved_request(state, row), allocations.get(row, "ends_ms")
+    labels = decode_labels(names.text(allocations.get(row, "labels")))
+    return Replacement(
+        allocation_id=allocations.get(row, "id"),
+        request_id=state.next_id,
+        count=1,
+        gang=False,
+        agent_id=names.text(allocations.get(row, "agent")),
+        agent_type=names.text(allocations.get(row, "agent_type")),
+        workflow_id=names.text(allocations.get(row, "workflow")),
+        principal=names.text(allocations.get(row, "principal")),
+        priority=allocations.get(row, "priority"),
+        demand=tuple(
+            (state.kinds.names[kind], amount) for kind, amount, _ in allocations.parts(row)
+        ),
+        gpu_models=saved.gpu_models,
+        constraints=saved.constraints,
+        duration_ms=ends_ms - state.now_ms if ends_ms else 0,
+        lease_ttl_ms=allocations.get(row, "lease_ttl_ms"),
+        policy=saved.policy,
+        reservation_id=0,
+        deadline_ms=state.now_ms,
+        protected=bool(allocations.get(row, "protected")),
+        terms=replace(saved.terms, labels=labels) if labels else saved.terms,
+        tenant=allocation_tenant(state, row),
+    )
+
+
+def load_saved_request(state: State, row: int) -> SavedRequest:
+    text = state.strings.text(state.allocations.get(row, "wish"))
+    return decode_saved_request(text) if text else NO_SAVED_REQUEST
+
+
+def shared_providers(state: State, row: int) -> dict[int, int]:
+    """Return the provider rows that an allocation's replacement keeps using, by kind column."""
+    fleet, agent_type = state.fleet, state.strings.text(state.allocations.get(row, "agent_type"))
+    return {
+        kind: supplier
+        for kind, _, supplier in state.allocations.parts(row)
+        if state.rules.migration_charged_once
+        and not (fleet.is_node[supplier] or fleet.is_lost(supplier))
+        and fleet.states[supplier] in SERVING_STATES
+        and state.may_use(agent_type, supplier)
+    }
+
+
+def build_moving_request(state: State, row: int) -> Replacement:
+    """Build a request for only those resources that need another supplier."""
+    request, shared = build_replacement_request(state, row), shared_providers(state, row)
+    needed = tuple(pair for pair in request.demand if state.kinds.column(pair[0]) not in shared)
+    return replace(request, demand=needed)
+
+
+def competes(state: State, row: int, deadline_ms: int) -> bool:
+    """Return whether an allocation that must leave by a deadline (0 for none) competes for a place.
+
+    One that ends in time does not, and neither does a draw, whose reservation competes for it.
+    """
+    get = state.allocations.get
+    return (
+        state.rules.capacity_waits
+        and not any(
+            get(row, name) for name in ("reservation_id", "preempt_ms", "replacement", "replaces")
+        )
+        and not 0 < deadline_ms <= state.now_ms
+        and not 0
+        < get(row, "ends_ms")
+        <= (deadline_ms or state.now_ms + state.queue.settings.grace_ms)
+    )

@@ -1,0 +1,63 @@
+"""Let higher priorities go first when a waiting migration or reservation fits.
+
+Its timer fires before the queue is served. If a rival may want the same capacity, it therefore only
+keeps that from lower priorities, and takes what is left a moment later.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.scheduler.capacity_waits import waits
+from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
+from raftalloc.core.scheduler.order.ranking import outranks_wait
+from raftalloc.core.state.deadlines import TimerType
+from raftalloc.core.state.root import State
+
+RIVALS_MAX: Final = 16
+"""Maximum bucket heads considered, by descending priority and then by age."""
+DELAY_MS: Final = 1_000
+
+
+def give_way(
+    state: State, need: CapacityAwaited, slots: list[waits.Slot]
+) -> CapacityAwaited | None:
+    """Return a brief hold on these slots, or None if the owner may take them now."""
+    old = state.waits.by_id.get(need.owner_id)
+    if old.claim_id if old else not waits.may_begin(state, need.priority):
+        return None
+    if _is_higher_wait_due(state, need) or _can_rival_start(state, need.priority, slots):
+        return waits.with_hold(state, need, slots, state.now_ms + DELAY_MS)
+    return None
+
+
+def _is_higher_wait_due(state: State, need: CapacityAwaited) -> bool:
+    for other in work.counted(state.waits.by_id.values(), 2):
+        if other.priority > need.priority and not (need.node_id and other.node_id == need.node_id):
+            times = (
+                state.current_deadline(TimerType.DRAIN_RETRY, other.node_id),
+                state.current_deadline(TimerType.POOL_EVICTION, other.node_id),
+                state.current_deadline(TimerType.RESERVATION_CHECK, other.owner_id),
+            )
+            if any(0 < at_ms <= state.now_ms for at_ms in times):
+                return True
+    return False
+
+
+def _can_rival_start(state: State, priority: int, slots: list[waits.Slot]) -> bool:
+    buckets = state.queue.buckets
+    found = np.flatnonzero(buckets.all_slots() & (buckets.priority >= priority))
+    work.spend(10 + len(found) // 10)
+    found = found[np.lexsort((buckets.head[found], -buckets.priority[found]))][:RIVALS_MAX]
+    kinds = {state.kinds.names[column]: None for _, each in slots for column in each.suppliers}
+    heads = (state.queue.requests[head].queued for head in buckets.head[found].tolist())
+    return any(
+        outranks_wait(state, head, priority)
+        and any(kind in kinds for kind, _ in head.total(head.count))
+        and not isinstance(try_start(state, head, compile_pending(state, head)), Blocked)
+        for head in heads
+    )

@@ -1,0 +1,193 @@
+"""Rank the migrations and reservations that wait for capacity, and choose what is kept for them.
+
+A wait's *hold* acts like a planned start for the requests that do not outrank it, so that small
+releases add up. It goes where room is expected soonest. Work without an end is expected to run as
+long again as it has so far, which steers holds away from services.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Final
+
+from raftalloc.core import work
+from raftalloc.core.model.events import HOUR_MS
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.waits import CapacityAwaited, CapacityWaitEnded
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.reservations import placement_ids
+from raftalloc.core.placement.timeline import release_times
+from raftalloc.core.scheduler.backfill.forecast import subtract_plan
+from raftalloc.core.scheduler.order.ranking import outranks_wait
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.templates import Template
+from raftalloc.core.state.root import State
+
+WAITS_MAX: Final = 128
+"""No wait begins while this many have at least its priority."""
+HORIZON_MS: Final = 4 * HOUR_MS
+"""How far ahead a hold looks, both for a window and for the end of the work in its way."""
+HORIZONS_MS: Final = (0, 60_000, 240_000, 900_000, HOUR_MS, HORIZON_MS)
+REVIEW_MS_MIN: Final = 900_000
+"""A hold stays in place for this long, or for as long as its owner has already waited."""
+
+Slot = tuple[Vector, Placement]
+"""The resources and placement of one node. The node is -1 while an elastic pool has yet to add it."""
+
+
+def is_current(state: State, wait: CapacityAwaited) -> bool:
+    """Return whether a wait's owner still lacks a place."""
+    if template := state.templates.by_id.get(wait.owner_id):
+        return bool(template.unbooked)
+    if not wait.node_id:
+        return wait.owner_id in state.reservations.at_risk
+    row = state.allocations.row(wait.owner_id)
+    must_leave = (
+        state.fleet.row(wait.node_id) in state.fleet.drains or wait.node_id in state.pools.evictions
+    )
+    return must_leave and row >= 0 and not state.allocations.get(row, "replacement")
+
+
+def end_outdated(state: State) -> list[CapacityWaitEnded]:
+    waits = work.counted(state.waits.by_id.values(), 2)
+    return [CapacityWaitEnded(each.owner_id) for each in waits if not is_current(state, each)]
+
+
+def end_wait(state: State, owner_id: int) -> Iterator[CapacityWaitEnded]:
+    if owner_id in state.waits.by_id:
+        yield CapacityWaitEnded(owner_id)
+
+
+def awaited_start_ms(state: State, template: Template) -> int:
+    """Return the start of the window for which a template competes, or 0 if there is none."""
+    key = template.first_without_capacity() if state.rules.capacity_waits else None
+    if key is None:
+        return 0
+    start_ms = max(key or template.event.start_ms, state.now_ms)
+    return start_ms if start_ms <= state.now_ms + HORIZON_MS else 0
+
+
+# Precedence
+
+
+def holds_ahead(state: State, priority: int, owner_id: int) -> list[PlannedStart]:
+    """Return the others' claims, and the holds of higher priority or of the same and an older owner."""
+    return [
+        hold
+        for other, hold in work.counted(state.waits.holds.items(), 3)
+        if other != owner_id
+        and (hold.is_claim or (-state.waits.by_id[other].priority, other) < (-priority, owner_id))
+        # A drain is recorded only after its first attempt.
+        and (state.waits.by_id[other].node_id or is_current(state, state.waits.by_id[other]))
+    ]
+
+
+def plans_ahead(state: State, priority: int, owner_id: int) -> list[PlannedStart]:
+    """Return `holds_ahead`, the claims of requests, and the plans of those that outrank a wait."""
+    return holds_ahead(state, priority, owner_id) + [
+        plan
+        for request_id, plan in work.counted(state.planned_starts.by_id.items(), 3)
+        if plan.is_claim or outranks_wait(state, state.queue.requests[request_id].queued, priority)
+    ]
+
+
+def plans_binding_migration(state: State, allocation_id: int) -> list[PlannedStart]:
+    """Return the plans that a replacement respects: all of them, unless it has had to wait."""
+    wait = state.waits.by_id.get(allocation_id)
+    if wait is None:
+        return [*state.planned_starts.by_id.values(), *state.waits.holds.values()]
+    ahead = plans_ahead(state, wait.priority, allocation_id)
+    return [plan for plan in ahead if plan.is_claim or not wait.claim_id]
+
+
+def subtract_plans(
+    state: State, capacity: FreeCapacity, plans: Iterable[PlannedStart], start_ms: int, end_ms: int
+) -> None:
+    """Remove the plans that overlap a window from its capacity."""
+    for plan in work.counted(plans, 5):
+        overlaps = plan.event.start_ms < end_ms and start_ms < (plan.event.end_ms or FOREVER_MS)
+        if overlaps and _has_ready_suppliers(state, plan):
+            subtract_plan(state, plan, capacity.free, capacity.device_free)
+
+
+def _has_ready_suppliers(state: State, plan: PlannedStart) -> bool:
+    return all(row >= 0 and state.fleet.is_ready[row] for row in map(state.fleet.row, plan.amounts))
+
+
+# Holds
+
+
+def keep_waiting(
+    state: State,
+    need: CapacityAwaited,
+    place: Callable[[Column], list[Slot]],
+    until_ms: int,
+    horizons_ms: Sequence[int] = HORIZONS_MS,
+) -> Iterator[CapacityAwaited]:
+    """Begin or review a wait, which is of no use after `until_ms`.
+
+    `place` returns all its slots, or none, supposing that some allocation rows have ended.
+    """
+    old = state.waits.by_id.get(need.owner_id)
+    if _stays_in_place(state, old, need) if old else not may_begin(state, need.priority):
+        return
+
+    @cache
+    def attempt(horizon_ms: int) -> list[Slot]:
+        return place(expected_to_end(state, horizon_ms, until_ms))
+
+    if attempt(horizons_ms[-1]):
+        first = bisect_left(horizons_ms, True, key=lambda each: bool(attempt(each)))
+        term_ms = max(REVIEW_MS_MIN, state.now_ms - old.since_ms if old else 0)
+        yield with_hold(state, need, attempt(horizons_ms[first]), state.now_ms + term_ms)
+    elif old is None or old.suppliers or (old.demand, old.end_ms) != (need.demand, need.end_ms):
+        yield replace(need, since_ms=state.now_ms)
+
+
+def may_begin(state: State, priority: int) -> bool:
+    waits = work.counted(state.waits.by_id.values(), 1)
+    return sum(each.priority >= priority for each in waits) < WAITS_MAX
+
+
+def _stays_in_place(state: State, old: CapacityAwaited, need: CapacityAwaited) -> bool:
+    if not old.suppliers or need.demand not in ((), old.demand):
+        return False
+    if not _has_ready_suppliers(state, state.waits.holds[old.owner_id]):
+        return False
+    if old.claim_id:
+        return old.claim_id in state.allocations.victims
+    return state.now_ms < old.review_ms and old.end_ms == need.end_ms
+
+
+def expected_to_end(state: State, horizon_ms: int, until_ms: int) -> Column:
+    """Return the allocation rows that end within a horizon, or have no end and are younger than it."""
+    rows, columns = state.allocations.live_rows(), state.allocations.table.columns
+    work.spend(30 + len(rows) // 50)
+    rows = rows[columns["reservation_id"][rows] == 0]
+    ends = release_times(state, rows, victims=True)
+    is_young = (ends == FOREVER_MS) & (state.now_ms - columns["granted_ms"][rows] < horizon_ms)
+    found: Column = rows[is_young | (ends < min(state.now_ms + horizon_ms, until_ms))]
+    return found
+
+
+def with_hold(
+    state: State, need: CapacityAwaited, slots: list[Slot], review_ms: int
+) -> CapacityAwaited:
+    """Return a wait that keeps these slots. Whole nodes, which can differ, all count as the largest."""
+    old = state.waits.by_id.get(need.owner_id)
+    demand = need.demand or tuple(dict(sorted(pair for each, _ in slots for pair in each)).items())
+    members = [placement_ids(state, demand, placement) for _, placement in work.counted(slots, 5)]
+    return replace(
+        need,
+        demand=demand,
+        nodes=tuple(node_id for node_id, _, _ in members),
+        suppliers=tuple(each or node_id for node_id, suppliers, _ in members for each in suppliers),
+        devices=tuple(each for _, _, devices in members for each in devices if need.demand),
+        since_ms=old.since_ms if old and old.suppliers else state.now_ms,
+        review_ms=review_ms,
+    )

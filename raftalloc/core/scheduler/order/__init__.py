@@ -1,0 +1,1 @@
+"""Queue order: which pending request goes first."""

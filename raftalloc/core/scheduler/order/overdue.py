@@ -1,0 +1,191 @@
+"""Select the overdue requests whose start must be planned before another request overtakes them.
+
+Unlike backfill, this looks at the whole queue, so requests that cannot be planned hide no others.
+Work is bounded by limiting the plans ahead of a request and the rate of failed searches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import NO_BACKFILL
+from raftalloc.core.model.events import Queued
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.scheduler.feasibility import compile_pending, options_within_quota
+from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.order.ranking import is_overdue as is_overdue
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.queue.buckets import SlotMask
+from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, OVERDUE, PendingRequest
+from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.root import State
+
+PLANS_MAX = 32
+"""An overdue request gets no plan while this many earlier ones have one."""
+STARTS_MAX = 32
+"""Maximum array members, gangs or single requests of one bucket that its head's plan covers."""
+REVIEW_INTERVAL_MS = 15_000
+"""Minimum delay between searches for an earlier start than the planned one."""
+FAILURES_MAX = 32
+"""Searches pause while this many overdue requests wait to repeat a failed one."""
+PLANNED_PERCENT_MAX = 10
+"""An overdue request waits for a plan while earlier ones cover this share of what it can use."""
+LONG_OVERDUE_INTERVALS = 48
+"""Ageing intervals after which a request is planned regardless, and yields to no shorter one."""
+
+
+def is_long_overdue(state: State, pending: PendingRequest) -> bool:
+    ageing_ms = state.queue.settings.ageing_ms
+    return 0 < LONG_OVERDUE_INTERVALS * ageing_ms <= state.now_ms - pending.queued_ms
+
+
+def overdue_slots(state: State) -> SlotMask:
+    """Select the buckets whose head `is_overdue`."""
+    buckets, ageing_ms = state.queue.buckets, state.queue.settings.ageing_ms
+    if not state.rules.overdue_holds or not ageing_ms:
+        return np.zeros(len(buckets.status), np.bool_)
+    slots: SlotMask = buckets.all_slots() & (buckets.queued_ms <= state.now_ms - ageing_ms)
+    if slots.any():
+        slots &= ranking.slot_classes(state) == OVERDUE
+    return slots
+
+
+def may_hold(state: State, pending: PendingRequest) -> bool:
+    """Return whether a request's plan may wait for allocations that have no end time."""
+    return state.queue.settings.backfill == NO_BACKFILL or is_overdue(state, pending)
+
+
+def waiting_starts(state: State, head: PendingRequest) -> int:
+    """Count the overdue array members, gangs or single requests in a bucket, up to `STARTS_MAX`."""
+    if not is_overdue(state, head):
+        return 0
+    if head.queued.terms.roles:
+        return 1  # A plan lists each role once.
+    queue, count = state.queue, 0
+    for request_id in islice(queue.buckets.at(head.slot).requests, STARTS_MAX):
+        pending = queue.requests[request_id]
+        # Only the head is aged, so use the level that the others have earned.
+        earned = queue.base_class(pending.queued.priority) + queue.level_at(pending, state.now_ms)
+        if earned == OVERDUE and state.now_ms - pending.queued_ms >= queue.settings.ageing_ms:
+            count += 1 if pending.queued.gang else pending.remaining
+    return min(count, STARTS_MAX)
+
+
+def unplanned(
+    state: State, overtaker: Queued | None = None, new_starts: Sequence[PlannedStart] = ()
+) -> Iterator[Queued]:
+    """Yield the overdue heads that are due for a search, least recently tried first.
+
+    Only those ahead of `overtaker` count, if it is given. The caller may append to `new_starts`
+    while it iterates.
+    """
+    queue, buckets = state.queue, state.queue.buckets
+    slots = overdue_slots(state)
+    if not slots.any():
+        return
+    deferred = slots & (buckets.next_plan_ms > state.now_ms)
+    slots &= ~deferred
+    own = queue.requests.get(overtaker.request_id) if overtaker else None
+    if own and ranking.priority_class(state, own.queued.priority, own) == OVERDUE:
+        slots &= buckets.head < own.queued.request_id
+    plans = state.planned_starts.by_id
+    for request_id, plan in plans.items():
+        slot = queue.requests[request_id].slot
+        if slots[slot] and buckets.head[slot] == request_id:
+            slots[slot] = is_outdated(state, plan) or _is_review_due(state, plan)
+    searches, waiting = FAILURES_MAX - np.count_nonzero(deferred), 0
+    while searches > 0:
+        _apply_plan_limits(state, slots, [*plans.values(), *new_starts])
+        found = np.flatnonzero(slots)
+        if not len(found):
+            return
+        tried_ms = np.maximum(buckets.next_plan_ms[found], buckets.queued_ms[found])
+        head = queue.requests[int(buckets.head[found[tried_ms == tried_ms.min()]].min())]
+        slots[head.slot] = False
+        if must_wait_for_turn(state, head.queued, new_starts):
+            waiting += 1
+            if waiting >= PLANS_MAX:
+                slots &= buckets.head < head.queued.request_id
+            continue
+        searches -= 1
+        if overtaker is None or ranking.is_ahead(state, head, overtaker):
+            yield head.queued
+
+
+def is_outdated(state: State, plan: PlannedStart) -> bool:
+    """Return whether a plan predates the right to a hold, or holds only quota that is now free."""
+    pending = state.queue.requests[plan.event.request_id]
+    if plan.is_claim:
+        return False
+    if not plan.amounts:
+        return any(options_within_quota(state, pending.queued))
+    return pending.long_running_ms == NOT_OVERDUE_YET
+
+
+def _is_review_due(state: State, plan: PlannedStart) -> bool:
+    """Return whether to look for an earlier start. Allocations often end before their end time."""
+    event = plan.event
+    searched_ms = state.queue.requests[event.request_id].next_plan_ms
+    return not plan.is_claim and searched_ms + REVIEW_INTERVAL_MS <= state.now_ms < event.start_ms
+
+
+def must_wait_for_turn(state: State, queued: Queued, new_starts: Sequence[PlannedStart]) -> bool:
+    """Return whether earlier overdue requests already idle enough of the nodes that one can use."""
+    request_id, requests, fleet = queued.request_id, state.queue.requests, state.fleet
+    if not state.rules.bounded_holds or state.queue.settings.backfill == NO_BACKFILL:
+        return False
+    pending = requests[request_id]
+    plans = state.planned_starts.by_id | {plan.event.request_id: plan for plan in new_starts}
+    if request_id in plans or is_long_overdue(state, pending):
+        return False
+    earlier = [
+        plan
+        for owner, plan in work.counted(plans.items(), 2)
+        if owner < request_id and not plan.is_claim and is_overdue(state, requests[owner])
+    ]
+    if not earlier or pending.queued.terms.alternatives:
+        return False
+    demand, capacity = compile_pending(state, pending.queued), fleet.matrix.capacity
+    usable = usable_nodes(state, demand)
+    planned = [
+        amounts
+        for plan in earlier
+        for node_id, amounts in work.counted(plan.amounts.items(), 1)
+        if (row := fleet.row(node_id)) >= 0 and usable[row]
+    ]
+    return bool(planned) and any(
+        100 * sum(amounts.get(state.kinds.names[column], 0) for amounts in planned)
+        >= PLANNED_PERCENT_MAX * int(capacity[usable, column].sum())
+        for column, _ in demand.node_parts
+    )
+
+
+def usable_nodes(state: State, demand: Demand) -> Mask:
+    """Return a `(rows,)` mask of the ready nodes that could run a member if they were empty."""
+    usable = eligible_nodes(state, demand)
+    work.spend(30 + len(usable) // 50)
+    for column, amount in demand.node_parts:
+        usable = usable & (state.fleet.matrix.capacity[:, column] >= amount)
+    if demand.gpu:
+        usable = usable & state.fleet.model_mask(demand.models).any(axis=1)
+    return usable
+
+
+def _apply_plan_limits(state: State, slots: SlotMask, plans: list[PlannedStart]) -> None:
+    """Clear the slots behind `PLANS_MAX` overdue plans, or behind `depth` of their agent type."""
+    queue, buckets = state.queue, state.queue.buckets
+    ids = sorted({plan.event.request_id: None for plan in plans if not plan.is_claim})
+    owners = [queue.requests[each] for each in ids if is_overdue(state, queue.requests[each])]
+    if len(owners) >= PLANS_MAX:
+        slots &= buckets.head <= owners[PLANS_MAX - 1].queued.request_id
+    counts: dict[int, int] = {}
+    for owner in owners:
+        agent_type = buckets.agent_type.item(owner.slot)
+        counts[agent_type] = counts.get(agent_type, 0) + 1
+        if counts[agent_type] == max(1, queue.backfill_depth()):
+            slots &= (buckets.agent_type != agent_type) | (buckets.head <= owner.queued.request_id)

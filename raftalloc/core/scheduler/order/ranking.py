@@ -1,0 +1,433 @@
+"""Order pending requests by the configured queue policy.
+
+    fifo                      arrival (request ID)
+    priority                  class, then arrival
+    fair_share                hierarchical DRF share, then arrival
+    priority_with_fairshare   class, then DRF share, then arrival (the default)
+    fair_tree                 historical usage, then arrival
+    priority_with_fair_tree   class, then historical usage, then arrival
+
+A request's class starts at its priority, or at `CRITICAL` under `fair_share` and `fair_tree`. It
+rises by one per `ageing_ms` waited (an `Aged` event), up to `OVERDUE`, one above `CRITICAL`.
+Overdue requests are ordered by arrival alone. This bounds starvation: after `(5 - priority) *
+ageing_ms`, no later request ranks ahead.
+
+Where priorities count, a higher subpriority goes first within a class, before shares do.
+
+Only the head of each bucket is aged. Its successor catches up when it reaches the front.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.fairshare import drf
+from raftalloc.core.model.commands import CRITICAL, FIFO
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.quantities import KINDS_MAX
+from raftalloc.core.scheduler.backfill.precedence import may_pass
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue.buckets import SlotMask
+from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
+from raftalloc.core.state.queue.planned_starts import PlannedStart
+from raftalloc.core.state.quotas.shares import compare_share_paths
+from raftalloc.core.state.root import State
+
+SortKey = tuple[int, int, int]
+"""`(-class, share rank, request ID)`. The lowest key is served first."""
+RANKS_PER_CLASS = 1 << 32
+_SELECTED_MAX = 4
+"""Slots that `take_in_order` selects one by one before it sorts the rest."""
+
+
+def next_slot(state: State, slots: SlotMask) -> int:
+    """Return the slot to serve next, or -1. O(buckets + agent types in the top class)."""
+    slot = _best_slot(state, slots)
+    while slot >= 0 and _pending_preemptor(state, slot) is not None:
+        # A requeued victim follows its preemptor, regardless of its own class and share.
+        rest = slots.copy()
+        rest[slot] = False
+        other = _best_slot(state, rest)
+        if other < 0 or not is_ahead(
+            state, _current_request(state, other), _current_request(state, slot).queued
+        ):
+            break
+        slots, slot = rest, other
+    return slot
+
+
+def depends_on_blocked_slots(state: State) -> bool:
+    """Return whether leaving blocked buckets out of a mask can reorder the rest.
+
+    `next_slot` compares a victim that follows its preemptor only with the next best bucket, which may
+    be another such victim.
+    """
+    if state.queue.buckets.requeued_count < 2:
+        return False
+    fields = state.queue.columns.fields()
+    work.spend(20 + len(fields.slot) // 50)
+    slots = fields.slot[(fields.behind > 0) & np.isin(fields.behind, fields.request_id)]
+    return bool((slots != slots[:1]).any())
+
+
+def take_in_order(state: State, slots: SlotMask) -> Iterator[int]:
+    """Yield `next_slot` until the mask is empty, in O(n log n) overall.
+
+    The caller clears each slot that it is given, and may clear others. The order must not change.
+    """
+    for _ in range(_SELECTED_MAX):
+        if (slot := next_slot(state, slots)) < 0:
+            return
+        yield slot
+    for slot in _sorted_slots(state, slots):
+        while slots[slot]:
+            yield slot if _pending_preemptor(state, slot) is None else next_slot(state, slots)
+
+
+def _sorted_slots(state: State, slots: SlotMask) -> list[int]:
+    found = np.flatnonzero(slots)
+    classes = slot_classes(state)[found]
+    ranks = np.where(classes < OVERDUE, _ranks_in_class(state, slots, found), 0)
+    work.spend(len(found))
+    order = np.lexsort((state.queue.buckets.candidate[found], ranks, -classes))
+    return list(found[order].tolist())
+
+
+def _ranks_in_class(state: State, mask: SlotMask, slots: Column) -> Column:
+    """Rank `slots`, all of which `mask` selects, by subpriority and then by share."""
+    ranks = _share_ranks(state, mask, slots)
+    if not state.queue.has_subpriorities():
+        return ranks
+    keys = ranks - state.queue.buckets.subpriority[slots] * (ranks.max(initial=0) + 1)
+    return np.unique(keys, return_inverse=True)[1]
+
+
+def _share_ranks(state: State, mask: SlotMask, slots: Column) -> Column:
+    """Return the fair-share rank of each of `slots`, all of which `mask` selects."""
+    if not state.queue.uses_shares():
+        return np.zeros(len(slots), np.int64)
+    numbers = requester_numbers(state, mask)[slots]
+    ranks = np.bincount(numbers)
+    distinct = np.flatnonzero(ranks)
+    requesters = [decode_requester(state, each) for each in work.counted(distinct.tolist(), 10)]
+    by_requester = drf.rank_requesters(state, requesters)
+    ranks[distinct] = [by_requester[each] for each in requesters]
+    return ranks[numbers]
+
+
+def slot_classes(state: State) -> Column:
+    """Return the class of each slot's head. The value for an empty slot is arbitrary."""
+    return _classes(state, state.queue.buckets.priority, state.queue.buckets.level)
+
+
+def _classes(state: State, priorities: Column, levels: Column) -> Column:
+    base = priorities if state.queue.uses_priorities() else state.queue.base_class(CRITICAL)
+    return np.minimum(base + levels, OVERDUE)
+
+
+def _current_request(state: State, slot: int) -> PendingRequest:
+    return state.queue.requests[int(state.queue.buckets.candidate[slot])]
+
+
+def _pending_preemptor(state: State, slot: int) -> PendingRequest | None:
+    """Return the pending preemptor of the bucket's current request, if any."""
+    preemptor_id = _current_request(state, slot).queued.behind
+    return state.queue.requests.get(preemptor_id) if preemptor_id else None
+
+
+def _best_slot(state: State, slots: SlotMask) -> int:
+    return state.queue.buckets.oldest_slot(_top_ranked(state, slots)) if slots.any() else -1
+
+
+def _top_ranked(state: State, slots: SlotMask) -> SlotMask:
+    """Narrow a non-empty mask to the slots tied for the best class and share."""
+    work.spend(20 + len(slots) // 50)
+    if state.queue.settings.order == FIFO:
+        return slots
+    classes = np.where(slots, slot_classes(state), 0)
+    highest = classes.item(classes.argmax())
+    slots = classes == highest
+    if highest < OVERDUE and state.queue.has_subpriorities():
+        subpriorities = state.queue.buckets.subpriority
+        slots &= subpriorities == subpriorities[slots].max()
+    if highest < OVERDUE and state.queue.uses_shares():
+        slots = _lowest_share_slots(state, slots)
+    return slots
+
+
+def slots_in_order(state: State, count: int) -> Iterator[int]:
+    """Yield at least `count` bucket slots (or all) in order. The state must not change.
+
+    This equals repeated calls to `next_slot`, but sorts tied slots together when there are no
+    requeued victims.
+    """
+    buckets = state.queue.buckets
+    remaining = buckets.all_slots()
+    while count > 0 and np.count_nonzero(remaining):
+        if buckets.requeued_count:
+            slot = next_slot(state, remaining)
+            remaining[slot] = False
+            count -= 1
+            yield slot
+            continue
+        front = _top_ranked(state, remaining)
+        remaining = remaining & ~front
+        found = np.flatnonzero(front)
+        request_ids = buckets.candidate[found]
+        if len(found) > count:
+            found = found[request_ids <= np.sort(request_ids)[count]]
+            request_ids = buckets.candidate[found]
+        yield from found[request_ids.argsort(kind="stable")].tolist()
+        count -= len(found)
+
+
+def _lowest_share_slots(state: State, slots: SlotMask) -> SlotMask:
+    """Narrow a mask to the slots with the lowest share."""
+    if not drf.rank_depends_on_kind(state) and state.queue.buckets.agent_type_count() == 1:
+        return slots
+    requesters = requester_numbers(state, slots)
+    counts = np.bincount(requesters[slots], minlength=requesters.max() + 1)
+    numbers = counts.nonzero()[0].tolist()
+    if len(numbers) == 1:
+        return slots
+    by_requester = {decode_requester(state, number): number for number in work.counted(numbers, 5)}
+    is_lowest = np.zeros(len(counts), np.bool_)
+    for requester in drf.lowest_share_requesters(state, by_requester):
+        is_lowest[by_requester[requester]] = True
+    selected: SlotMask = slots & is_lowest[requesters]
+    return selected
+
+
+def requester_numbers(state: State, slots: SlotMask) -> Column:
+    """Encode each slot's fair-share key as a number. Only those in the mask are valid."""
+    buckets = state.queue.buckets
+    if not drf.rank_depends_on_kind(state):
+        return buckets.agent_type
+    _cache_dominant_kinds(state, slots)
+    return buckets.agent_type * KINDS_MAX + buckets.dominant
+
+
+def decode_requester(state: State, number: int) -> drf.Requester:
+    """Return the key that one of `requester_numbers` stands for."""
+    if not drf.rank_depends_on_kind(state):
+        return state.queue.buckets.agent_type_name(number), drf.ANY_KIND
+    return state.queue.buckets.agent_type_name(number // KINDS_MAX), number % KINDS_MAX
+
+
+def _cache_dominant_kinds(state: State, slots: SlotMask) -> None:
+    """Fill in the cached dominant kind of these slots."""
+    buckets = state.queue.buckets
+    if buckets.dominant_version != state.fleet.version:
+        buckets.dominant[:] = -1
+        buckets.dominant_version = state.fleet.version
+    for slot in work.counted(np.flatnonzero(slots & (buckets.dominant < 0)).tolist(), 10):
+        queued = _current_request(state, slot).queued
+        _, buckets.dominant[slot] = drf.requester_key(state, queued.agent_type, queued.demand)
+
+
+def _tiers(state: State) -> Column:
+    """Combine class and share rank into one number for each row of `Queue.columns`."""
+    queue, fields, rows = state.queue, state.queue.columns.fields(), state.queue.columns.rows
+    work.spend(50 + len(rows) // 50)
+    levels = fields.level
+    if queue.settings.ageing_ms:
+        levels = np.maximum(levels, (state.now_ms - fields.queued_ms) // queue.settings.ageing_ms)
+    classes = _classes(state, queue.buckets.priority[fields.slot], levels)
+    tiers = _ranks_in_class(state, queue.buckets.occupied(), fields.slot)
+    tiers[classes == OVERDUE] = 0
+    tiers -= classes * RANKS_PER_CLASS
+    requeued = fields.request_id[fields.behind > 0].tolist()
+    for request_id in work.counted(sorted(requeued), 1):  # A preemptor has a lower ID.
+        row = rows[request_id]
+        tiers[row] = max(tiers[row], tiers[rows.get(fields.behind.item(row), row)])
+    return tiers
+
+
+def sort_keys(state: State) -> dict[int, SortKey]:
+    """Return every pending request's sort key. O(pending + types log types)."""
+    ids, tiers = state.queue.columns.fields().request_id.tolist(), _tiers(state).tolist()
+    return {
+        request_id: (*divmod(tier, RANKS_PER_CLASS), request_id)
+        for request_id, tier in work.counted(zip(ids, tiers, strict=True), 1)
+    }
+
+
+def requester_key(state: State, queued: Queued) -> drf.Requester:
+    """Return the fair-share key. A pending request always ranks by its primary demand."""
+    pending = state.queue.requests.get(queued.request_id)
+    demand = pending.queued.demand if pending else queued.demand
+    return drf.requester_key(state, queued.agent_type, demand)
+
+
+def ordered_request_ids(state: State) -> list[int]:
+    """Return all pending request IDs in service order. O(n log n)."""
+    ids = state.queue.columns.fields().request_id
+    return list(ids[np.lexsort((ids, _tiers(state)))].tolist())
+
+
+def position(state: State, request_id: int) -> int:
+    """Return a pending request's 1-based position. Vectorized: every queued response needs it."""
+    return 1 + int(np.count_nonzero(ahead_of(state, request_id)))
+
+
+def ahead_of(state: State, request_id: int) -> Mask:
+    """Select the rows of `Queue.columns` that rank before a pending request."""
+    columns, tiers = state.queue.columns, _tiers(state)
+    is_earlier = columns.fields().request_id < request_id
+    return tiers - is_earlier < int(tiers[columns.rows[request_id]])
+
+
+def is_ahead(state: State, pending: PendingRequest, queued: Queued) -> bool:
+    """Return whether `pending` ranks before `queued`, which may be new or pending."""
+    return QueueRank(state, queued).is_behind(pending)
+
+
+class QueueRank:
+    """The rank of a new or pending request. Valid only while the state is unchanged."""
+
+    def __init__(self, state: State, queued: Queued) -> None:
+        self._state, self._queued = state, queued
+        self._class, self._requester = _effective_rank(state, queued)
+
+    def is_behind(self, pending: PendingRequest) -> bool:
+        """Return whether this request ranks after `pending`."""
+        state, own_class = self._state, self._class
+        if pending.queued.behind:
+            other_class, other = _effective_rank(state, pending.queued)
+        else:
+            other_class, other = _request_class(state, pending.queued), None
+        if own_class != other_class:
+            return other_class > own_class
+        if own_class[0] < OVERDUE and state.queue.uses_shares():
+            other = other or requester_key(state, pending.queued)
+            if other != self._requester and (order := self._compare(other)):
+                return order < 0
+        return pending.queued.request_id < self._queued.request_id
+
+    def _compare(self, other: drf.Requester) -> int:
+        levels = drf.share_levels
+        return compare_share_paths(levels(self._state, other), levels(self._state, self._requester))
+
+
+def _effective_rank(state: State, queued: Queued) -> tuple[tuple[int, int], drf.Requester]:
+    """Return the class and fair-share key, or the preemptor's if those rank later."""
+    queue_class, requester = _request_class(state, queued), requester_key(state, queued)
+    while preemptor := state.queue.requests.get(queued.behind):
+        queued = preemptor.queued
+        other_class, other = _request_class(state, queued), requester_key(state, queued)
+        order = compare_share_paths(
+            drf.share_levels(state, requester), drf.share_levels(state, other)
+        )
+        if other_class < queue_class or (other_class == queue_class and order < 0):
+            queue_class, requester = other_class, other
+    return queue_class, requester
+
+
+def _request_class(state: State, queued: Queued) -> tuple[int, int]:
+    """Return a request's class, which it shares with its bucket's head, and its subpriority."""
+    # Look up by ID, because `queued` may be just one alternative of the request.
+    found = priority_class(state, queued.priority, state.queue.requests.get(queued.request_id))
+    counts = queued.terms.subpriority and found < OVERDUE and state.queue.uses_priorities()
+    return found, queued.terms.subpriority if counts else 0
+
+
+def priority_class(state: State, priority: int, pending: PendingRequest | None) -> int:
+    """Return the class for a priority, including ageing if the request is pending."""
+    level = state.queue.buckets.level.item(pending.slot) if pending is not None else 0
+    return min(state.queue.base_class(priority) + level, OVERDUE)
+
+
+def is_overdue(state: State, pending: PendingRequest) -> bool:
+    """Return whether a request is protected from starvation, which needs rules 2.
+
+    FIFO puts every request in the overdue class, so it must also have waited one interval.
+    """
+    return (
+        state.rules.overdue_holds
+        and 0 < state.queue.settings.ageing_ms <= state.now_ms - pending.queued_ms
+        and priority_class(state, pending.queued.priority, pending) == OVERDUE
+    )
+
+
+def outranks_wait(state: State, queued: Queued, priority: int) -> bool:
+    """Return whether a request goes before a waiting migration or reservation of this priority."""
+    pending = state.queue.requests.get(queued.request_id)
+    if pending is not None and queued.priority == priority:
+        return is_overdue(state, pending)
+    return queued.priority > priority
+
+
+def planned_starts_ahead(state: State, queued: Queued) -> tuple[PlannedStart, ...]:
+    """Return the planned starts of higher-ranked requests and of all other preemptors."""
+    ahead = ProtectedStarts(state, queued)
+    return tuple(
+        planned for planned in state.planned_starts.by_id.values() if ahead.includes(planned)
+    )
+
+
+class ProtectedStarts:
+    """The planned starts that a request must not delay, looked up lazily by node.
+
+    `extra_starts` adds plans, or replaces those of the same requests. The state must not change
+    during use.
+    """
+
+    def __init__(
+        self, state: State, queued: Queued, extra_starts: tuple[PlannedStart, ...] = ()
+    ) -> None:
+        self._state, self._queued, self._extra_starts = state, queued, extra_starts
+        self._rank: QueueRank | None = None
+        self._by_node: dict[str, list[PlannedStart]] = {}
+
+    def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
+        """Return the protected starts that use a node or provider."""
+        found = self._by_node.get(node_id)
+        if found is None:
+            on_node = list(self._state.planned_starts.on_supplier(node_id))
+            on_node += [planned for planned in self._extra_starts if node_id in planned.amounts]
+            found = self._by_node[node_id] = [each for each in on_node if self.includes(each)]
+            found += self._holds_on(node_id)
+        return found
+
+    def _holds_on(self, node_id: str) -> list[PlannedStart]:
+        state, queued = self._state, self._queued
+        if not state.waits.holds or queued.request_id in state.planned_starts.claims:
+            return []
+        return [
+            state.waits.holds[wait.owner_id]
+            for wait in state.waits.on_supplier(node_id)
+            if wait.claim_id or not outranks_wait(state, queued, wait.priority)
+        ]
+
+    def without_claims(self) -> list[PlannedStart]:
+        """Return the protected starts whose quota and topology rules must be respected too."""
+        state = self._state
+        return [
+            planned
+            for planned in (*state.planned_starts.by_id.values(), *self._extra_starts)
+            if not planned.is_claim
+            and self.includes(planned)
+            and not may_pass(state, self._queued, planned)
+        ]
+
+    def includes(self, planned: PlannedStart) -> bool:
+        """Return whether the request must respect this planned start."""
+        request_id = planned.event.request_id
+        for extra in self._extra_starts:
+            if extra.event.request_id == request_id and extra is not planned:
+                return False
+        if request_id == self._queued.request_id or planned.is_claim:
+            return request_id != self._queued.request_id
+        if self._state.rules.firm_claims:
+            has_claim = self._queued.request_id in self._state.planned_starts.claims
+            if has_claim or (
+                planned.is_overdue_hold and may_pass(self._state, self._queued, planned)
+            ):
+                return False
+        if self._rank is None:
+            self._rank = QueueRank(self._state, self._queued)
+        return self._rank.is_behind(self._state.queue.requests[request_id])

@@ -1,0 +1,1 @@
+"""Elastic pool sizing: how many nodes each pool should have."""

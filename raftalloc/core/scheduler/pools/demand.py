@@ -1,0 +1,320 @@
+"""Select the pending members, migrations and unbooked reservations for which elastic pools should grow.
+
+Only members that quotas and providers allow count, in the order of priority and arrival. A request
+with alternatives counts with the first one for which some pool has room. An elastic gang counts with
+its minimum, because it starts as soon as that many members fit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterator
+from dataclasses import replace
+from functools import cached_property
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import IN, Constraint
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.placement_spec import (
+    GANG_STRICT_PACK,
+    GANG_STRICT_SPREAD,
+    Affinity,
+    PlacementSpec,
+    Spread,
+)
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.filters import feasible_nodes
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.gang import members_per_node
+from raftalloc.core.placement.label_counts import rows_with_label
+from raftalloc.core.placement.pools import node_templates, ready_providers
+from raftalloc.core.placement.reservations import compile_reserved
+from raftalloc.core.placement.topology import eligible_nodes, topology_filters
+from raftalloc.core.quota import checks
+from raftalloc.core.scheduler.backfill.planned_quota import QuotaForecast, bounded_quotas
+from raftalloc.core.scheduler.capacity_waits.replacements import (
+    Replacement,
+    build_moving_request,
+    competes,
+)
+from raftalloc.core.scheduler.capacity_waits.waits import awaited_start_ms
+from raftalloc.core.scheduler.feasibility import (
+    build_charge,
+    compile_pending,
+    end_time_ms,
+    known_parts,
+    options_within_quota,
+    required_members,
+)
+from raftalloc.core.scheduler.pools.batch import Batch
+from raftalloc.core.scheduler.pools.nodes import NodeCensus
+from raftalloc.core.scheduler.pools.spread import DomainBalancer, balancing_rule
+from raftalloc.core.scheduler.pools.turnover import Turnover
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.tenancy import Agent
+from raftalloc.core.state.root import State
+
+_COUNT: Final = -1
+"""The column under which quota rules count allocations."""
+
+
+class PendingDemand:
+    """Walks the queue, and sets aside quota and provider capacity for each batch that it yields."""
+
+    def __init__(self, state: State, census: NodeCensus) -> None:
+        self._state, self._census, self._templates = state, census, node_templates(state)
+        self._balancer = DomainBalancer(state, census)
+        self._forecast = QuotaForecast(state, state.now_ms)
+        self._charged = Counter[
+            tuple[int, int, Agent | None]
+        ]()  # By quota row, column and agent or "".
+        self._supplied = Counter[tuple[int, int]]()  # By provider row and column.
+
+    def batches(self) -> Iterator[Batch]:
+        yield from self._unbooked_reservations()
+        yield from self._migrations()
+        yield from self._requests()
+
+    def _unbooked_reservations(self) -> Iterator[Batch]:
+        """One that names an elastic pool is booked without a node instead, if that can grow."""
+        state = self._state
+        for template in work.counted(state.templates.by_id.values(), 2):
+            event, start_ms = template.event, awaited_start_ms(state, template)
+            if not start_ms or event.pool or event.nodes < 1:
+                continue
+            demand = compile_reserved(state, event, event.demand)
+            assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
+            if demand.node_parts and self._supply(demand, event.nodes) == event.nodes:
+                pools = self._suitable_pools(demand)
+                startup_ms = np.array([self._templates.pools[each].startup_ms for each in pools])
+                if len(pools := pools[startup_ms >= start_ms - state.now_ms]):
+                    yield Batch(demand, event.nodes, pools, apart=True)
+
+    def _migrations(self) -> Iterator[Batch]:
+        state, allocations, fleet = self._state, self._state.allocations, self._state.fleet
+        rows = {
+            row: None
+            for node in fleet.drains
+            for row in work.counted(allocations.supplier_index.rows(node), 5)
+            if competes(state, row, fleet.deadlines_ms[node])
+        }
+        rows |= {
+            allocations.row(each.owner_id): None
+            for each in state.waits.by_id.values()
+            if each.node_id
+        }
+        claimed = dict.fromkeys(state.waits.claims.values())
+        alike: dict[Hashable, list[int]] = {}
+        for owner_id, row in sorted((allocations.get(row, "id"), row) for row in rows if row >= 0):
+            work.spend(10)
+            if owner_id not in claimed and allocations.get(row, "node") >= 0:
+                terms = (allocations.get(row, name) for name in ("agent_type", "wish", "labels"))
+                alike.setdefault((*terms, *allocations.parts(row)), []).append(row)
+        for group in work.counted(alike.values(), 100 + len(self._templates.pools) // 20):
+            request = build_moving_request(state, group[0])
+            if batch := self._select(request, compile_pending(state, request), len(group)):
+                yield batch
+
+    def _requests(self) -> Iterator[Batch]:
+        queue = self._state.queue
+        buckets = work.counted(queue.buckets.by_key.values(), 2)
+        heads = [queue.requests[bucket.head] for bucket in buckets]
+        heads = [head for head in heads if not head.queued.reservation_id]
+        heads.sort(key=lambda head: (-head.queued.priority, head.queued.request_id))
+        for head in work.counted(heads, 100 + len(self._templates.pools) // 20):
+            ids = work.counted(queue.buckets.at(head.slot).requests, 1)
+            members = sum(queue.requests[each].remaining for each in ids)
+            for option, demand in options_within_quota(self._state, head.queued):
+                if demand.roles:
+                    yield from self._roles(option, members // option.count, head.queued_ms)
+                    break
+                if self._state.rules.adaptive_scaling:
+                    members -= self._turnover.take(head, demand, members)
+                if not members:
+                    break
+                if batch := self._select(option, demand, members, head.queued_ms):
+                    yield batch
+                    break
+
+    def _roles(self, queued: Queued, gangs: int, since_ms: int) -> Iterator[Batch]:
+        for role, demand in known_parts(self._state, queued):
+            if batch := self._select(role, demand, gangs * role.count, since_ms):
+                yield batch
+
+    @cached_property
+    def _turnover(self) -> Turnover:
+        return Turnover(self._state)
+
+    def _select(
+        self, option: Queued, demand: Demand, members: int, since_ms: int = 0
+    ) -> Batch | None:
+        pools = self._suitable_pools(demand)
+        if not len(pools):
+            return None
+        if option.gang:
+            members = members // option.count * required_members(self._state, option)
+        members = min(self._within_quota(option, demand, members), self._supply(demand, members))
+        batch = self._with_layout(option, Batch(demand, members, pools, since_ms=since_ms))
+        if rule := balancing_rule(self._state, demand.spec):
+            batch = replace(batch, shares=self._balancer.split(batch, rule))
+            return self._accept(option, batch, sum(count for _, count in batch.shares), 0)
+        room = int(batch.room(self._state, self._census.spare(batch.pools)).sum())
+        existing = 0
+        if room < batch.gang_size <= members and batch.together == 1:
+            # The gang is too large for new nodes alone, so it must also use existing ones.
+            existing = min(self._room_on_existing_nodes(batch), batch.gang_size - 1)
+            rest = batch.gang_size - existing
+            batch = replace(batch, members=rest, gang_size=rest)
+        return self._accept(option, batch, batch.startable(room), existing)
+
+    def _accept(self, option: Queued, batch: Batch, members: int, existing: int) -> Batch | None:
+        if not members:
+            if option.gang:
+                self._census.keep_for_gang(self._templates.members_per_node(batch.demand) > 0)
+            return None
+        self._set_aside(option, batch.demand, members + existing)
+        return replace(batch, members=members)
+
+    # Topology
+
+    def _suitable_pools(self, demand: Demand) -> Column:
+        """Return the pools that have room, and whose new nodes could take a member."""
+        pools, spec = np.flatnonzero(self._templates.members_per_node(demand)), demand.spec
+        pools = pools[self._census.spare(pools) > 0]
+        rules: tuple[Spread | Affinity, ...] = (*spec.spread, *spec.affinity)
+        for rule in rules:
+            if not rule.soft:
+                values = self._domains(pools, rule.key)
+                passes = {each: self._passes(demand, rule, each) for each in dict.fromkeys(values)}
+                pools = pools[[passes[each] for each in values]]
+        if spec.gang_layout and spec.gang_key:
+            pools = pools[[each is not None for each in self._domains(pools, spec.gang_key)]]
+        return pools
+
+    def _domains(self, pools: Column, key: str) -> list[str | None]:
+        """Return each template's value of an attribute."""
+        attributes = self._templates.attributes
+        return [attributes[index].get(key) for index in work.counted(pools.tolist(), 1)]
+
+    def _passes(self, demand: Demand, rule: Spread | Affinity, domain: str | None) -> bool:
+        """Return whether a new node whose attribute is `domain` would satisfy a hard rule."""
+        state, labels = self._state, demand.spec.labels
+        if rule == balancing_rule(state, demand.spec):
+            return domain is not None
+        is_affinity = isinstance(rule, Affinity) and not rule.anti
+        if domain is not None:
+            peers = state.fleet.constraint_mask((Constraint(rule.key, IN, (domain,)),))
+            peers = peers & state.fleet.is_node
+            if peers.any():  # It would fare like the nodes that its domain already has.
+                spec = PlacementSpec(
+                    labels=labels,
+                    spread=(rule,) if isinstance(rule, Spread) else (),
+                    affinity=(rule,) if isinstance(rule, Affinity) else (),
+                )
+                eligible = eligible_nodes(state, demand) | peers
+                only_rule = replace(demand, spec=spec)
+                filters = topology_filters(state, FreeCapacity(state), only_rule, eligible)
+                return all(passing[peers].any() for _, passing in filters)
+        elif rule.key:
+            return isinstance(rule, Affinity) and rule.anti
+        is_first = rule.label in labels and not len(
+            rows_with_label(state, rule.label, demand.tenant)
+        )
+        return is_first or not is_affinity
+
+    def _with_layout(self, option: Queued, batch: Batch) -> Batch:
+        """Add a request's gang size and the rules for where its members go."""
+        state, spec, keys = self._state, batch.demand.spec, _exclusive_keys(batch.demand.spec)
+        if not (option.gang or keys):
+            return batch
+        batch = replace(
+            batch,
+            gang_size=required_members(state, option),
+            apart=bool(keys),
+            one_per_pool=any(keys),
+        )
+        if spec.gang_layout != GANG_STRICT_PACK:
+            return batch
+        if spec.gang_key:  # Pools may lie in different domains, so use only one.
+            if state.rules.adaptive_scaling:
+                ranked = batch.pools[batch.rank(state, self._census, batch.gang_size)]
+                begun = np.argsort(-self._census.unused(ranked), kind="stable")
+                batch = replace(batch, pools=ranked[begun])
+            room = batch.room(state, self._census.spare(batch.pools))
+            return replace(batch, pools=batch.pools[[np.minimum(room, batch.gang_size).argmax()]])
+        return replace(batch, together=batch.gang_size)
+
+    def _room_on_existing_nodes(self, batch: Batch) -> int:
+        """Count the members that fit now on nodes which the packing does not stand for."""
+        state, spec, capacity = self._state, batch.demand.spec, FreeCapacity(self._state)
+        mask = feasible_nodes(state, capacity, batch.demand) & ~self._census.is_spare(batch.pools)
+        if spec.gang_layout == GANG_STRICT_PACK:
+            (domain,) = self._domains(batch.pools, spec.gang_key)
+            mask &= state.fleet.constraint_mask((Constraint(spec.gang_key, IN, (domain or "",)),))
+        rows = np.flatnonzero(mask)
+        per_node = members_per_node(state, capacity, batch.demand, rows)
+        counts = [
+            len(np.unique(state.fleet.domains(key)[rows[per_node > 0]]))
+            for key in _exclusive_keys(spec)
+        ]
+        return min(counts, default=int(np.minimum(per_node, batch.gang_size).sum()))
+
+    # Quota and providers
+
+    def _bounded_quotas(self, option: Queued) -> list[int]:
+        return (
+            []
+            if isinstance(option, Replacement)
+            else bounded_quotas(self._state, option.agent_type)
+        )
+
+    def _within_quota(self, option: Queued, demand: Demand, members: int) -> int:
+        state = self._state
+        if not self._bounded_quotas(option):
+            return members
+        charge = build_charge(option, demand, members, end_time_ms(state, option))
+        allowed = members
+        for rule in self._forecast.rules(charge, ()):
+            charged = self._charged[
+                rule.row, rule.column, checks.limited_agent(state, option, rule.rule)
+            ]
+            fitting = (rule.free - charged) * members // rule.requested
+            # The quota check has passed for the first members, if only by bursting.
+            allowed = min(allowed, max(fitting, 0 if charged else required_members(state, option)))
+        return allowed
+
+    def _supply(self, demand: Demand, members: int) -> int:
+        for column, amount in demand.provider_parts:
+            rows = work.counted(ready_providers(self._state, demand, column), 3)
+            members = min(members, sum(self._free(row, column) // amount for row in rows))
+        return members
+
+    def _free(self, row: int, column: int) -> int:
+        return max(self._state.fleet.matrix.free.item(row, column) - self._supplied[row, column], 0)
+
+    def _set_aside(self, option: Queued, demand: Demand, members: int) -> None:
+        tenants = ("", *self._state.tenant_names(option.agent_type))
+        agents = [None, *(Agent(option.agent_id, tenant) for tenant in tenants)]
+        for row in self._bounded_quotas(option):
+            for column, amount in (*demand.parts, (_COUNT, 1)):
+                for agent in agents:
+                    self._charged[row, column, agent] += amount * members
+        for column, amount in demand.provider_parts:
+            left = members
+            for row in ready_providers(self._state, demand, column):
+                taken = min(left, self._free(row, column) // amount)
+                self._supplied[row, column] += taken * amount
+                left -= taken
+
+
+def _exclusive_keys(spec: PlacementSpec) -> list[str]:
+    """Return the topology keys of which no two members may share a domain."""
+    keys = [spec.gang_key] if spec.gang_layout == GANG_STRICT_SPREAD else []
+    return keys + [
+        rule.key
+        for rule in spec.affinity
+        if rule.anti and not rule.soft and rule.label in spec.labels
+    ]

@@ -1,0 +1,163 @@
+"""Count the nodes of elastic pools: those in use, those still free, and those that may be added."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.constraints import satisfies
+from raftalloc.core.model.pools import ORDERED, PoolSet
+from raftalloc.core.placement.pools import (
+    node_templates,
+    pool_nodes,
+    reserved_on_new_node,
+    template_attributes,
+)
+from raftalloc.core.scheduler.pools.ranking import PoolRanking
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.reservations.table import Reservation
+from raftalloc.core.state.root import State
+
+GANG_RETRIES: Final = 3
+"""Failed attempts through which an incomplete gang keeps the machines that have arrived."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeCounts:
+    """A pool's nodes. `ready`, `ordered` and `total` are as in `PoolSize`.
+
+    Attributes:
+        in_use: Ready nodes that may not be removed.
+        occupied: Ready nodes that cannot stand in for a new one.
+    """
+
+    ready: int
+    ordered: int
+    total: int
+    in_use: int
+    occupied: int
+
+
+class NodeCensus:
+    """Counts a pool's nodes when they are first needed. Pools are indexes of `node_templates`."""
+
+    def __init__(self, state: State) -> None:
+        self._state, self._pools = state, node_templates(state).pools
+        self._counts: dict[int, NodeCounts] = {}
+        self._spare = np.full(len(self._pools), -1, np.int64)
+        self._unused = np.zeros(len(self._pools), np.int64)
+        self.is_kept = np.zeros(len(self._pools), np.bool_)
+        self._spare_in = np.full(len(state.fleet.is_node), -1, np.int64)
+
+    def counts(self, index: int) -> NodeCounts:
+        if index not in self._counts:
+            self._count(index)
+        return self._counts[index]
+
+    def spare(self, pools: Column) -> Column:
+        """Return the number of empty nodes that each pool has, expects or may order."""
+        for index in pools[self._spare[pools] < 0].tolist():
+            self._count(index)
+        spare: Column = self._spare[pools]
+        return spare
+
+    def unused(self, pools: Column) -> Column:
+        """Return the part of `spare` that needs no new order."""
+        self.spare(pools)
+        unused: Column = self._unused[pools]
+        return unused
+
+    def keep_for_gang(self, suitable: Mask) -> None:
+        """Keep these pools' idle nodes if one of them is about to retry a failed order."""
+        if (self._is_retrying & suitable).any():
+            self.is_kept |= suitable
+
+    @cached_property
+    def _is_retrying(self) -> Mask:
+        pools, now_ms = self._state.pools, self._state.now_ms
+        found = [
+            pools.retry_ms(pool) > now_ms and pools.backoffs[pool.name].failures <= GANG_RETRIES
+            for pool in work.counted(self._pools, 2)
+        ]
+        return np.array(found, np.bool_)
+
+    @cached_property
+    def ranking(self) -> PoolRanking:
+        return PoolRanking(self._state)
+
+    def is_spare(self, pools: Column) -> Mask:
+        """Return a `(rows,)` mask of the existing nodes that `spare` has counted for these pools."""
+        return np.isin(self._spare_in, pools)
+
+    def _count(self, index: int) -> None:
+        state, fleet, pool = self._state, self._state.fleet, self._pools[index]
+        rows = pool_nodes(state, pool.name)
+        managed = work.counted(state.pools.managed_in(pool.name), 1)
+        absent = [each for each in managed if fleet.row(each.node_id) < 0]
+        ready = [row for row in rows if fleet.is_ready[row]]
+        empty = [row for row in work.counted(ready, 5) if self._stands_in_for_new(pool, row)]
+        counts = self._counts[index] = NodeCounts(
+            ready=len(ready),
+            ordered=sum(each.stage == ORDERED for each in absent),
+            total=len(rows) + len(absent),
+            in_use=sum(is_in_use(state, pool, row) for row in work.counted(ready, 3)),
+            occupied=len(ready) - len(empty),
+        )
+        self._spare_in[empty] = index
+        self._unused[index] = counts.ordered + len(empty)
+        orders = min(pool.max_nodes - counts.total, state.pools.orders_allowed(pool, state.now_ms))
+        self._spare[index] = max(orders, 0) + self._unused[index]
+
+    def _stands_in_for_new(self, pool: PoolSet, row: int) -> bool:
+        """An ordered node does even if it falls short of the template: the next would as well."""
+        state, node_id = self._state, self._state.fleet.ids[row]
+        if state.fleet.allocations[row] or state.reservations.on_supplier(node_id):
+            return False
+        return node_id in state.pools.managed or matches_template(state, pool, row)
+
+
+def matches_template(state: State, pool: PoolSet, row: int) -> bool:
+    """Return whether a node offers all that a pool's template does, without taints."""
+    work.spend(10)
+    node = state.fleet.registered[row]
+    assert node is not None, "a pool member is not registered"
+    capacity = dict(node.capacity)
+    return (
+        not node.taints
+        and all(capacity.get(kind, 0) >= amount for kind, amount in pool.capacity)
+        and dict(pool.attributes).items() <= state.fleet.attributes(row).items()
+        and all(
+            sum(state.fleet.is_model_among(each, (model,)) for each in node.devices) >= count
+            for model, count in Counter(pool.devices).items()
+        )
+    )
+
+
+def is_in_use(state: State, pool: PoolSet, row: int) -> bool:
+    """Return whether a node has allocations, or a reservation that a later node could not serve."""
+    if state.fleet.allocations[row]:
+        return True
+    soon_ms = state.now_ms + pool.startup_ms + pool.cooldown_ms
+    return any(
+        each.event.start_ms <= soon_ms or not template_serves(state, pool, each)
+        for each in work.counted(state.reservations.on_supplier(state.fleet.ids[row]), 10)
+    )
+
+
+def template_serves(state: State, pool: PoolSet, reservation: Reservation) -> bool:
+    """Return whether a reservation names a pool, and would fit on a new node of it."""
+    booking, capacity = reservation.event, dict(pool.capacity)
+    return (
+        booking.pool == pool.name
+        and satisfies(template_attributes(pool), booking.constraints)
+        and all(state.fleet.is_model_among(each, booking.gpu_models) for each in pool.devices)
+        and all(
+            amount <= capacity.get(kind, 0) for kind, amount in reserved_on_new_node(state, booking)
+        )
+    )

@@ -1,0 +1,156 @@
+"""Compute the desired size of elastic pools.
+
+Imminent reservations without a node, and then the pending requests of `pool_demand`, are packed
+onto empty copies of the templates, largest first. What several pools could serve goes to the nodes that
+are empty or on order, and then by `pool_ranking`. Before rules version 3, the oldest pool gets it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.placement.packing import TemplatePacker
+from raftalloc.core.placement.pools import node_templates
+from raftalloc.core.scheduler.pools.batch import Batch
+from raftalloc.core.scheduler.pools.demand import PendingDemand
+from raftalloc.core.scheduler.pools.nodes import NodeCensus
+from raftalloc.core.scheduler.reservations.booking.search import missing_nodes
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.root import State
+
+USED_POOLS_TRIED: Final = 4
+"""Pools whose partly filled nodes are searched for one batch, which bounds its cost."""
+
+
+@dataclass(frozen=True, slots=True)
+class PoolSize:
+    """Node counts of an elastic pool.
+
+    Attributes:
+        needed: Empty nodes that waiting work needs.
+        ready: Nodes that accept work.
+        ordered: Nodes that have yet to register.
+        total: All nodes, including ordered, unready and retired ones. The maximum applies to this.
+        largest_load: The most of each kind that waiting work needs on one node.
+        keeps_idle: Whether a gang waits with the idle nodes for a failed order to be retried.
+    """
+
+    desired: int
+    needed: int
+    ready: int
+    ordered: int
+    total: int
+    largest_load: Vector = ()
+    keeps_idle: bool = False
+
+
+def compute_pool_sizes(state: State, names: Sequence[str]) -> dict[str, PoolSize]:
+    """Return the size of each elastic pool among `names`."""
+    templates = node_templates(state)
+    indexes = [templates.indexes[name] for name in names if name in templates.indexes]
+    if not indexes:
+        return {}
+    census = NodeCensus(state)
+    packing = _Packing(state, census)
+    requests = sorted(PendingDemand(state, census).batches(), key=lambda each: -_share(state, each))
+    if state.rules.adaptive_scaling:
+        # Otherwise work that fits anywhere would take the nodes that were ordered for work that does not.
+        requests.sort(key=lambda each: len(each.pools))
+    for batch in (*_imminent_reservations(state), *requests):
+        packing.add(batch)
+    sizes = {}
+    for index in work.counted(indexes, 10):
+        pool, counts = templates.pools[index], census.counts(index)
+        needed = packing.nodes_used.item(index)
+        # A node with a distant reservation can be removed, but cannot be relied on for new work.
+        wanted = counts.occupied + needed if needed else counts.in_use
+        desired = min(max(wanted, pool.min_nodes), pool.max_nodes)
+        sizes[pool.name] = PoolSize(
+            desired,
+            needed,
+            counts.ready,
+            counts.ordered,
+            counts.total,
+            packing.largest_load(index),
+            census.is_kept.item(index),
+        )
+    return sizes
+
+
+class _Packing:
+    """Spreads batches over the pools' packers."""
+
+    def __init__(self, state: State, census: NodeCensus) -> None:
+        self._state, self._census, self._pools = state, census, node_templates(state).pools
+        self._packers: dict[int, TemplatePacker] = {}
+        self.nodes_used = np.zeros(len(self._pools), np.int64)
+
+    def largest_load(self, index: int) -> Vector:
+        return self._packers[index].largest_load() if index in self._packers else ()
+
+    def add(self, batch: Batch) -> None:
+        """Pack as many members as could start."""
+        for pools, members in batch.shares:
+            self._pack(replace(batch, pools=pools, members=members, gang_size=1))
+        if not batch.shares:
+            self._pack(batch)
+
+    def _pack(self, batch: Batch) -> None:
+        work.spend(100 + len(batch.pools) // 20)
+        spare, used = self._census.spare(batch.pools), self.nodes_used[batch.pools]
+        partial = np.zeros(len(used), np.int64)
+        for position in np.flatnonzero(used)[-USED_POOLS_TRIED:].tolist():
+            partial[position] = self._packers[batch.pools.item(position)].room_on_used_nodes(
+                batch.demand, batch.members, apart=batch.apart, together=batch.together
+            )
+        room = partial + batch.room(self._state, spare - used)
+        room = np.minimum(room, 1) if batch.one_per_pool else room
+        left = batch.startable(int(room.sum()))
+        if self._state.rules.adaptive_scaling and left and len(room) > 1:
+            unused = np.maximum(self._census.unused(batch.pools) - used, 0)
+            paid_for = np.minimum(partial + batch.room(self._state, unused), room)
+            taken = self._fill(batch, paid_for, left)
+            room = taken + self._fill(batch, room - taken, left - int(taken.sum()))
+        for position in np.flatnonzero(room):
+            if not left:
+                break
+            index, members = batch.pools.item(position), min(left, room.item(position))
+            if index not in self._packers:
+                pool = self._pools[index]
+                self._packers[index] = TemplatePacker(self._state, pool, spare.item(position))
+            packer = self._packers[index]
+            left -= packer.add(batch.demand, members, apart=batch.apart, together=batch.together)
+            self.nodes_used[index] = packer.nodes_used
+
+    def _fill(self, batch: Batch, room: Column, members: int) -> Column:
+        """Divide members among a batch's pools, best first."""
+        taken = np.zeros(len(room), np.int64)
+        if members and room.any():
+            order = batch.rank(self._state, self._census, members)
+            taken[order] = np.diff(np.minimum(room[order].cumsum(), members), prepend=0)
+        return taken
+
+
+def _imminent_reservations(state: State) -> Iterator[Batch]:
+    templates = node_templates(state)
+    startup_ms = np.array([pool.startup_ms for pool in templates.pools], np.int64)
+    for reservation, demand, members in work.counted(missing_nodes(state)):
+        is_due = startup_ms >= reservation.event.start_ms - state.now_ms
+        pools = np.flatnonzero(is_due & (templates.members_per_node(demand) > 0))
+        if len(pools):
+            yield Batch(demand, members, pools, apart=True)
+
+
+def _share(state: State, batch: Batch) -> int:
+    """Return the largest share of its first template that a batch needs at once, in millionths."""
+    work.spend(5)
+    capacity, first = node_templates(state).capacity, batch.pools.item(0)
+    return batch.together * max(
+        amount * 10**6 // capacity[column].item(first) for column, amount in batch.demand.node_parts
+    )

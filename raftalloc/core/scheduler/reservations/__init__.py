@@ -1,0 +1,1 @@
+"""Reservations: booking capacity for a window, and allocating from it."""

@@ -1,0 +1,1 @@
+"""Choose the nodes and the window of a new reservation."""

@@ -1,0 +1,90 @@
+"""Check a reservation against the quota usage that is expected during its window."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import Reserve
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.reservations import agent_usage_of, charged_at
+from raftalloc.core.placement.timeline import allocations_released_by
+from raftalloc.core.quota import checks
+from raftalloc.core.quota.checks import Charge
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.tenancy import Agent
+from raftalloc.core.state.reservations.bookings import BookingColumns, join_bookings, peak_amount
+from raftalloc.core.state.root import State
+
+
+def check_window_quota(
+    state: State,
+    command: Reserve,
+    tenant: str,
+    parts: tuple[tuple[int, int], ...],
+    window: tuple[int, int],
+    evictable: Column,
+    expected: BookingColumns | None,
+) -> Rejection | None:
+    """Check limits, borrowing and per-agent limits for `(column, amount)` totals.
+
+    Overlapping and `expected` bookings count, and so does usage that lasts into the window, except
+    for the allocation rows in `evictable`.
+    """
+    start_ms, end_ms = window
+
+    def usage_in_window(row: int, column: int) -> int:
+        booked = _peak_with(state, expected, row, column, window)
+        return booked + charged_at(state, row, column, start_ms, evictable)
+
+    def agent_booked(column: int) -> int:
+        if state.rules.guaranteed_reservations:
+            return _agent_change(state, command, tenant, column, window, evictable)
+        kind, booked = state.kinds.names[column], state.reservations.upcoming()
+        agent_bookings = [
+            reservation.event
+            for reservation in booked
+            if reservation.event.agent_id == command.agent_id
+        ]
+        return sum(dict(booking.demand).get(kind, 0) for booking in agent_bookings)
+
+    charge = Charge(command.agent_type, command.agent_id, parts, 1, end_ms, tenant=tenant)
+    rules = checks.reservation_headroom(state, charge, usage_in_window, agent_booked)
+    shortfall = next((each for each in rules if each.free < each.requested), None)
+    return checks.to_rejection(state, shortfall) if shortfall else None
+
+
+def _peak_with(
+    state: State, expected: BookingColumns | None, quota: int, column: int, window: tuple[int, int]
+) -> int:
+    """Sum only the overlapping bookings, because each new one drops the cache of `booked_peak`."""
+    bookings = state.reservations.bookings
+    found = bookings.during(*window, bookings.columns.start_ms > 0)
+    if expected is not None:
+        found = join_bookings(found, expected)
+    work.spend(100 + len(found.slot) // 10)
+    inside = [row for row in np.unique(found.quota).tolist() if state.quotas.in_subtree(row, quota)]
+    return peak_amount(found.where((found.slot == column) & np.isin(found.quota, inside)))
+
+
+def _agent_change(
+    state: State,
+    command: Reserve,
+    tenant: str,
+    column: int,
+    window: tuple[int, int],
+    evictable: Column,
+) -> int:
+    """Return the most by which an agent's usage in a window exceeds its current usage."""
+    (start_ms, end_ms), reservations = window, state.reservations
+    booked = Agent(command.agent_id, tenant).bookings(state, column)
+    overlaps = (booked.start_ms > 0) & (booked.start_ms < end_ms) & (booked.end_ms > start_ms)
+    closing = booked.reservation_id[(booked.start_ms == 0) & (booked.end_ms <= start_ms)]
+    kind = state.kinds.names[column]
+    undrawn = sum(
+        reservations.by_id[each].remaining.get(kind, 0)
+        for each in work.counted(closing.tolist(), 1)
+    )
+    gone = np.union1d(allocations_released_by(state, start_ms), evictable)
+    released = agent_usage_of(state, command.agent_id, command.agent_type, column, gone)
+    return peak_amount(BookingColumns(*(each[overlaps] for each in booked))) - undrawn - released

@@ -1,0 +1,372 @@
+"""Plan a reservation: check its quota, and choose nodes that are free throughout its window."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from dataclasses import dataclass
+from functools import cache, partial
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import ALL_NODES, Reserve
+from raftalloc.core.model.quantities import DEVICE_UNITS, Vector
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.filters import (
+    matching_nodes,
+    max_members_when_empty,
+    members_when_empty,
+)
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.packing import TemplatePacker
+from raftalloc.core.placement.pools import growth_left, members_per_template, reserved_on_new_node
+from raftalloc.core.placement.reservations import (
+    compile_reserved,
+    cordoned_nodes,
+    place_reservation,
+    reserve_providers,
+    suits_whole,
+    window_capacity,
+)
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.placement.windows import improving_runs, possible_starts
+from raftalloc.core.quota import checks
+from raftalloc.core.scheduler.admission import check_agent_type
+from raftalloc.core.scheduler.capacity_waits.waits import Slot, expected_to_end
+from raftalloc.core.scheduler.rejections import (
+    capacity_rejection,
+    unsatisfiable_rejection,
+)
+from raftalloc.core.scheduler.reservations.booking.plans import PlansAhead
+from raftalloc.core.scheduler.reservations.booking.quota import check_window_quota
+from raftalloc.core.scheduler.reservations.booking.series import LaterOccurrences
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.tree import NO_LIMIT
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.table import RESERVATIONS_MAX, Reservation
+from raftalloc.core.state.root import State
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """A reservation that can be booked."""
+
+    start_ms: int
+    end_ms: int
+    slots: list[Slot]
+    occupied: tuple[list[int], ...] = ()
+    """For each slot of a tentative plan, the fleet rows on which work without an end is in its way."""
+
+
+class Planner:
+    """Plans one request on an unchanged state. It may displace the allocation rows `evictable`."""
+
+    def __init__(
+        self,
+        state: State,
+        command: Reserve,
+        demand: Demand,
+        evictable: Column,
+        tenant: str,
+        owner_id: int,
+    ) -> None:
+        self._tenant = tenant
+        self._state, self._command, self._demand = state, command, demand
+        self._evictable, self._plans = evictable, PlansAhead(state, command, owner_id)
+        self._series = LaterOccurrences(state, command, owner_id)
+        self._eligible = eligible_nodes(state, demand)
+        self._nodes = command.nodes
+        if command.nodes == ALL_NODES:
+            if state.rules.booking_precedence:
+                self._eligible = self._eligible | cordoned_nodes(state, demand)
+            self._nodes = max(self._count_suited(self._eligible), 1)
+
+    def at(self, start_ms: int, end_ms: int = 0, *, may_grow: bool = True) -> Plan | Rejection:
+        """Plan the window from `start_ms`, which by default has the requested duration."""
+        state, command = self._state, self._command
+        end_ms = end_ms or (start_ms + command.duration_ms if command.duration_ms else FOREVER_MS)
+        if rejection := check_reservation_limit(state, self._nodes):
+            return rejection
+        rejection = check_agent_type(state, command.agent_type) or self._check_quota(
+            [command.demand] * self._nodes, start_ms, end_ms
+        )
+        if rejection is not None:
+            return rejection
+        slots = self._place(start_ms, end_ms, may_grow=may_grow)
+        occupied: tuple[list[int], ...] = ()
+        if len(slots) < self._nodes and command.tentative:
+            ended = expected_to_end(state, FOREVER_MS, state.now_ms)
+            if hoped := self.place_after(start_ms, end_ms, ended):
+                slots, occupied = hoped, self._occupied_rows(hoped, start_ms, end_ms)
+        if len(slots) < self._nodes:
+            return self.check_satisfiable() or self._shortage(len(slots))
+        if not command.demand:  # The size of whole nodes is known only now.
+            rejection = self._check_quota([resources for resources, _ in slots], start_ms, end_ms)
+        return rejection or Plan(start_ms, end_ms, slots, occupied)
+
+    def earliest(self, from_ms: int) -> Plan | Rejection:
+        """Plan the first window that fits, or return the rejection of the one at `from_ms`.
+
+        It relies on an elastic pool's growth only once a node has had time to start.
+        """
+        found = self._search(from_ms, may_grow=False)
+        if not self._growth():
+            return found
+        startup_ms = self._state.pools.by_name[self._command.pool].startup_ms
+        grown = self._search(max(from_ms, self._state.now_ms + startup_ms), may_grow=True)
+        plans = [each for each in (found, grown) if isinstance(each, Plan)]
+        return min(plans, key=lambda plan: plan.start_ms) if plans else grown
+
+    def _search(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
+        """Search from `from_ms`, and from the end of each plan, which the sweep does not know."""
+        best = self._sweep(from_ms, may_grow=may_grow)
+        for end_ms in sorted(self._plans.ends_ms() + self._series.ends_ms(from_ms)):
+            if from_ms < end_ms < (best.start_ms if isinstance(best, Plan) else FOREVER_MS):
+                found = self._sweep(end_ms, may_grow=may_grow)
+                if isinstance(found, Plan) and (
+                    isinstance(best, Rejection) or found.start_ms < best.start_ms
+                ):
+                    best = found
+        return best
+
+    def _sweep(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
+        state, command = self._state, self._command
+        attempt = cache(partial(self.at, may_grow=may_grow))
+        first = attempt(from_ms)
+        if isinstance(first, Plan):
+            return first
+        # Whole nodes that are too large for the quota now may be replaced by smaller ones later.
+        may_shrink = not command.demand and first.code == rejections.QUOTA_EXCEEDED
+        if not (may_shrink or rejections.may_fit_later(first)):
+            return first
+
+        def fits(start_ms: int) -> bool:
+            return isinstance(attempt(start_ms), Plan)
+
+        nodes = max(self._nodes - (self._growth() if may_grow else 0), 0)
+        window = from_ms, command.duration_ms
+        starts = possible_starts(
+            state, command.agent_type, self._demand, nodes, window, self._evictable, self._eligible
+        )
+        for run in improving_runs(state, starts, command.duration_ms):
+            if fits(run[0]):
+                return attempt(run[0])
+            if fits(run[-1]):
+                return attempt(run[bisect_left(run, x=True, key=fits)])
+        return first
+
+    def check_satisfiable(self) -> Rejection | None:
+        """Return a rejection if the reservation would not fit an idle fleet."""
+        state, demand = self._state, self._demand
+        if demand.parts and max_members_when_empty(state, demand) < 1:
+            return unsatisfiable_rejection(state, demand, 1)
+        if demand.parts and self._nodes == 1:
+            return None
+        pool = state.pools.by_name.get(demand.spec.pool)
+        if pool is not None and pool.dedicated_to and pool.name not in demand.admitted:
+            return Rejection(rejections.POOL_DEDICATED, "pool", pool.name)
+        possible = self._count_suited(matching_nodes(state, demand)) + self._growth()
+        if demand.parts:
+            possible = min(possible, max_members_when_empty(state, demand))
+        numbers = (("members", self._nodes), ("members_possible", possible))
+        if possible < self._nodes:
+            return Rejection(rejections.UNSATISFIABLE, "nodes", "", numbers)
+        return None
+
+    def check_quota_limits(self) -> Rejection | None:
+        """Return a rejection if the reservation exceeds a limit even without other usage."""
+        parts = tuple((kind, min(n * self._nodes, NO_LIMIT)) for kind, n in self._demand.parts)
+        charge = checks.Charge(
+            self._command.agent_type, self._command.agent_id, parts, 1, 0, tenant=self._tenant
+        )
+        shortfall = checks.find_permanent_shortfall(self._state, charge)
+        # Allocation counts and budgets apply to its draws.
+        if shortfall is None or shortfall.rule in (*checks.COUNT_RULES, *checks.BUDGET_RULES):
+            return None
+        return checks.to_rejection(self._state, shortfall)
+
+    def _shortage(self, placed: int) -> Rejection:
+        if self._nodes == 1 and self._demand.parts:
+            return capacity_rejection(self._state, self._demand, 1)
+        numbers = (("members", self._nodes), ("nodes_able", placed))
+        return Rejection(rejections.NO_CAPACITY, "nodes", "", numbers)
+
+    def _check_quota(self, demands: list[Vector], start_ms: int, end_ms: int) -> Rejection | None:
+        totals = Counter[str]()
+        for resources in work.counted(demands, 2):
+            totals.update(dict(resources))
+        node, provider = self._state.split_demand(tuple(totals.items()))
+        parts = (*node.items(), *provider.items())
+        return check_window_quota(
+            self._state,
+            self._command,
+            self._tenant,
+            parts,
+            (start_ms, end_ms),
+            self._evictable,
+            self._series.during(start_ms, end_ms),
+        ) or self._plans.check_quota(parts, start_ms, end_ms)
+
+    def _count_suited(self, mask: Mask) -> int:
+        """Count the nodes in `mask` that are large enough."""
+        state, rows = self._state, np.flatnonzero(mask)
+        if not self._demand.parts:
+            return int(suits_whole(state, self._demand)[rows].sum())
+        return int(np.count_nonzero(members_when_empty(state, self._demand, rows)))
+
+    # Placement
+
+    def _place(self, start_ms: int, end_ms: int, *, may_grow: bool) -> list[Slot]:
+        """Use free capacity if it suffices, then preemptible work, then an elastic pool's growth."""
+        capacity = self._capacity(start_ms, end_ms)
+        slots = self._place_on(capacity)
+        if len(slots) < self._nodes and len(self._evictable):
+            displacing = self._place_on(self._capacity(start_ms, end_ms, self._evictable))
+            if len(displacing) == self._nodes:
+                return displacing
+        if len(slots) < self._nodes and may_grow and self._growth():
+            slots += self._await_nodes(capacity, self._nodes - len(slots), start_ms, end_ms)
+        return slots
+
+    def place_after(self, start_ms: int, end_ms: int, ended: Column) -> list[Slot]:
+        """Place all nodes or none, supposing that these allocation rows have ended."""
+        slots = self._place_on(self._capacity(start_ms, end_ms, np.union1d(ended, self._evictable)))
+        return slots if len(slots) == self._nodes else []
+
+    def _occupied_rows(
+        self, slots: list[Slot], start_ms: int, end_ms: int
+    ) -> tuple[list[int], ...]:
+        capacity, found = self._capacity(start_ms, end_ms, self._evictable), []
+        for resources, placement in work.counted(slots, 10):
+            short = []
+            for column, amount in self._state.kinds.columns(resources).items():
+                row = placement.suppliers[column]
+                capacity.free[row, column] -= amount
+                if capacity.free[row, column] < 0:
+                    short.append(row)
+            if any(
+                capacity.device_free[placement.node, each] < units
+                for each, units in placement.devices
+            ):
+                short.append(placement.node)
+            # The node comes last, because a reservation remembers only its latest risk.
+            found.append(sorted(dict.fromkeys(short), key=self._state.fleet.is_node.item))
+        return tuple(found)
+
+    def _capacity(self, start_ms: int, end_ms: int, ended: Column | None = None) -> FreeCapacity:
+        expected = self._series.during(start_ms, end_ms)
+        window = partial(window_capacity, self._state, start_ms, end_ms, expected=expected)
+        capacity, victims = window(ended=ended), self._plans.victims(start_ms, end_ms)
+        if not victims:
+            return self._plans.subtract_from(capacity, start_ms, end_ms)
+        # Either the victims stay or their preemptors start, but never both.
+        claimed = window(ended=np.union1d(victims, victims if ended is None else ended))
+        self._plans.subtract_from(claimed, start_ms, end_ms)
+        np.minimum(capacity.free, claimed.free, out=capacity.free)
+        np.minimum(capacity.device_free, claimed.device_free, out=capacity.device_free)
+        return capacity
+
+    def _place_on(self, capacity: FreeCapacity) -> list[Slot]:
+        """Place as many nodes as fit, and subtract them from `capacity`."""
+        if not self._demand.parts:
+            return self._whole_nodes(capacity)
+        slots: list[Slot] = []
+        taken: list[int] = []
+        while len(slots) < self._nodes:
+            placement = place_reservation(
+                self._state, capacity, self._demand, taken, self._eligible
+            )
+            if placement is None:
+                break
+            capacity.take(self._demand, placement)
+            slots.append((self._command.demand, placement))
+            taken.append(placement.node)
+        return slots
+
+    def _whole_nodes(self, capacity: FreeCapacity) -> list[Slot]:
+        """Choose the smallest nodes that are entirely free."""
+        state, fleet = self._state, self._state.fleet
+        sizes = fleet.matrix.capacity
+        is_free = (capacity.free == sizes).all(axis=1) & suits_whole(state, self._demand)
+        rows = np.flatnonzero(is_free & self._eligible)
+        is_avoided = fleet.is_elastic[rows] & state.rules.adaptive_scaling
+        rows = rows[np.lexsort((fleet.serial[rows], capacity.score[rows], is_avoided))][
+            : self._nodes
+        ]
+        slots: list[Slot] = []
+        for row in work.counted(rows.tolist(), 10):
+            node = fleet.registered[row]
+            assert node is not None, "an eligible row is not registered"
+            suppliers = dict.fromkeys(state.kinds.columns(node.capacity), row)
+            devices = tuple((number, DEVICE_UNITS) for number in range(len(node.devices)))
+            slots.append((node.capacity, Placement(row, suppliers, devices)))
+        return slots
+
+    # Elastic pools. Only a reservation that names one relies on its growth.
+
+    def _template_demand(self) -> Demand | None:
+        """Return the demand for one new node of the requested pool, if one could serve it."""
+        state, command = self._state, self._command
+        pool = state.pools.by_name.get(command.pool)
+        if pool is None or not pool.capacity or command.nodes == ALL_NODES:
+            return None
+        demand = compile_reserved(
+            state, command, command.demand or state.pools.as_registered(pool).capacity
+        )
+        assert isinstance(demand, Demand), "a node template has an unknown resource kind"
+        return demand if members_per_template(state, pool, demand) else None
+
+    def _growth(self) -> int:
+        if self._template_demand() is None:
+            return 0
+        return growth_left(self._state, self._state.pools.by_name[self._command.pool])
+
+    def _await_nodes(
+        self, capacity: FreeCapacity, count: int, start_ms: int, end_ms: int
+    ) -> list[Slot]:
+        """Book providers now and nodes later, if the pool can grow for all that wait for it."""
+        state, demand = self._state, self._template_demand()
+        assert demand is not None, "the pool cannot grow"
+        pool = state.pools.as_registered(state.pools.by_name[self._command.pool])
+        packer = TemplatePacker(state, pool, growth_left(state, pool))
+        for reservation, other, members in missing_nodes(state):
+            overlaps = reservation.event.start_ms < end_ms and start_ms < reservation.until_ms
+            is_rival = overlaps and reservation.event.pool == pool.name
+            if is_rival and packer.add(other, members, apart=True) < members:
+                return []  # The room that the packing leaves may be theirs.
+        slots: list[Slot] = []
+        for _ in range(packer.add(demand, count, apart=True)):
+            suppliers = reserve_providers(state, capacity, demand)
+            if suppliers is None:
+                break
+            for column, amount in demand.provider_parts:
+                capacity.free[suppliers[column], column] -= amount
+            slots.append((demand.resources, Placement(-1, suppliers, ())))
+        return slots
+
+
+def check_reservation_limit(state: State, added: int) -> Rejection | None:
+    if len(state.reservations.by_id) + added <= RESERVATIONS_MAX:
+        return None
+    limit = (("limit", RESERVATIONS_MAX),)
+    return Rejection(rejections.LIMIT_REACHED, "workflow_id", "reservations", limit)
+
+
+def missing_nodes(state: State) -> list[tuple[Reservation, Demand, int]]:
+    """Return `(first reservation, demand, count)` for each group's nodes that are not placed."""
+    found: dict[tuple[int, Vector], list[Reservation]] = {}
+    for reservation_id in work.counted(sorted(state.reservations.at_risk), 5):
+        reservation = state.reservations.by_id[reservation_id]
+        resources = reserved_on_new_node(state, reservation.event)
+        if resources and not reservation.event.node_id:
+            found.setdefault((reservation.group_id, resources), []).append(reservation)
+    missing = []
+    for (_, resources), group in found.items():
+        demand = compile_reserved(state, group[0].event, resources)
+        assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
+        missing.append((group[0], demand, len(group)))
+    return missing

@@ -1,0 +1,1 @@
+"""Draws: allocations that take their capacity from an open reservation."""

@@ -1,0 +1,207 @@
+"""Plan a request that names a reservation, and find the waiting draws that it must not pass.
+
+From rules version 3, kinds that are not reserved come from the fleet, under the reservation's quota.
+They must be free until the window closes, because a draw can be extended that far.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model import rejections
+from raftalloc.core.model.events import Queued
+from raftalloc.core.model.periods import COST
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.pipeline import place
+from raftalloc.core.quota import checks
+from raftalloc.core.scheduler.feasibility import compile_pending
+from raftalloc.core.scheduler.order import ranking
+from raftalloc.core.scheduler.rejections import capacity_rejection
+from raftalloc.core.scheduler.reservations.draws import from_reservation
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue.pending import PendingRequest
+from raftalloc.core.state.reservations.access import may_draw
+from raftalloc.core.state.reservations.table import Group, Reservation
+from raftalloc.core.state.root import State
+
+BLOCKED_MAX: Final = 64
+"""Blocked buckets of one reservation that a waiting draw may overtake."""
+
+
+class DrawPlan(NamedTuple):
+    """The reserved demand, each member's reservation, and the places of any unreserved kinds."""
+
+    reserved: Demand
+    reservation_ids: list[int]
+    unreserved: list[Placement]
+
+    def placement(self, state: State, queued: Queued, member: int) -> Placement:
+        """Place a member, once the earlier ones have been granted."""
+        queued = replace(queued, reservation_id=self.reservation_ids[member])
+        own = from_reservation.draw_placement(state, queued, self.reserved)
+        if not self.unreserved:
+            return own
+        other = self.unreserved[member]
+        return Placement(
+            max(own.node, other.node), own.suppliers | other.suppliers, own.devices or other.devices
+        )
+
+
+def split_request(state: State, reserved: Vector, queued: Queued) -> tuple[Queued, Queued | None]:
+    """Return the requests for the reserved kinds and for the rest. At least one must be reserved."""
+    kinds = dict(reserved)
+    own = tuple(pair for pair in queued.demand if pair[0] in kinds)
+    other = tuple(pair for pair in queued.demand if pair[0] not in kinds)
+    if not (state.rules.flexible_draws and own and other):
+        return queued, None
+    return replace(queued, demand=own), replace(queued, demand=other)
+
+
+def largest_amounts(group: Group) -> Vector:
+    """Return the most that one node of a reservation has of each kind."""
+    return tuple((kind, int(each.max())) for kind, each in group.amounts.reserved.items())
+
+
+def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
+    """Plan all members of a request whose kinds are known, regardless of waiting requests."""
+    subject = str(queued.reservation_id)
+    group = state.reservations.find_group(queued.reservation_id)
+    if group is None:
+        is_unbooked = queued.reservation_id in state.templates.by_id
+        code = rejections.RESERVATION_NOT_OPEN if is_unbooked else rejections.UNKNOWN_RESERVATION
+        return Rejection(code, "reservation_id", subject)
+    if not may_draw(state, group.first.event, queued.principal, queued.agent_type):
+        return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {subject}")
+    own, other = split_request(state, largest_amounts(group), queued)
+    reserved = compile_pending(state, own)
+    ids = from_reservation.plan_reserved(state, group, own, reserved)
+    if isinstance(ids, Rejection):
+        return ids
+    if other is None:
+        return DrawPlan(reserved, ids, [])
+    extra = compile_pending(state, other)
+    if len(group.by_id) > 1 and reserved.node_parts and extra.node_parts:
+        better = from_reservation.plan_reserved(state, group, own, reserved, _room(state, extra))
+        ids = ids if isinstance(better, Rejection) else better
+    rejection = check_bypassed_quotas(state, group.first.event.agent_type, other) or _check_quota(
+        state, group.first, queued, extra
+    )
+    return rejection or place_unreserved(state, queued, DrawPlan(reserved, ids, []), extra)
+
+
+def _room(state: State, demand: Demand) -> Column:
+    """Count the members whose node amounts are free on each fleet row."""
+    room: Column = (state.fleet.matrix.free[:, demand.node_kinds] // demand.node_amounts).min(
+        axis=1
+    )
+    return room
+
+
+def check_bypassed_quotas(state: State, payer: str, unreserved: Queued) -> Rejection | None:
+    """Keep a tenant from charging to another's reservation the kinds that its own quotas bound."""
+    quotas = state.quotas
+    for row in quotas.chain(quotas.row(unreserved.tenant)):
+        if quotas.in_subtree(quotas.charged_row(payer), row):
+            break
+        spec = quotas.specs.get(row, NO_QUOTA_SPEC)
+        budgeted = [each.kind for each in spec.budgets + spec.workflow_budgets]
+        for kind, _ in () if spec.soft else unreserved.demand:
+            if (
+                state.kinds.column(kind) in quotas.effective_limits(row)
+                or kind in (*dict(spec.borrowing + spec.agent_limits), *budgeted)
+                or COST in budgeted
+            ):
+                return Rejection(rejections.UNSATISFIABLE, "reservation", kind)
+    return None
+
+
+def _check_quota(
+    state: State, reservation: Reservation, queued: Queued, extra: Demand
+) -> Rejection | None:
+    """Check limits for the unreserved kinds, without bursts because nothing could end one."""
+    booking, count = reservation.event, queued.count
+    charge = checks.Charge(
+        queued.agent_type, queued.agent_id, extra.parts, count, booking.end_ms, tenant=queued.tenant
+    )
+    chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
+    for shortfall in checks.exceeded_rules(state, charge, chain, checks.AMOUNT_RULES):
+        return checks.to_rejection(state, shortfall)
+    whole = compile_pending(state, queued)
+    return from_reservation.check_draw_quota(state, reservation, queued, whole, count)
+
+
+def place_unreserved(
+    state: State, queued: Queued, plan: DrawPlan, extra: Demand
+) -> DrawPlan | Rejection:
+    """Add the unreserved kinds to a plan. A member's node resources all come from one node."""
+    capacity = FreeCapacity(state).copy()
+    capacity.planned_starts = ranking.ProtectedStarts(state, queued)
+    if plan.reserved.node_parts:  # The node is already chosen.
+        extra = replace(extra, spec=replace(extra.spec, spread=(), affinity=()), throttleable=False)
+    placements = []
+    for reservation_id in work.counted(plan.reservation_ids):
+        booking, nodes = state.reservations.by_id[reservation_id].event, None
+        if plan.reserved.node_parts:
+            nodes = np.arange(len(capacity.free)) == state.fleet.row(booking.node_id)
+        placement = place(state, capacity, extra, booking.end_ms, nodes)
+        if placement is None:
+            return capacity_rejection(state, extra, len(plan.reservation_ids), nodes)
+        capacity.take(extra, placement)
+        placements.append(placement)
+    return plan._replace(unreserved=placements)
+
+
+# Waiting draws
+
+
+def next_members(queued: Queued) -> Queued:
+    """Return the part of a waiting request that starts at once: a gang, or else one member."""
+    return queued if queued.gang else replace(queued, count=1)
+
+
+def rank(state: State, queued: Queued) -> tuple[int, int]:
+    """Return a sort key that puts the highest priority class first, then the oldest request."""
+    pending = state.queue.requests.get(queued.request_id)
+    return -ranking.priority_class(state, queued.priority, pending), queued.request_id
+
+
+def waiting_heads(state: State, group: Group) -> Iterator[PendingRequest]:
+    """Yield the first request of each bucket that waits for a group, under any of its IDs."""
+    buckets = state.queue.buckets
+    for number in work.counted((group.first.event.template_id, *group.by_id), 1):
+        if number in buckets.draws and state.reservations.find_group(number) is group:
+            slots = work.counted(buckets.draws[number], 3)
+            yield from (state.queue.requests[buckets.at(slot).head] for slot in slots)
+
+
+def needs_more_capacity(state: State, group: Group, queued: Queued, rejection: Rejection) -> bool:
+    """Return whether a waiting draw lacks only reserved capacity that other draws will return."""
+    if rejection.code != rejections.RESERVATION_EXHAUSTED:
+        return False
+    own, _ = split_request(state, largest_amounts(group), next_members(queued))
+    demand = compile_pending(state, own)
+    ids = from_reservation.assign_members(state, group, own, demand, own.count, if_undrawn=True)
+    return len(ids) == own.count
+
+
+def kept_for_draw(state: State, group: Group, queued: Queued) -> int:
+    """Return the waiting draw that keeps a group's remaining capacity from a request, or 0."""
+    if not state.queue.buckets.draws:
+        return 0
+    own_rank = rank(state, queued)
+    ranks = sorted(rank(state, each.queued) for each in waiting_heads(state, group))
+    for _, request_id in (each for each in ranks[:BLOCKED_MAX] if each < own_rank):
+        ahead = state.queue.requests[request_id].queued
+        plan = plan_draw(state, next_members(ahead))
+        if isinstance(plan, Rejection) and needs_more_capacity(state, group, ahead, plan):
+            return request_id
+    return 0

@@ -1,0 +1,424 @@
+"""Allocate from an open reservation.
+
+A draw takes part of the capacity held on the reservation's rows and devices. It needs no quota or
+fleet capacity check, because both were set aside when the reservation opened. Allocation counts and
+budgets are not set aside, so they are checked.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import CRITICAL, FIRST_FIT
+from raftalloc.core.model.events import AWAITING_CAPACITY, Queued
+from raftalloc.core.model.placement_spec import GANG_ANY
+from raftalloc.core.model.quantities import DEVICE_UNITS
+from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.devices import choose_devices
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.gang import place_gang
+from raftalloc.core.quota import checks, commitments
+from raftalloc.core.scheduler.feasibility import required_members
+from raftalloc.core.scheduler.rejections import constraint_rejection
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.quotas.tenancy import agent_of
+from raftalloc.core.state.reservations.table import SERVING_STATES, Group, Reservation
+from raftalloc.core.state.root import State
+
+
+def plan_reserved(
+    state: State, group: Group, queued: Queued, demand: Demand, limits: Column | None = None
+) -> list[int] | Rejection:
+    """Return the reservation ID for every member of a request, or a rejection.
+
+    Of several nodes, each takes at most its entry in `limits`, which is indexed by fleet row.
+    """
+    subject, booking = str(queued.reservation_id), group.first.event
+    if len(group.by_id) == 1:
+        rejection = _check_draw(state, group.first, queued, demand)
+        return rejection or [booking.reservation_id] * queued.count
+    ids = assign_members(state, group, queued, demand, queued.count, limits=limits)
+    if len(ids) == queued.count:
+        return check_draw_quota(state, group.first, queued, demand, len(ids)) or ids
+    # If no node can take a single member, the reason of the most promising one says more.
+    closest = _closest_to_fitting(state, group, queued, demand)
+    numbers = (("members", queued.count), ("members_possible", len(ids)))
+    return _check_draw(state, closest, replace(queued, count=1), demand) or Rejection(
+        rejections.RESERVATION_EXHAUSTED, "count", subject, numbers
+    )
+
+
+def _closest_to_fitting(state: State, group: Group, queued: Queued, demand: Demand) -> Reservation:
+    """Return a reservation that can supply one member, or else has the amounts for one."""
+    for reservation_id in _fill(state, group, demand, 1, if_undrawn=False):
+        return group.by_id[reservation_id]
+    fitting = group.amounts.fitting(queued.demand, if_undrawn=False)
+    return next((reservation for reservation, _ in fitting), group.first)
+
+
+def assign_members(
+    state: State,
+    group: Group,
+    queued: Queued,
+    demand: Demand,
+    members: int,
+    *,
+    if_undrawn: bool = False,
+    limits: Column | None = None,
+) -> list[int]:
+    """Return a reservation ID for as many of `members` as fit, filling the nodes in order.
+
+    With `if_undrawn`, assume that the group is open and that nothing is drawn from it.
+    """
+    if not (demand.node_parts and (demand.spec.has_topology_rules or demand.spec.gang_layout)):
+        return _fill(state, group, demand, members, if_undrawn=if_undrawn, limits=limits)
+    fitting = work.counted(_fitting(state, group, demand, if_undrawn, limits), 2)
+    room = {each.event.reservation_id: min(count, members) for each, count in fitting}
+    count_fitting = _count_undrawn if if_undrawn else _count_available
+    # The amounts give an upper bound. Check only the chosen nodes, and repeat if one falls short.
+    while True:
+        ids = _place_in_room(state, room, queued, demand, members)
+        short = {
+            each: count
+            for each, chosen in Counter(ids).items()
+            if (count := count_fitting(state, group.by_id[each], demand, chosen)) < chosen
+        }
+        if not short:
+            return ids
+        room |= short
+
+
+def _fitting(
+    state: State, group: Group, demand: Demand, if_undrawn: bool, limits: Column | None
+) -> Iterator[tuple[Reservation, int]]:
+    for reservation, most in group.amounts.fitting(demand.resources, if_undrawn=if_undrawn):
+        if limits is not None:
+            most = min(most, limits.item(state.fleet.row(reservation.event.node_id)))
+        if most > 0:
+            yield reservation, most
+
+
+def _fill(
+    state: State,
+    group: Group,
+    demand: Demand,
+    members: int,
+    *,
+    if_undrawn: bool,
+    limits: Column | None = None,
+) -> list[int]:
+    count_fitting = _count_undrawn if if_undrawn else _count_available
+    ids: list[int] = []
+    matches = state.fleet.constraint_mask(demand.constraints_and_pool)
+    for reservation, most in _fitting(state, group, demand, if_undrawn, limits):
+        work.spend(2)
+        if demand.node_parts and not matches[state.fleet.row(reservation.event.node_id)]:
+            continue
+        count = count_fitting(state, reservation, demand, min(most, members - len(ids)))
+        ids += [reservation.event.reservation_id] * count
+        if len(ids) == members:
+            break
+    return ids
+
+
+def _place_in_room(
+    state: State, room: dict[int, int], queued: Queued, demand: Demand, members: int
+) -> list[int]:
+    """Apply topology rules and gang layouts, given the members that fit in each reservation."""
+    fleet, capacity, by_id = state.fleet, FreeCapacity(state).copy(), state.reservations.by_id
+    work.spend(50 + len(room) // 2 + len(fleet.ids) // 20)
+    by_row = {fleet.row(by_id[each].event.node_id): each for each in room}
+    by_row.pop(-1, None)
+    counts = np.array([room[each] for each in by_row.values()], np.int64)
+    capacity.planned_starts = None
+    capacity.free[:] = 0
+    capacity.device_free = np.where(fleet.model_mask(()), DEVICE_UNITS, 0)
+    for column, amount in demand.node_parts:
+        capacity.free[list(by_row), column] = amount * counts
+    layout = demand.spec.gang_layout if queued.gang else GANG_ANY
+    spec = replace(demand.spec, scorers=(), gang_layout=layout)
+    on_nodes = replace(demand, provider_parts=(), policy=FIRST_FIT, spec=spec, throttleable=False)
+    placements = place_gang(state, capacity, on_nodes, members, required_members(state, queued), 0)
+    return [by_row[placement.node] for placement in placements or ()]
+
+
+def _count_available(state: State, reservation: Reservation, demand: Demand, most: int) -> int:
+    """Count how many of `most` members, which its remaining amounts cover, it can supply now."""
+
+    def is_blocked(count: int) -> bool:
+        work.spend(20 + 20 * count * bool(demand.gpu))
+        return bool(
+            _check_available(state, reservation, demand, count)
+            or _check_rows(state, reservation, demand, count)
+        )
+
+    return bisect_left(range(1, most), x=True, key=is_blocked) if is_blocked(most) else most
+
+
+def _count_undrawn(state: State, reservation: Reservation, demand: Demand, most: int) -> int:
+    """Count how many of `most` members, which its amounts cover, it could supply without draws."""
+    work.spend(20)
+    is_placed = all(reservation.supplier(kind) for kind, _ in demand.resources)
+    if not is_placed or _check_suppliers(state, reservation, demand):
+        return 0
+    if not demand.gpu:
+        return most
+    models = state.fleet.model_mask(demand.models)[state.fleet.row(reservation.event.node_id)]
+    units = [amount for device, amount in reservation.event.devices if models[int(device)]]
+    if demand.gpu < DEVICE_UNITS:
+        return min(most, sum(amount // demand.gpu for amount in units))
+    return min(most, units.count(DEVICE_UNITS) * DEVICE_UNITS // demand.gpu)
+
+
+def check_draw_quota(
+    state: State, reservation: Reservation, queued: Queued, demand: Demand, members: int
+) -> Rejection | None:
+    """Check the quota rules that a reservation does not set aside."""
+    if not (state.quotas.specs or state.has_budgets or queued.terms.budget):
+        return None
+    queued = replace(queued, count=members)
+    return (
+        _check_counts(state, reservation, queued)
+        or _check_agent_limits(state, reservation, queued, demand)
+        or _check_budgets(state, reservation, queued, demand)
+    )
+
+
+def _check_draw(
+    state: State, reservation: Reservation, queued: Queued, demand: Demand
+) -> Rejection | None:
+    """Return a rejection unless one reservation can supply every member of the request."""
+    subject = str(queued.reservation_id)
+    if not reservation.open:
+        window = (("start_ms", reservation.event.start_ms), ("end_ms", reservation.event.end_ms))
+        return Rejection(rejections.RESERVATION_NOT_OPEN, "reservation_id", subject, window)
+    return (
+        _check_remaining(reservation, queued)
+        or _check_available(state, reservation, demand, queued.count)
+        or _check_rows(state, reservation, demand, queued.count)
+        or check_draw_quota(state, reservation, queued, demand, queued.count)
+    )
+
+
+def check_growth(
+    state: State, reservation: Reservation, growth: Queued, demand: Demand
+) -> Rejection | None:
+    """Return a rejection unless a reservation can add amounts to a draw. Devices are not checked."""
+    return (
+        _check_remaining(reservation, growth)
+        or _check_available(state, reservation, demand, 1)
+        or _check_suppliers(state, reservation, demand)
+        or _check_agent_limits(state, reservation, growth, demand)
+        or _check_budgets(state, reservation, growth, demand)
+    )
+
+
+def _check_remaining(reservation: Reservation, queued: Queued) -> Rejection | None:
+    for kind, amount in queued.demand:
+        remaining = reservation.remaining.get(kind, 0)
+        if remaining < amount * queued.count:
+            requested, subject = min(amount * queued.count, NUMBER_MAX), str(queued.reservation_id)
+            numbers = ((f"asked.{kind}", requested), (f"left.{kind}", remaining))
+            return Rejection(
+                rejections.RESERVATION_EXHAUSTED, f"resources.{kind}", subject, numbers
+            )
+    return None
+
+
+def is_left_behind(state: State, row: int) -> bool:
+    """Return whether a draw uses a supplier that its reservation has moved away from."""
+    reservation = state.reservations.by_id[state.allocations.get(row, "reservation_id")]
+    return any(
+        state.fleet.ids[supplier] != reservation.supplier(state.kinds.names[kind])
+        for kind, _, supplier in state.allocations.parts(row)
+        if state.kinds.names[kind] in reservation.held
+    )
+
+
+def check_replacement(state: State, row: int, demand: Demand) -> Rejection | None:
+    """Return a rejection unless a draw's reservation has room for its replacement."""
+    reservation = state.reservations.by_id[state.allocations.get(row, "reservation_id")]
+    moving = tuple(
+        (kind, amount)
+        for kind, amount, supplier in state.allocations.parts(row)
+        if not state.fleet.is_node[supplier]
+        and state.kinds.names[kind] in reservation.held
+        and state.fleet.ids[supplier] != reservation.supplier(state.kinds.names[kind])
+    )
+    return _check_available(
+        state, reservation, replace(demand, provider_parts=moving), 1
+    ) or _check_rows(state, reservation, demand, 1)
+
+
+def _check_available(
+    state: State, reservation: Reservation, demand: Demand, count: int
+) -> Rejection | None:
+    """Check that the reserved capacity has suppliers, and that departing work has vacated it."""
+    reservation_id, matrix = reservation.event.reservation_id, state.fleet.matrix
+    numbers = (("id", reservation_id),)
+    for column, amount in demand.parts if state.rules.guaranteed_reservations else ():
+        kind = state.kinds.names[column]
+        row = state.fleet.row(reservation.supplier(kind))
+        if row < 0:
+            risk = state.reservations.at_risk[reservation_id]
+            failed = risk.node_id
+            if risk.reason == AWAITING_CAPACITY:
+                return Rejection(rejections.RESERVATION_AT_RISK, "tentative", failed, numbers)
+            if not failed:
+                pool = reservation.event.pool
+                return Rejection(rejections.RESERVATION_AT_RISK, "pool", pool, numbers)
+            return Rejection(rejections.RESERVATION_AT_RISK, "reservation_id", failed, numbers)
+        vacant = matrix.capacity.item(row, column) - matrix.used.item(row, column)
+        if min(vacant, reservation.held[kind]) < amount * count:
+            return Rejection(
+                rejections.RESERVATION_AT_RISK, "resources", state.fleet.ids[row], numbers
+            )
+    return None
+
+
+def _check_counts(state: State, reservation: Reservation, queued: Queued) -> Rejection | None:
+    if not state.rules.guaranteed_reservations:
+        return None
+    charge = checks.Charge(
+        queued.agent_type, queued.agent_id, (), queued.count, 0, tenant=queued.tenant
+    )
+    chain = list(state.quotas.chain(state.quotas.row(reservation.event.agent_type)))
+    shortfall = next(checks.exceeded_rules(state, charge, chain), None)
+    return checks.to_rejection(state, shortfall) if shortfall else None
+
+
+def _check_agent_limits(
+    state: State, reservation: Reservation, queued: Queued, demand: Demand
+) -> Rejection | None:
+    """Keep the users of a shared or named reservation within per-agent limits. Its owner already is."""
+    booking = reservation.event
+    is_owner = agent_of(state, queued).owns(state, booking.agent_id, booking.agent_type)
+    if is_owner or not (booking.shared_with or state.templates.name(booking.template_id)):
+        return None
+    # No reservation preempts a draw, whatever its priority.
+    charge = checks.Charge(
+        queued.agent_type,
+        queued.agent_id,
+        demand.parts,
+        queued.count,
+        0,
+        priority=CRITICAL,
+        tenant=queued.tenant,
+    )
+    chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
+    shortfalls = checks.check_agent_limits(state, charge, chain)
+    shortfall = next((each for each in shortfalls if each.rule == checks.AGENT), None)
+    return checks.to_rejection(state, shortfall) if shortfall else None
+
+
+def _check_budgets(
+    state: State, reservation: Reservation, queued: Queued, demand: Demand
+) -> Rejection | None:
+    """Check the owner's budgets: a reservation holds capacity, but no budget."""
+    booking = reservation.event
+    # See `over_budget.await_budget` for the requeued requests that have a blocker.
+    checks_all = state.rules.draw_budgets or bool(queued.again_of and queued.blocker)
+    rates = tuple(p for p in demand.parts if commitments.applies(state, state.kinds.names[p[0]]))
+    others = tuple(part for part in demand.parts if checks_all and part not in rates)
+    until_ms = queued.duration_ms and min(reservation.until_ms, state.now_ms + queued.duration_ms)
+    chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
+    # Without a duration, a draw commits rates until the window ends. Other kinds only need a balance.
+    for parts, end_ms in ((rates, until_ms or booking.end_ms), (others, until_ms)):
+        charge = checks.Charge(
+            booking.agent_type,
+            queued.agent_id,
+            parts,
+            queued.count,
+            end_ms,
+            token=queued.terms.budget if state.rules.delegated_draws else "",
+            workflow_id=queued.workflow_id,
+            tenant=queued.tenant,
+        )
+        if parts and (shortfall := next(checks.check_budgets(state, charge, chain), None)):
+            return checks.to_rejection(state, shortfall)
+    return None
+
+
+def _check_suppliers(state: State, reservation: Reservation, demand: Demand) -> Rejection | None:
+    """Check the constraints, pools and states of the suppliers of the requested kinds."""
+    fleet, node = state.fleet, state.fleet.row(reservation.event.node_id)
+    has_pools = state.rules.pools
+    constraints = demand.constraints_and_pool if has_pools else demand.constraints
+    if demand.node_parts and not fleet.constraint_mask(constraints)[node]:
+        column, amount = demand.node_parts[0]
+        return constraint_rejection(state, column, amount, largest=0, matching=0)
+    for column, _ in demand.parts:
+        supplier = reservation.supplier(state.kinds.names[column])
+        row = fleet.row(supplier)
+        if fleet.states[row] not in SERVING_STATES:
+            # Lost and draining nodes accept no new allocations.
+            return Rejection(rejections.NODE_STATE, "reservation_id", supplier)
+        if not fleet.access_mask(demand.admitted)[row]:
+            return Rejection(rejections.POOL_DEDICATED, "pool", fleet.pool(row))
+    return None
+
+
+def _check_rows(
+    state: State, reservation: Reservation, demand: Demand, count: int
+) -> Rejection | None:
+    """Check the suppliers and devices of a reservation with enough left."""
+    if rejection := _check_suppliers(state, reservation, demand):
+        return rejection
+    if demand.gpu and not _devices_suffice(state, reservation, demand, count):
+        subject = str(reservation.event.reservation_id)
+        numbers = (("asked.gpu", demand.gpu), ("left.gpu", reservation.remaining.get("gpu", 0)))
+        return Rejection(rejections.RESERVATION_EXHAUSTED, "resources.gpu", subject, numbers)
+    return None
+
+
+def draw_placement(state: State, queued: Queued, demand: Demand) -> Placement:
+    """Place one member on the reservation's rows and devices."""
+    reservation = state.reservations.by_id[queued.reservation_id]
+    suppliers = {
+        column: state.fleet.row(reservation.supplier(state.kinds.names[column]))
+        for column, _ in demand.parts
+    }
+    node = state.fleet.row(reservation.event.node_id) if demand.node_parts else -1
+    devices = _choose_reserved_devices(state, reservation, reservation.devices, demand)
+    assert devices is not None, "the reservation's devices were checked but do not fit"
+    return Placement(node, suppliers, devices)
+
+
+def _devices_suffice(state: State, reservation: Reservation, demand: Demand, count: int) -> bool:
+    remaining = dict(reservation.devices)
+    for _ in range(count):
+        devices = _choose_reserved_devices(state, reservation, remaining, demand)
+        if devices is None:
+            return False
+        for device, amount in devices:
+            remaining[device] -= amount
+    return True
+
+
+def _choose_reserved_devices(
+    state: State, reservation: Reservation, remaining: dict[int, int], demand: Demand
+) -> tuple[tuple[int, int], ...] | None:
+    """Select one member's devices from the reservation's remaining units."""
+    if not demand.gpu:
+        return ()
+    models = state.fleet.model_mask(demand.models)[state.fleet.row(reservation.event.node_id)]
+    return choose_devices(free_device_units(state, reservation, remaining), models, demand.gpu)
+
+
+def free_device_units(state: State, reservation: Reservation, remaining: dict[int, int]) -> Column:
+    """Return how much of the `remaining` units on each GPU of a reservation's node can be drawn."""
+    row = state.fleet.row(reservation.event.node_id)
+    free: Column = np.zeros_like(state.fleet.device_free[row])
+    for device, amount in remaining.items():
+        # Preempted allocations may still be using the device.
+        vacant = DEVICE_UNITS - state.fleet.device_used.item(row, device)
+        free[device] = amount - max(0, reservation.devices[device] - vacant)
+    return free

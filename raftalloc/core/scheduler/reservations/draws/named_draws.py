@@ -1,0 +1,148 @@
+"""Grant the requests that name a reservation, at once or after a wait.
+
+Waiting draws start by priority class and then in arrival order. One that lacks reserved capacity
+keeps it from those behind, so that small draws cannot starve a large one.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Generator, Iterator
+from dataclasses import replace
+
+from raftalloc.core import work
+from raftalloc.core.model import rejections
+from raftalloc.core.model.events import (
+    RESERVATION_ENDED,
+    Event,
+    Queued,
+    ReservationDefined,
+    Withdrawn,
+)
+from raftalloc.core.model.rejections import HELD_FOR, NO_CAPACITY, NUMBER_MAX, Rejection
+from raftalloc.core.scheduler.admission import ADMITTED_MAX, build_grant, check_agent_type
+from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.feasibility import check_satisfiable, compile_pending
+from raftalloc.core.scheduler.reservations.draws import draw_plans, sharing
+from raftalloc.core.scheduler.reservations.draws.draw_plans import DrawPlan, next_members, rank
+from raftalloc.core.state.reservations.access import may_draw
+from raftalloc.core.state.reservations.table import Group
+from raftalloc.core.state.root import State
+
+
+def plan_in_turn(state: State, queued: Queued) -> DrawPlan | Rejection:
+    """Plan a draw, unless the capacity is kept for a waiting draw or member that ranks ahead."""
+    plan = _plan_among_members(state, queued)
+    if isinstance(plan, Rejection):
+        return plan
+    group = state.reservations.groups[state.reservations.by_id[plan.reservation_ids[0]].group_id]
+    ahead = draw_plans.kept_for_draw(state, group, queued)
+    return Rejection(NO_CAPACITY, HELD_FOR, "", (("request", ahead),)) if ahead else plan
+
+
+def _plan_among_members(state: State, queued: Queued) -> DrawPlan | Rejection:
+    plan = draw_plans.plan_draw(state, queued)
+    if isinstance(plan, Rejection):
+        return plan
+    return (
+        sharing.check_turn(state, state.reservations.by_id[plan.reservation_ids[0]], queued) or plan
+    )
+
+
+def start_new(state: State, queued: Queued) -> Generator[Event, None, Rejection | None]:
+    """Grant all members of a new request, or none."""
+    plan = plan_in_turn(state, queued)
+    if isinstance(plan, DrawPlan) and plan.unreserved and state.queue.requests:
+        yield from planning.plan_starts_ahead(state, queued)
+        plan = plan_in_turn(state, queued)
+    if isinstance(plan, Rejection):
+        return plan
+    yield from _grant(state, queued, plan, 0, 0)
+    return None
+
+
+def check_waitable(state: State, queued: Queued) -> Rejection | None:
+    """Return a rejection if a draw could not start even in an open and unused window."""
+    subject, booking = str(queued.reservation_id), state.find_reservation(queued.reservation_id)
+    if booking is None:
+        return Rejection(rejections.UNKNOWN_RESERVATION, "reservation_id", subject)
+    if not may_draw(state, booking, queued.principal, queued.agent_type):
+        return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {subject}")
+    if isinstance(booking, ReservationDefined):
+        reserved, nodes = booking.demand, booking.nodes if booking.nodes > 0 else queued.count
+    else:
+        group = state.reservations.groups[booking.group_id or booking.reservation_id]
+        reserved, nodes = draw_plans.largest_amounts(group), len(group.by_id)
+    own, other = draw_plans.split_request(state, reserved, next_members(queued))
+    for kind, amount in own.demand if reserved else ():
+        needed, size = amount * -(-own.count // nodes), dict(reserved).get(kind, 0)
+        if needed > size:
+            numbers = ((f"asked.{kind}", min(needed, NUMBER_MAX)), (f"limit.{kind}", size))
+            return Rejection(rejections.RESERVATION_EXHAUSTED, "resources", subject, numbers)
+    if rejection := check_agent_type(state, queued.agent_type):
+        return rejection
+    if other is None:
+        return None
+    if rejection := draw_plans.check_bypassed_quotas(state, booking.agent_type, other):
+        return rejection
+    charged = replace(other, agent_type=booking.agent_type)
+    return check_satisfiable(state, charged, compile_pending(state, other))
+
+
+def serve_reservations(state: State) -> Iterator[Event]:
+    """Serve the waiting draws, then the members of shared reservations. Leftover work stays due."""
+    left, groups = ADMITTED_MAX, {}
+    for number in work.counted(sorted(state.queue.buckets.draws), 5):
+        group = state.reservations.find_group(number)
+        if group is None and number not in state.templates.by_id:
+            yield from _withdraw(state, number)
+        elif group is not None and group.first.open and group.first.until_ms > state.now_ms:
+            groups[group.first.group_id] = group
+    for group in groups.values():
+        left -= yield from _serve(state, group, left)
+        if left <= 0:
+            return
+    last_token = state.token
+    if state.reservations.shared:
+        yield from sharing.serve_pending(state)
+    else:
+        state.reservations.has_sharing_changed = False
+    # A member that has started no longer keeps capacity from the draws behind it.
+    state.reservations.has_sharing_changed |= bool(groups) and state.token != last_token
+
+
+def _serve(state: State, group: Group, most: int) -> Generator[Event, None, int]:
+    queue, granted, blocked = state.queue, 0, 0
+    heads = sorted(rank(state, each.queued) for each in draw_plans.waiting_heads(state, group))
+    while heads and granted < most and blocked < draw_plans.BLOCKED_MAX:
+        work.spend()
+        pending = queue.requests[heapq.heappop(heads)[1]]
+        queued, bucket = pending.queued, queue.buckets.at(pending.slot)
+        plan = _plan_among_members(state, next_members(queued))
+        if isinstance(plan, Rejection):
+            if draw_plans.needs_more_capacity(state, group, queued, plan):
+                break
+            blocked += 1
+            continue
+        yield from _grant(state, queued, plan, pending.started, state.now_ms - pending.queued_ms)
+        granted += len(plan.reservation_ids)
+        if bucket.requests:
+            heapq.heappush(heads, rank(state, queue.requests[bucket.head].queued))
+    return granted
+
+
+def _withdraw(state: State, reservation_id: int) -> Iterator[Withdrawn]:
+    buckets = map(state.queue.buckets.at, state.queue.buckets.draws[reservation_id])
+    for request_id in sorted(each for bucket in buckets for each in bucket.requests):
+        pending = state.queue.requests[request_id]
+        owner = pending.queued.agent_id, pending.queued.workflow_id
+        yield Withdrawn(request_id, RESERVATION_ENDED, pending.remaining, *owner)
+
+
+def _grant(
+    state: State, queued: Queued, plan: DrawPlan, started: int, waited_ms: int
+) -> Iterator[Event]:
+    for member, reservation_id in enumerate(plan.reservation_ids):
+        drawing = replace(queued, reservation_id=reservation_id)
+        placement = plan.placement(state, queued, member)
+        yield build_grant(state, drawing, placement, started + member, waited_ms)

@@ -1,0 +1,219 @@
+"""Serve requests from the open reservations that are shared with their quotas.
+
+A member's request tries those before the rest of the fleet. `sharing_order` decides whose turn it is
+when requests wait.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Generator, Iterable, Iterator
+from dataclasses import replace
+from typing import NamedTuple
+
+from raftalloc.core import work
+from raftalloc.core.model.events import GANG_REDUCED, Event, Queued, Withdrawn
+from raftalloc.core.model.rejections import HELD_FOR, NO_CAPACITY, Rejection
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.scheduler.admission import ADMITTED_MAX, build_grant
+from raftalloc.core.scheduler.feasibility import request_options, required_members
+from raftalloc.core.scheduler.reservations.draws.draw_plans import kept_for_draw
+from raftalloc.core.scheduler.reservations.draws.from_reservation import (
+    assign_members,
+    check_draw_quota,
+    draw_placement,
+)
+from raftalloc.core.scheduler.reservations.draws.sharing_order import Turns, WaitingMembers
+from raftalloc.core.state.queue.pending import PendingRequest
+from raftalloc.core.state.reservations.table import DISTANT_MS, Group, Reservation
+from raftalloc.core.state.root import State
+
+Option = tuple[int, Queued, Demand]
+"""One way to serve a request: its number, 0 being the primary, the request and its demand."""
+
+
+class Draw(NamedTuple):
+    """The reservation ID for each member of one of a request's options. 0 is the primary."""
+
+    alternative: int
+    demand: Demand
+    reservation_ids: list[int]
+
+
+def plan_new_draws(
+    state: State, queued: Queued, members: int, *, is_last_resort: bool
+) -> Iterator[Draw]:
+    """Plan up to `members` of a request that has just arrived, lazily and one group at a time.
+
+    Only as a last resort is an elastic gang reduced, or a request without a duration given a window
+    that is about to close.
+    """
+    options = _options(state, queued)
+    waiting: WaitingMembers | None = None
+    for group in _groups(state, state.reservations.shared, state.tenant_names(queued.agent_type)):
+        is_closing = group.first.until_ms < state.now_ms + DISTANT_MS and not queued.duration_ms
+        draw = _plan(state, group, options, members) if is_last_resort or not is_closing else None
+        if draw is None:
+            continue
+        left = members - len(draw.reservation_ids)
+        if queued.gang and left and not is_last_resort:
+            continue
+        waiting = waiting or WaitingMembers(state)
+        if not (_kept_for(state, group, waiting, queued) or kept_for_draw(state, group, queued)):
+            yield draw
+            members = left
+            if queued.gang or not members:
+                return
+
+
+def draw_new(
+    state: State, queued: Queued, started: int, *, is_last_resort: bool = False
+) -> Generator[Event, None, int]:
+    """Grant a new request what shared reservations can supply. Return the members now started."""
+    members = queued.count - started
+    for draw in plan_new_draws(state, queued, members, is_last_resort=is_last_resort):
+        yield from _grant(state, queued, draw, started, 0)
+        started += len(draw.reservation_ids)
+    return started
+
+
+def check_turn(state: State, reservation: Reservation, queued: Queued) -> Rejection | None:
+    """Return a rejection if a member asks for capacity that is kept for a waiting request."""
+    shared_with = reservation.event.shared_with
+    if not (shared_with and any(n in shared_with for n in state.tenant_names(queued.agent_type))):
+        return None
+    group = state.reservations.groups[reservation.group_id]
+    request_id = _kept_for(state, group, WaitingMembers(state), queued)
+    return Rejection(NO_CAPACITY, HELD_FOR, "", (("request", request_id),)) if request_id else None
+
+
+def serve_pending(state: State) -> Generator[Event, None, None]:
+    """Offer each shared reservation to its members' pending requests, up to `ADMITTED_MAX`."""
+    granted, waiting = 0, WaitingMembers(state)
+    for group in _groups(state, state.reservations.shared, waiting.tenants):
+        if not waiting.may_fit(group):
+            continue
+        turns = Turns(state, group, waiting)
+        while group.amounts.may_fit(waiting.smallest) and (pending := turns.first()):
+            if granted >= ADMITTED_MAX:
+                return
+            queued = pending.queued
+            options = _options(state, queued)
+            draw = _plan(state, group, options, queued.count if queued.gang else 1)
+            if draw is None or kept_for_draw(state, group, queued):
+                turns.skip(keeps_capacity=_suits(state, group, options))
+                continue
+            yield from _grant_pending(state, pending, draw)
+            turns.on_served(draw.demand.parts, len(draw.reservation_ids))
+            granted += len(draw.reservation_ids)
+    state.reservations.has_sharing_changed = False
+
+
+def find_suitable(state: State, queued: Queued) -> Group | None:
+    """Return an open or upcoming shared reservation that suits a request, draws aside."""
+    reservations = state.reservations
+    if not (reservations.shared or reservations.shared_later):
+        return None
+    tenants, options = state.tenant_names(queued.agent_type), _options(state, queued)
+    groups = (
+        *_groups(state, reservations.shared, tenants),
+        *_groups(state, reservations.shared_later, tenants),
+    )
+    return next((each for each in groups if _suits(state, each, options, ignore_quota=True)), None)
+
+
+def _groups(state: State, index: dict[str, dict[int, None]], tenants: Iterable[str]) -> list[Group]:
+    """Return the groups that are shared with any of these quotas, earliest end first."""
+    ids = dict.fromkeys(each for tenant in tenants for each in index.get(tenant, ()))
+    work.spend(5 + 2 * len(ids))
+    groups = [state.reservations.groups[each] for each in sorted(ids)]
+    return sorted(groups, key=lambda group: group.first.until_ms)
+
+
+def _options(state: State, queued: Queued) -> list[Option]:
+    work.spend()
+    terms = queued.terms
+    if terms.roles or terms.unplaced or (terms.budget and not state.rules.delegated_draws):
+        return []
+    return [
+        (number, option, demand)
+        for number, option, demand in request_options(state, queued)
+        if isinstance(demand, Demand)
+    ]
+
+
+def _ends_in_time(state: State, group: Group, queued: Queued) -> bool:
+    first = group.first
+    return max(state.now_ms, first.event.start_ms) + queued.duration_ms <= first.until_ms
+
+
+def _plan(state: State, group: Group, options: list[Option], members: int) -> Draw | None:
+    """Plan as many of `members` as fit and quotas allow, using the first option that works."""
+    for number, option, demand in work.counted(options, 2):
+        if group.amounts.may_fit(demand.resources) and _ends_in_time(state, group, option):
+            ids = assign_members(state, group, option, demand, members)
+            allowed = _count_within_quota(state, group, option, demand, len(ids))
+            if allowed < len(ids):  # Fewer members may need another layout.
+                is_enough = allowed >= required_members(state, option)
+                ids = assign_members(state, group, option, demand, allowed) if is_enough else []
+            if len(ids) >= required_members(state, option):
+                return Draw(number, demand, ids)
+    return None
+
+
+def _count_within_quota(
+    state: State, group: Group, option: Queued, demand: Demand, members: int
+) -> int:
+    def is_blocked(count: int) -> bool:
+        return check_draw_quota(state, group.first, option, demand, count) is not None
+
+    return bisect_left(range(1, members + 1), x=True, key=is_blocked)
+
+
+def _suits(
+    state: State, group: Group, options: list[Option], *, ignore_quota: bool = False
+) -> bool:
+    """Return whether a request would start if nothing were drawn from a group."""
+    for _, option, demand in options:
+        members = required_members(state, option)
+        if (
+            _ends_in_time(state, group, option)
+            and (
+                (ignore_quota and not option.terms.budget)
+                or not check_draw_quota(state, group.first, option, demand, members)
+            )
+            and len(assign_members(state, group, option, demand, members, if_undrawn=True))
+            == members
+        ):
+            return True
+    return False
+
+
+def _kept_for(state: State, group: Group, waiting: WaitingMembers, queued: Queued) -> int:
+    """Return the waiting request that keeps a group's remaining capacity from a new one, or 0."""
+    if not waiting.tenants:
+        return 0
+    turns = Turns(state, group, waiting)
+    while (pending := turns.first()) and turns.is_first_ahead_of(queued):
+        ahead = pending.queued
+        if turns.would_keep(pending, queued) and _suits(state, group, _options(state, ahead)):
+            return ahead.request_id
+        turns.skip(keeps_capacity=False)
+    return 0
+
+
+def _grant_pending(state: State, pending: PendingRequest, draw: Draw) -> Iterator[Event]:
+    queued = pending.queued
+    yield from _grant(state, queued, draw, pending.started, state.now_ms - pending.queued_ms)
+    if queued.gang and (left := queued.count - len(draw.reservation_ids)):
+        yield Withdrawn(queued.request_id, GANG_REDUCED, left, queued.agent_id, queued.workflow_id)
+
+
+def _grant(
+    state: State, queued: Queued, draw: Draw, started: int, waited_ms: int
+) -> Iterator[Event]:
+    for member, reservation_id in enumerate(draw.reservation_ids, started):
+        drawing = replace(queued, reservation_id=reservation_id)
+        placement = draw_placement(state, drawing, draw.demand)
+        placement = replace(placement, alternative=draw.alternative)
+        yield build_grant(state, drawing, placement, member, waited_ms)

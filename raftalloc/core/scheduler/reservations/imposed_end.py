@@ -1,0 +1,79 @@
+"""Let a request without a duration run until a distant reservation, from rules version 2.
+
+This is a fallback for a request that cannot run indefinitely anywhere. It gets the latest end that
+fits. Only reservations impose an end: to planned starts and budgets, the request still has none.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable
+from dataclasses import dataclass, fields, replace
+
+from raftalloc.core.model.events import Queued
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.filters import feasible_nodes
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.lookahead import booked_horizons
+from raftalloc.core.state.queue.planned_starts import NO_PLANNED_STARTS
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
+from raftalloc.core.state.reservations.table import DISTANT_MS
+from raftalloc.core.state.root import State
+
+
+@dataclass(frozen=True, slots=True)
+class Shortened(Queued):
+    """A request whose duration was imposed. It is used for placement and never stored."""
+
+
+def applies(state: State, queued: Queued) -> bool:
+    """Return whether a request may be shortened. A delegated budget needs an explicit duration."""
+    return (
+        state.rules.imposed_ends
+        and not (queued.duration_ms or queued.terms.budget)
+        and state.reservations.any_upcoming()
+        and state.reservations.earliest_cutoff_ms(state.now_ms) > 0
+    )
+
+
+def shortest_run(state: State, queued: Queued) -> Queued:
+    """Return the request with the earliest end that may be imposed on it, if any."""
+    if not applies(state, queued):
+        return queued
+    return _shorten(state, queued, state.reservations.earliest_cutoff_ms(state.now_ms))
+
+
+def likely_run(
+    state: State, capacity: FreeCapacity, queued: Queued, demand: Demand
+) -> Queued | None:
+    """Return a run that is the longest if it fits at all, or None. This saves the bisection.
+
+    It needs a request that fits until every earlier end too, which a gang or plan may prevent.
+    """
+    if queued.gang or queued.terms.alternatives or not demand.node_parts:
+        return None
+    if capacity.planned_starts is not NO_PLANNED_STARTS:
+        return None
+    horizons = booked_horizons(state, capacity, demand)
+    end_ms = int((horizons * feasible_nodes(state, capacity, demand)).max())
+    is_cutoff = state.now_ms + DISTANT_MS <= end_ms < FOREVER_MS
+    return _shorten(state, queued, end_ms) if is_cutoff else None
+
+
+def _shorten(state: State, queued: Queued, end_ms: int) -> Queued:
+    values = {field.name: getattr(queued, field.name) for field in fields(Queued)}
+    values["duration_ms"] = end_ms - state.now_ms
+    return Shortened(**values)
+
+
+def longest_run(state: State, shortest: Queued, is_blocked: Callable[[Queued], bool]) -> Queued:
+    """Bisect for the latest end, given that `shortest` fits."""
+    cutoffs = state.reservations.cutoffs_ms(state.now_ms)
+
+    def run_until(index: int) -> Queued:
+        return replace(shortest, duration_ms=cutoffs.item(index) - state.now_ms)
+
+    first_blocked = bisect_left(
+        range(len(cutoffs)), x=True, lo=1, key=lambda index: is_blocked(run_until(index))
+    )
+    return run_until(first_blocked - 1)

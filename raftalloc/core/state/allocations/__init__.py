@@ -1,0 +1,1 @@
+"""Active allocations and their indexes."""

@@ -1,0 +1,352 @@
+"""The table of active allocations: a struct of arrays with a free list.
+
+An allocation has up to `KINDS_PER_REQUEST_MAX` parts, each a kind, an amount and a supplier (node
+or provider). Its GPUs are a 64-bit mask, with `device_amount` units on each.
+
+Its deadline is the earliest nonzero value of `ends_ms` (duration), `expires_ms` (lease),
+`preempt_ms` and `migrate_ms`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.columnar.deadline_index import DeadlineIndex
+from raftalloc.core.columnar.hash_index import HashIndex
+from raftalloc.core.columnar.table import Table
+from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
+from raftalloc.core.state.allocations.indexes import SupplierIndex
+from raftalloc.core.state.tombstones import Tombstones
+
+Mask = NDArray[np.bool_]
+Part = tuple[int, int, int]
+"""One resource of an allocation: (kind column, amount, supplier row)."""
+
+_WIDTHS = {
+    "id": 1,
+    "request_id": 1,
+    "agent": 1,
+    "workflow": 1,
+    "agent_type": 1,
+    "principal": 1,
+    "quota": 1,
+    "priority": 1,
+    "node": 1,
+    "kind_count": 1,
+    "kinds": KINDS_PER_REQUEST_MAX,
+    "amounts": KINDS_PER_REQUEST_MAX,
+    "suppliers": KINDS_PER_REQUEST_MAX,
+    "devices": 1,
+    "device_amount": 1,
+    "token": 1,
+    "granted_ms": 1,
+    "expires_ms": 1,
+    "ends_ms": 1,
+    "lease_ttl_ms": 1,
+    "reservation_id": 1,
+    "index": 1,
+    "protected": 1,
+    "preempt_ms": 1,
+    "preemptor": 1,
+    "labels": 1,
+    "again": 1,
+    "wish": 1,
+    "replacement": 1,
+    "migrate_ms": 1,
+    "replaces": 1,
+}
+_APPENDED = ("labels", "again", "wish", "replacement", "migrate_ms", "replaces")
+"""Optional columns, omitted from snapshots when all zero."""
+_DEADLINES = itemgetter("expires_ms", "ends_ms", "preempt_ms", "migrate_ms")
+_PARTS = itemgetter("kind_count", "kinds", "amounts", "suppliers")
+_NARROW = (
+    "agent",
+    "workflow",
+    "agent_type",
+    "principal",
+    "quota",
+    "priority",
+    "node",
+    "kind_count",
+    "kinds",
+    "suppliers",
+    "protected",
+)
+"""Commonly populated columns whose small values fit a narrower integer type."""
+
+
+class AllocationTable:
+    """Active allocations, indexed by ID, supplier, deadline, reservation and preemptor."""
+
+    def __init__(self) -> None:
+        self.table = Table(_WIDTHS, optional=_APPENDED, narrow=_NARROW)
+        self.id_index = HashIndex(self.table.columns["id"])
+        self.supplier_index = SupplierIndex()
+        self.deadline_index = DeadlineIndex()
+        self.by_reservation: dict[int, dict[int, None]] = {}
+        self.victims: dict[int, dict[int, None]] = {}
+        self.tombstones = Tombstones()
+        # Derived: number of allocations with a fixed duration.
+        self.timed_count = 0
+        # IDs of migrating allocations whose replacement ended. `settle` cancels these migrations.
+        self.orphaned_migrations: dict[int, None] = {}
+
+        self._rebind_indexes()
+
+    @property
+    def rows(self) -> dict[int, int]:
+        """A new mapping from allocation ID to row. Costs O(active allocations)."""
+        rows = self.live_rows()
+        return dict(zip(self.table.columns["id"][rows].tolist(), rows.tolist(), strict=True))
+
+    def row(self, allocation_id: int) -> int:
+        """Return an active allocation's row, or -1."""
+        return self.id_index.row(allocation_id)
+
+    def find_rows(self, allocation_ids: Column) -> Column:
+        """Return the row of each ID, or -1 where it is not active."""
+        return self.id_index.rows(allocation_ids)
+
+    def get(self, row: int, column: str) -> int:
+        value: int = self.table.cells[column][row]
+        return value
+
+    def set(self, row: int, column: str, value: int) -> None:
+        """Write one cell, preserving the old row for any snapshot in progress."""
+        self.table.before_write(row)
+        self.table.columns[column][row] = value
+
+    def parts(self, row: int) -> list[Part]:
+        """Return (kind column, amount, supplier row) for each resource of an allocation."""
+        counts, kinds, amounts, suppliers = _PARTS(self.table.cells)
+        return [(kinds[row, at], amounts[row, at], suppliers[row, at]) for at in range(counts[row])]
+
+    def devices(self, row: int) -> list[int]:
+        """Return an allocation's GPU numbers."""
+        return unpack_devices(self.get(row, "devices"))
+
+    def deadline_ms(self, row: int) -> int:
+        """Return the earliest lease, duration, preemption or migration deadline, or 0."""
+        earliest_ms = 0
+        for cells in _DEADLINES(self.table.cells):
+            if cells[row]:
+                earliest_ms = earlier_deadline(earliest_ms, cells[row])
+        return earliest_ms
+
+    def known_end_ms(self, row: int) -> int:
+        """Return the earlier of the duration and preemption deadlines, or 0."""
+        return earlier_deadline(self.get(row, "ends_ms"), self.get(row, "preempt_ms"))
+
+    def known_ends(self) -> Column:
+        """Return `known_end_ms` for every row, with shape (rows,)."""
+        ends, preempt = (
+            self.table.columns[name][: self.table.high_water] for name in ("ends_ms", "preempt_ms")
+        )
+        return _earlier_deadlines(ends, preempt)
+
+    def renew_batch(self, rows: Column, expires_ms: Column) -> None:
+        """Set lease expiry times, which must not be earlier than the current ones."""
+        self.table.before_write(rows)
+        self.table.columns["expires_ms"][rows] = expires_ms
+        self.deadline_index.postpone(rows)
+
+    def update_deadline(self, row: int) -> None:
+        """Update the deadline index for a new or changed allocation."""
+        self.deadline_index.set_deadline(row, self.deadline_ms(row))
+
+    def live_rows(self) -> Column:
+        """Return the occupied rows in ascending order."""
+        live = np.ones(self.table.high_water, np.bool_)
+        live[self.table.free] = False
+        return np.flatnonzero(live)
+
+    def all_parts(self, rows: Column) -> tuple[Column, Column, Column, Column, Mask]:
+        """Flatten allocations into (row, kind, amount, supplier, is_first) arrays.
+
+        Each has shape (parts,). `is_first` marks an allocation's first part from each supplier.
+        """
+        found = list(self._parts_by_position(rows))
+        part_rows, is_first = (np.concatenate([group[item] for group in found]) for item in (1, 2))
+        kinds, amounts, suppliers = (
+            np.concatenate(
+                [self.table.columns[name][occupied, position] for position, occupied, _ in found]
+            )
+            for name in ("kinds", "amounts", "suppliers")
+        )
+        return part_rows, kinds, amounts, suppliers, is_first
+
+    def _parts_by_position(self, rows: Column) -> Iterator[tuple[int, Column, Mask]]:
+        """Yield (position, rows with a part there, whether it is their first from its supplier)."""
+        columns = self.table.columns
+        counts, suppliers = columns["kind_count"][rows], columns["suppliers"]
+        for position in range(max(1, int(counts.max(initial=0)))):
+            occupied = rows[counts > position]
+            current, is_first = suppliers[occupied, position], np.ones(len(occupied), np.bool_)
+            for earlier_position in range(position):
+                is_first &= suppliers[occupied, earlier_position] != current
+            yield position, occupied, is_first
+
+    def add(self, allocation_id: int) -> int:
+        """Add a row. The caller must fill its columns and then call `link`."""
+        assert self.id_index.row(allocation_id) < 0, "duplicate allocation ID"
+        row = self.table.add()
+        self._rebind_indexes()
+        self.table.cells["id"][row] = allocation_id
+        self.id_index.insert(row)
+        return row
+
+    def reserve(self, extra: int, suppliers: int) -> Column:
+        """Grow to fit `extra` more allocations and `suppliers` fleet rows.
+
+        Return the result of `HashIndex.reserve_without_rehash`.
+        """
+        self.table.reserve(extra)
+        self._rebind_indexes()
+        self.supplier_index.ensure_size(0, suppliers)
+        return self.id_index.reserve_without_rehash(extra)
+
+    def preserve_batch(self, allocation_ids: Column) -> None:
+        """Preserve rows that a batch may release, if a snapshot is in progress."""
+        if self.table.has_snapshots:
+            rows = self.find_rows(allocation_ids)
+            self.table.before_write(rows[rows >= 0])
+
+    def sync_counts(self, free_count: int, high: int) -> None:
+        """Update the row counts after the fast-path kernel has written to the arrays."""
+        self.table.free_count, self.table.high_water = free_count, high
+        self.id_index.count = self.table.count()
+
+    def _rebind_indexes(self) -> None:
+        """Point the indexes at the current arrays, which are replaced when the table grows."""
+        if self.id_index.ids is not self.table.columns["id"] or not len(
+            self.supplier_index.next_links
+        ):
+            self.id_index.rebind(self.table.columns["id"])
+            self.deadline_index.rebind(self.table.columns["id"], _DEADLINES(self.table.columns))
+            self.supplier_index.ensure_size(self.table.rows_allocated(), 0)
+
+    def link(self, row: int, parts: Sequence[Part]) -> None:
+        """Index a filled row by supplier, reservation and preemptor."""
+        cells = self.table.cells
+        self.supplier_index.add(row, [supplier for _, _, supplier in parts])
+        if reservation_id := cells["reservation_id"][row]:
+            self.by_reservation.setdefault(reservation_id, {})[row] = None
+        if preemptor := cells["preemptor"][row]:
+            self.victims.setdefault(preemptor, {})[row] = None
+        self.timed_count += cells["ends_ms"][row] > 0
+
+    def unlink(self, row: int) -> None:
+        """Remove a row from the supplier index and from `timed_count`."""
+        cells = self.table.cells
+        suppliers, count = cells["suppliers"], cells["kind_count"][row]
+        self.supplier_index.remove(row, [suppliers[row, at] for at in range(count)])
+        self.timed_count -= cells["ends_ms"][row] > 0
+
+    def clear_parts(self, row: int) -> None:
+        """Zero an allocation's resources before a resize writes the new ones."""
+        part_columns = ("kinds", "amounts", "suppliers", "kind_count", "devices", "device_amount")
+        self.table.clear(row, part_columns, self.get(row, "kind_count"))
+
+    def remove(self, row: int, reason: str, at_ms: int) -> None:
+        """Remove an allocation and leave a tombstone."""
+        cells = self.table.cells
+        self.tombstones.add_ended(cells["id"][row], reason, at_ms, cells["replacement"][row])
+        self.unlink(row)
+        if reservation_id := cells["reservation_id"][row]:
+            reservation_rows = self.by_reservation[reservation_id]
+            del reservation_rows[row]
+            if not reservation_rows:
+                del self.by_reservation[reservation_id]
+        if cells["preemptor"][row]:
+            self.set_victim(row, 0, 0)
+        if cells["replacement"][row]:  # The original is ending, which completes its migration.
+            self.set_migration(row, 0, 0)
+        if original_id := cells["replaces"][row]:
+            self.orphaned_migrations[original_id] = None
+        self.id_index.remove(row)
+        self.deadline_index.remove(row)
+        self.table.remove(row, cells["kind_count"][row])
+
+    def set_victim(self, row: int, preemptor: int, preempt_ms: int) -> None:
+        """Schedule an allocation's preemption, or cancel it with (0, 0)."""
+        previous = self.get(row, "preemptor")
+        if previous:
+            rows = self.victims[previous]
+            del rows[row]
+            if not rows:
+                del self.victims[previous]
+        if preemptor:
+            self.victims.setdefault(preemptor, {})[row] = None
+        self.set(row, "preemptor", preemptor)
+        self.set(row, "preempt_ms", preempt_ms)
+
+    def set_migration(self, row: int, replacement: int, migrate_ms: int) -> None:
+        """Start a migration, or cancel it with (0, 0). A `migrate_ms` of 0 sets no deadline."""
+        replacement_row = self.row(self.get(row, "replacement"))
+        if replacement_row >= 0 and not replacement:
+            self.set(replacement_row, "replaces", 0)
+        self.set(row, "replacement", replacement)
+        self.set(row, "migrate_ms", migrate_ms)
+        self.orphaned_migrations.pop(self.get(row, "id"), None)
+
+    def victim_ids(self, preemptor: int) -> list[int]:
+        """Return the sorted IDs of a preemptor's victims."""
+        return sorted(self.get(row, "id") for row in self.victims.get(preemptor, ()))
+
+    def ids_on_supplier(self, supplier: int) -> list[int]:
+        """Return the sorted IDs of the allocations on a node or provider."""
+        return sorted(self.get(row, "id") for row in self.supplier_index.rows(supplier))
+
+    def ids_in_reservation(self, reservation_id: int) -> list[int]:
+        """Return the sorted IDs of the allocations made from a reservation."""
+        return sorted(self.get(row, "id") for row in self.by_reservation.get(reservation_id, ()))
+
+    def rebuild_indexes(self) -> None:
+        """Rebuild the derived indexes after a restore."""
+        rows, columns = self.live_rows(), self.table.columns
+        self._rebind_indexes()
+        self.id_index.rebuild(rows)
+        self.by_reservation, self.victims = {}, {}
+        by_position = [
+            (occupied[is_first], position)
+            for position, occupied, is_first in self._parts_by_position(rows)
+        ]
+        occupied = np.concatenate([subset for subset, _ in by_position])
+        positions = np.repeat(
+            [position for _, position in by_position], [len(subset) for subset, _ in by_position]
+        )
+        self.supplier_index.rebuild(occupied, positions, columns["suppliers"][occupied, positions])
+        for name, found in (("reservation_id", self.by_reservation), ("preemptor", self.victims)):
+            for row in rows[columns[name][rows] != 0].tolist():
+                found.setdefault(self.get(row, name), {})[row] = None
+        self.timed_count = int((columns["ends_ms"][rows] > 0).sum())
+
+
+def _earlier_deadlines(a_ms: Column, b_ms: Column) -> Column:
+    """Apply `earlier_deadline` elementwise."""
+    minimum: Column = np.minimum(a_ms, b_ms)
+    return np.where(minimum > 0, minimum, np.maximum(a_ms, b_ms))
+
+
+def pack_devices(devices: Iterable[int]) -> int:
+    """Pack device numbers 0..63 into a signed 64-bit mask."""
+    bits = 0
+    for device in devices:
+        bits |= 1 << device
+    return bits - (1 << 64) if bits >> 63 else bits
+
+
+def unpack_devices(bits: int) -> list[int]:
+    """Return the device numbers in a mask."""
+    count = 64 if bits < 0 else bits.bit_length()
+    return [device for device in range(count) if bits >> device & 1] if bits else []
+
+
+def earlier_deadline(a_ms: int, b_ms: int) -> int:
+    """Return the earlier of two deadlines, where 0 means never."""
+    return min(a_ms, b_ms) if a_ms and b_ms else a_ms or b_ms

@@ -1,0 +1,1 @@
+"""Nodes and providers, their capacity and the indexes that placement uses."""

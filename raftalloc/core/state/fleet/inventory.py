@@ -1,0 +1,550 @@
+"""Nodes and providers, with their states, GPUs and attributes.
+
+Each is a row of the capacity matrix. A single node supplies all of an allocation's node-scoped
+kinds; providers supply their kinds cluster-wide. Rows are reused, so placement breaks ties by
+`serial`, the permanent order of first registration.
+
+GPUs are tracked in (rows, devices) arrays, with 1000 units per device and none for an absent one.
+Row masks that many requests share (constraints, GPU models) are derived caches, updated one row at
+a time.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raftalloc.core import work
+from raftalloc.core.encoding.fields import select_strings
+from raftalloc.core.model.commands import IN, Constraint
+from raftalloc.core.model.constraints import NODE_ID_KEY, satisfies
+from raftalloc.core.model.drains import DrainTried
+from raftalloc.core.model.events import LOST, READY, NodeRegistered, NodeThrottled
+from raftalloc.core.model.placement_spec import Toleration
+from raftalloc.core.model.pools import ACTIVE, IDLE, POOL_ATTRIBUTE, PoolNodeChanged
+from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX, Vector
+from raftalloc.core.state.allocations.table import unpack_devices
+from raftalloc.core.state.fleet.matrix import Column, Matrix, exact_sum
+from raftalloc.core.state.fleet.node_filters import NodeFilters
+from raftalloc.core.state.fleet.node_index import NodeIndex
+from raftalloc.core.state.fleet.node_load import LoadReports
+
+Mask = NDArray[np.bool_]
+_DEVICES_MIN = 8
+_MASKS_MAX = 512
+"""Size at which each mask cache is cleared."""
+
+LOCATION_COLUMNS: Final = ("node", "kind_count", "devices", "device_amount")
+"""Allocation table columns that, with the suppliers, identify a location."""
+LOCATIONS_MAX: Final = 1 << 14
+"""Limits the location cache to a few MB."""
+
+
+class Fleet:
+    """All nodes and providers. Lists are indexed by row; an unused row has an empty ID."""
+
+    def __init__(self) -> None:
+        self.matrix = Matrix()
+        self.node_index = NodeIndex()
+        self.filters = NodeFilters()
+        self.load_reports = LoadReports()
+        self.throttled: dict[int, NodeThrottled] = {}
+        self.drains: dict[int, DrainTried] = {}
+        # When each row was lost, including cordoned and draining ones. Kept from rules version 2.
+        self.lost_ms: dict[int, int] = {}
+        self.ids: list[str] = []
+        self.locations = LocationCache(self.ids_for_rows)
+        self.registered: list[NodeRegistered | None] = []
+        self.states: list[int] = []
+        self.deadlines_ms: list[int] = []
+        self.allocations = array("q")
+        self.serials: list[int] = []
+        self.free_rows: list[int] = []
+        self.next_serial = 1
+        self.node_count = 0
+        self.provider_count = 0
+        rows = len(self.matrix.score)
+        self.device_used = np.zeros((rows, _DEVICES_MIN), np.int64)
+        self.device_held = np.zeros((rows, _DEVICES_MIN), np.int64)
+        self.device_free = np.zeros((rows, _DEVICES_MIN), np.int64)
+        self.is_node = np.zeros(rows, np.bool_)
+        self.is_ready = np.zeros(rows, np.bool_)
+        self.is_throttled = np.zeros(rows, np.bool_)
+        self.is_elastic = np.zeros(rows, np.bool_)
+        self.serial = np.zeros(rows, np.int64)
+        self.totals = [0] * KINDS_MAX
+        self.version = 0
+        self._lenient_matching = False
+        self._matches_ids = False
+        self._rows: dict[str, int] = {}
+        self._attributes: list[dict[str, str]] = []
+        self._providers: list[int] = []
+        self._constraint_masks: dict[tuple[Constraint, ...], Mask] = {}
+        self._model_masks: dict[tuple[str, ...], Mask] = {}
+        self._eligible_masks: dict[Hashable, Mask] = {}
+        self._members: dict[str, dict[int, None]] = {}
+        self._dedicated: dict[str, None] = {}
+        self._access_masks: dict[tuple[str, ...], Mask] = {}
+        self._tainted: dict[bool, dict[int, None]] = {False: {}, True: {}}
+        self._taint_counts: dict[tuple[bool, tuple[Toleration, ...]], Column] = {}
+        self._domains: dict[str, Column] = {}
+
+    # Queries.
+
+    def row(self, node_id: str) -> int:
+        """Return the row of a node or provider, or -1."""
+        return self._rows.get(node_id, -1)
+
+    def find(self, node_id: str) -> NodeRegistered | None:
+        row = self.row(node_id)
+        return self.registered[row] if row >= 0 else None
+
+    def ids_for_rows(self, rows: list[int]) -> Sequence[str]:
+        """Return the ID of each row, with an empty string for -1."""
+        if -1 in rows:
+            return [self.ids[row] if row >= 0 else "" for row in rows]
+        return select_strings(self.ids, rows)
+
+    def rows_in_order(self) -> list[int]:
+        """Return the occupied rows in registration order."""
+        return sorted(self._rows.values(), key=self.serials.__getitem__)
+
+    def providers(self) -> Sequence[int]:
+        """Return the provider rows in registration order."""
+        return self._providers
+
+    def constraint_mask(self, constraints: tuple[Constraint, ...]) -> Mask:
+        """Return a (rows,) mask of the nodes that satisfy all constraints."""
+        mask = self._constraint_masks.get(constraints)
+        if mask is None:
+            if len(self._constraint_masks) >= _MASKS_MAX:
+                self._constraint_masks.clear()
+            mask = np.zeros(len(self.is_node), np.bool_)
+            for row in work.counted(self._rows_to_match(constraints), 2):
+                mask[row] = self._satisfies(row, constraints)
+            self._constraint_masks[constraints] = mask
+        return mask
+
+    def _rows_to_match(self, constraints: tuple[Constraint, ...]) -> Iterable[int]:
+        """Return the members of the pools that the constraints name, or else all rows."""
+        for each in constraints:
+            if (each.key, each.operator) == (POOL_ATTRIBUTE, IN) and all(each.values):
+                return [row for pool in each.values for row in self.members(pool)]
+        return self._rows.values()
+
+    def model_mask(self, models: tuple[str, ...]) -> Mask:
+        """Return a (rows, devices) mask of the GPUs of these models, or of any if empty."""
+        mask = self._model_masks.get(models)
+        if mask is None:
+            if len(self._model_masks) >= _MASKS_MAX:
+                self._model_masks.clear()
+            mask = np.zeros(self.device_free.shape, np.bool_)
+            for row in self._rows.values():
+                self._update_model_mask(mask, row, models)
+            self._model_masks[models] = mask
+        return mask
+
+    def eligible_mask(
+        self,
+        constraints: tuple[Constraint, ...],
+        tolerations: tuple[Toleration, ...],
+        admitted: tuple[str, ...] = (),
+    ) -> Mask:
+        """Return a read-only (rows,) mask of ready, matching nodes with no untolerated taint.
+
+        Of the dedicated pools, it includes only those in `admitted`.
+        """
+        mask = self._eligible_masks.get((constraints, tolerations, admitted))
+        if mask is None:
+            if len(self._eligible_masks) >= _MASKS_MAX:
+                self._eligible_masks.clear()
+            mask = self.is_node & self.is_ready & (self.count_untolerated_taints(tolerations) == 0)
+            if constraints:
+                mask &= self.constraint_mask(constraints)
+            if self._dedicated:
+                mask &= self.access_mask(admitted)
+            mask.flags.writeable = False
+            self._eligible_masks[constraints, tolerations, admitted] = mask
+        return mask
+
+    def access_mask(self, admitted: tuple[str, ...]) -> Mask:
+        """Return a (rows,) mask without the members of dedicated pools other than `admitted`."""
+        mask = self._access_masks.get(admitted)
+        if mask is None:
+            if len(self._access_masks) >= _MASKS_MAX:
+                self._access_masks.clear()
+            mask = self.access_mask(()).copy() if admitted else np.ones(len(self.is_node), np.bool_)
+            pools = admitted or self._dedicated
+            rows = [row for pool in pools for row in self.members(pool)]
+            work.spend(10 + (len(pools) + len(rows)) // 10)
+            mask[rows] = bool(admitted)
+            self._access_masks[admitted] = mask
+        return mask
+
+    def pool(self, row: int) -> str:
+        """Return the name of a row's pool, or an empty string."""
+        return self._attributes[row].get(POOL_ATTRIBUTE, "")
+
+    def members(self, pool: str) -> Collection[int]:
+        """Return the rows of a pool's nodes and providers, in unspecified order."""
+        return self._members.get(pool, ())
+
+    def pool_names(self) -> list[str]:
+        """Return the sorted names of the pools that have members."""
+        return sorted(self._members)
+
+    def is_model_among(self, model: str, models: tuple[str, ...]) -> bool:
+        """Return whether a GPU model is acceptable. Empty `models` accept any."""
+        return not models or self._model_key(model) in map(self._model_key, models)
+
+    def throttled_by(self, row: int) -> Vector:
+        """Return the `(kind, percent)` thresholds that throttle a row."""
+        event = self.throttled.get(row)
+        return event.thresholds if event else ()
+
+    def has_taints(self, *, soft: bool = False) -> bool:
+        """Return whether any node has a hard taint or, with `soft`, a soft one."""
+        return bool(self._tainted[soft])
+
+    def count_untolerated_taints(
+        self, tolerations: tuple[Toleration, ...], *, soft: bool = False
+    ) -> Column:
+        """Count each node's untolerated hard or soft taints. The result has shape (rows,)."""
+        counts = self._taint_counts.get((soft, tolerations))
+        if counts is None:
+            if len(self._taint_counts) >= _MASKS_MAX:
+                self._taint_counts.clear()
+            counts = np.zeros(len(self.is_node), np.int64)
+            for row in self._tainted[soft]:
+                event = self._registration(row)
+                taints = event.soft_taints if soft else event.taints
+                counts[row] = sum(not tolerates(tolerations, taint) for taint in taints)
+            self._taint_counts[soft, tolerations] = counts
+        return counts
+
+    def domains(self, key: str) -> Column:
+        """Return a (rows,) array of topology domain numbers, with -1 if `key` is missing.
+
+        With an empty key, each node is its own domain. Compare the numbers only for equality.
+        """
+        domains = self._domains.get(key)
+        if domains is None:
+            if len(self._domains) >= _MASKS_MAX:
+                self._domains.clear()
+            domains = np.full(len(self.is_node), -1, np.int64)
+            numbers: dict[str, int] = {}
+            for row in self._rows.values():
+                value = self._attributes[row].get(key) if key else self.ids[row]
+                if value is not None and self.is_node[row]:
+                    domains[row] = numbers.setdefault(value, len(numbers))
+            self._domains[key] = domains
+        return domains
+
+    def is_lost(self, row: int) -> bool:
+        """Return whether a row's heartbeats have timed out, whatever its state."""
+        return self.states[row] == LOST or row in self.lost_ms
+
+    def attributes(self, row: int) -> dict[str, str]:
+        return self._attributes[row]
+
+    # Mutations, called only by `evolve` and snapshot restore.
+
+    def register(self, event: NodeRegistered, capacity: dict[int, int], kinds: int) -> int:
+        """Add or update a node or provider and return its row. `capacity` is keyed by column."""
+        row = self.row(event.node_id)
+        if row < 0:
+            row = self._allocate_row(event)
+        self._ensure_size(max(len(self.ids), row + 1), kinds, len(event.devices))
+        self._update_totals(row, -1)
+        self.registered[row] = event
+        self._set_attributes(row, dict(event.attributes))
+        self.is_node[row] = not event.provider
+        self.serial[row] = self.serials[row]
+        self.is_ready[row] = self.states[row] == READY
+        self.matrix.set_capacity(row, capacity)
+        self._update_totals(row, +1)
+        self._update_device_free(row)
+        self._update_masks(row)
+        return row
+
+    def set_dedicated(self, pool: str, *, is_dedicated: bool) -> None:
+        if is_dedicated:
+            self._dedicated[pool] = None
+        else:
+            self._dedicated.pop(pool, None)
+        self._access_masks.clear()
+        self._clear_eligibility()
+
+    def set_state(self, row: int, state: int, deadline_ms: int) -> None:
+        """Set a row's state and drain deadline, cancelling any drain retry."""
+        self.states[row] = state
+        self.deadlines_ms[row] = deadline_ms
+        self.drains.pop(row, None)
+        self.is_ready[row] = state == READY
+        self._clear_eligibility()
+        self.version += 1
+
+    def set_stage(self, node: PoolNodeChanged) -> None:
+        """Track the nodes that the autoscaler would remove if they were idle."""
+        row, is_elastic = self.row(node.node_id), node.stage in (ACTIVE, IDLE)
+        if row >= 0 and self.is_elastic[row] != is_elastic:
+            self.is_elastic[row] = is_elastic
+            self.filters.clear()
+
+    def set_throttled(self, row: int, event: NodeThrottled | None) -> None:
+        """Throttle a node or, with None, stop throttling it."""
+        if event is None:
+            self.throttled.pop(row, None)
+        else:
+            self.throttled[row] = event
+        self.is_throttled[row] = event is not None
+        self.filters.clear()
+
+    def remove(self, row: int) -> None:
+        """Remove a node or provider that has no allocations."""
+        assert not self.allocations[row], "cannot remove a node that has allocations"
+        event = self.registered[row]
+        assert event is not None, "cannot remove an unused row"
+        del self._rows[self.ids[row]]
+        self.locations.clear()  # The row will be reused with another ID.
+        if event.provider:
+            self._providers.remove(row)
+            self.provider_count -= 1
+        else:
+            self.node_count -= 1
+        self._update_totals(row, -1)
+        self.ids[row], self.registered[row] = "", None
+        self._set_attributes(row, {})
+        self.states[row] = self.deadlines_ms[row] = self.serials[row] = 0
+        self.serial[row] = 0
+        self.is_node[row] = self.is_ready[row] = self.is_elastic[row] = False
+        self.matrix.set_capacity(row, {})
+        self.load_reports.discard(row)
+        self.lost_ms.pop(row, None)
+        self.set_throttled(row, None)
+        self.drains.pop(row, None)
+        self._update_device_free(row)
+        self._update_masks(row)
+        self.free_rows.append(row)
+
+    def change_device(self, row: int, device: int, *, used: int = 0, held: int = 0) -> None:
+        """Add signed deltas to a GPU's used and held units."""
+        cell = row, device
+        self.device_free[cell] -= used + held
+        self.device_used[cell] += used
+        assert self.device_used[cell] >= 0, "negative device usage"
+        if held:
+            self.device_held[cell] += held
+            assert self.device_held[cell] >= 0, "negative held device capacity"
+
+    def restore(
+        self,
+        registered: Sequence[NodeRegistered | None],
+        states: list[int],
+        deadlines_ms: list[int],
+        serials: list[int],
+        capacity: Column,
+    ) -> None:
+        """Load rows from a snapshot. The caller restores usage.
+
+        `registered` has None for unused rows. `capacity` has shape (rows, kinds).
+        """
+        rows, (_, kinds) = len(registered), capacity.shape
+        assert rows == len(states) == len(deadlines_ms) == len(serials), "column lengths differ"
+        self.registered, self.states = list(registered), states
+        self.deadlines_ms, self.serials = deadlines_ms, serials
+        self.allocations = array("q", bytes(8 * rows))
+        self.ids = [event.node_id if event else "" for event in registered]
+        self._attributes = [{}] * rows
+        for row, event in enumerate(registered):
+            self._set_attributes(row, dict(event.attributes) if event else {})
+        devices = np.array([len(event.devices) if event else 0 for event in registered], np.int64)
+        self._ensure_size(rows, kinds, int(devices.max(initial=0)))
+        self._rows = {event.node_id: row for row, event in enumerate(registered) if event}
+        used = list(self._rows.values())
+        self.serial[used] = np.array(serials, np.int64)[used]
+        self.is_node[used] = [not self._registration(row).provider for row in used]
+        self.is_ready[used] = np.array(states, np.int64)[used] == READY
+        self._providers = [row for row in self.rows_in_order() if self._registration(row).provider]
+        self.provider_count = len(self._providers)
+        self.node_count = len(used) - self.provider_count
+        self.matrix.capacity[:rows, :kinds] = capacity
+        self.totals[:kinds] = [exact_sum(column) for column in capacity.T]
+        width = self.device_free.shape[1]
+        self.device_free[:rows] = (np.arange(width) < devices[:, None]) * DEVICE_UNITS
+        for row in used:
+            self._index_taints(row)
+
+    def ensure_device_columns(self, devices: int) -> None:
+        """Widen the GPU arrays to at least `devices` columns."""
+        self._ensure_size(len(self.ids), 0, devices)
+
+    def _set_attributes(self, row: int, attributes: dict[str, str]) -> None:
+        if previous := self.pool(row):
+            del self._members[previous][row]
+            if not self._members[previous]:
+                del self._members[previous]
+        self._attributes[row] = attributes
+        if pool := self.pool(row):
+            self._members.setdefault(pool, {})[row] = None
+        if pool != previous:
+            self._access_masks.clear()
+
+    def _registration(self, row: int) -> NodeRegistered:
+        event = self.registered[row]
+        assert event is not None, "row is not registered"
+        return event
+
+    def _allocate_row(self, event: NodeRegistered) -> int:
+        if self.free_rows:
+            row = self.free_rows.pop()
+        else:
+            row = len(self.ids)
+            self.ids.append("")
+            self.registered.append(None)
+            self._attributes.append({})
+            for numbers in (self.states, self.deadlines_ms, self.allocations, self.serials):
+                numbers.append(0)
+        self.ids[row] = event.node_id
+        self.states[row] = READY
+        self.serials[row] = self.next_serial
+        self.next_serial += 1
+        self._rows[event.node_id] = row
+        if event.provider:
+            self.provider_count += 1
+            self._providers.append(row)
+        else:
+            self.node_count += 1
+        return row
+
+    def _ensure_size(self, rows: int, kinds: int, devices: int) -> None:
+        self.matrix.ensure_size(rows, kinds)
+        old_rows, old_devices = self.device_used.shape
+        new_rows, new_devices = len(self.matrix.score), old_devices
+        while new_devices < devices:
+            new_devices *= 2
+        if (new_rows, new_devices) == (old_rows, old_devices):
+            return
+        for name in ("device_used", "device_held", "device_free"):
+            grown = np.zeros((new_rows, new_devices), np.int64)
+            grown[:old_rows, :old_devices] = getattr(self, name)
+            setattr(self, name, grown)
+        for name in ("is_node", "is_ready", "is_throttled", "is_elastic", "serial"):
+            grown_row = np.zeros(new_rows, getattr(self, name).dtype)
+            grown_row[:old_rows] = getattr(self, name)
+            setattr(self, name, grown_row)
+        self._clear_eligibility()
+        self._access_masks.clear()
+        self._constraint_masks.clear()
+        self._model_masks.clear()
+        self._taint_counts.clear()
+        self._domains.clear()
+
+    def _update_totals(self, row: int, sign: int) -> None:
+        """Add or subtract a row's capacity in `totals`, which counts rows in every state."""
+        for kind, amount in enumerate(self.matrix.capacity[row].tolist()):
+            if amount:
+                self.totals[kind] += sign * amount
+
+    def _update_device_free(self, row: int) -> None:
+        event = self.registered[row]
+        count = len(event.devices) if event else 0
+        free = self.device_free[row]
+        free[:] = -self.device_used[row] - self.device_held[row]
+        free[:count] += DEVICE_UNITS
+
+    def enable_lenient_matching(self) -> None:
+        """Compare decimal attributes and ignore the case of GPU models, as rules 2 does."""
+        self._lenient_matching = True
+        self._constraint_masks.clear()
+        self._model_masks.clear()
+        self._clear_eligibility()
+
+    def enable_id_matching(self) -> None:
+        """Let constraints match a node's ID, as rules 3 does."""
+        self._matches_ids = True
+        self._constraint_masks.clear()
+        self._clear_eligibility()
+
+    def _clear_eligibility(self) -> None:
+        self._eligible_masks.clear()
+        self.filters.clear()
+
+    def _satisfies(self, row: int, constraints: tuple[Constraint, ...]) -> bool:
+        attributes = self._attributes[row]
+        if self._matches_ids:
+            attributes = {NODE_ID_KEY: self.ids[row], **attributes}
+        return satisfies(attributes, constraints, decimals=self._lenient_matching)
+
+    def _model_key(self, model: str) -> str | bytes:
+        # Fold only ASCII: Unicode case tables differ between Python versions.
+        return model.encode().lower() if self._lenient_matching else model
+
+    def _update_masks(self, row: int) -> None:
+        self.version += 1
+        self._index_taints(row)
+        self._clear_eligibility()
+        self._taint_counts.clear()
+        self._domains.clear()
+        work.spend(2 * len(self._constraint_masks))
+        for constraints, mask in self._constraint_masks.items():
+            mask[row] = bool(self.ids[row]) and self._satisfies(row, constraints)
+        for models, model_mask in self._model_masks.items():
+            self._update_model_mask(model_mask, row, models)
+
+    def _index_taints(self, row: int) -> None:
+        event = self.registered[row]
+        for soft, rows in self._tainted.items():
+            if event is not None and (event.soft_taints if soft else event.taints):
+                rows[row] = None
+            else:
+                rows.pop(row, None)
+
+    def _update_model_mask(self, mask: Mask, row: int, models: tuple[str, ...]) -> None:
+        event = self.registered[row]
+        mask[row] = False
+        for device, model in enumerate(event.devices if event else ()):
+            mask[row, device] = self.is_model_among(model, models)
+
+
+def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool:
+    """Return whether any toleration matches the taint's key and value."""
+    key, value = taint
+    return any(
+        toleration.key in ("", key) and (not toleration.values or value in toleration.values)
+        for toleration in tolerations
+    )
+
+
+class Location(NamedTuple):
+    """An allocation's node, GPUs and supplier IDs (in the order of its demand)."""
+
+    node_id: str
+    suppliers: tuple[str, ...]
+    devices: tuple[int, ...]
+    device_amount: int
+
+
+class LocationCache(dict[bytes, Location]):
+    """Decoded locations, keyed by `LOCATION_COLUMNS` and supplier rows packed as int64.
+
+    Many allocations share a location, and a cache hit runs no Python code. Clear the cache when a
+    fleet row changes its ID.
+    """
+
+    __slots__ = ("_ids_for_rows",)
+
+    def __init__(self, ids_for_rows: Callable[[list[int]], Sequence[str]]) -> None:
+        self._ids_for_rows = ids_for_rows
+
+    def __missing__(self, key: bytes) -> Location:
+        if len(self) >= LOCATIONS_MAX:
+            self.clear()
+        node, count, devices, units, *suppliers = array("q", key)
+        node_id, *ids = self._ids_for_rows([node, *suppliers[:count]])
+        location = self[key] = Location(node_id, tuple(ids), tuple(unpack_devices(devices)), units)
+        return location

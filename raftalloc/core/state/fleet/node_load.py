@@ -1,0 +1,111 @@
+"""Measured load reported by nodes.
+
+A report gives each kind's utilization in thousandths, including usage outside any allocation. It
+never affects capacity. Load-balancing policies (`spread`, `worst_fit`) treat the
+excess over allocated amounts as used, so a node's load is max(allocated, measured) at report time
+plus later grants. A report expires at `until_ms`.
+
+A node whose CPU or memory use exceeds a configured threshold is throttled: it accepts only critical
+work (see `placement.pressure`). Reports and settings only schedule that transition. It fires as a
+timer, so that a new threshold for a large fleet is applied in bounded steps.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from raftalloc.core.model.events import NodeMeasured, QueueSet
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.state.fleet.matrix import Column
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+FULL_UTILIZATION: Final = 1000
+"""100% utilization, in thousandths."""
+RESUME_PERCENT: Final = 90
+"""Hysteresis: throttling ends when use falls to this percentage of the threshold."""
+
+
+def resume_level(percent: int) -> int:
+    """Return the utilization, in thousandths, at which a threshold stops throttling a node."""
+    return percent * FULL_UTILIZATION * RESUME_PERCENT // (100 * 100)
+
+
+def exceeded_thresholds(settings: QueueSet, shares: Mapping[str, int], current: Vector) -> Vector:
+    """Return the `(kind, percent)` thresholds that throttle a node with this utilization.
+
+    `current` has those that throttle it now. Only they get hysteresis, so a changed threshold is
+    compared afresh.
+    """
+    exceeded = []
+    for kind, percent in (("cpu", settings.cpu_threshold), ("memory", settings.memory_threshold)):
+        limit = percent * FULL_UTILIZATION // 100
+        if (kind, percent) in current:
+            limit = resume_level(percent)
+        if percent and shares.get(kind, 0) > limit:
+            exceeded.append((kind, percent))
+    return tuple(exceeded)
+
+
+class LoadReports:
+    """The current report of each fleet row, and a derived (rows, kinds) array of excess load."""
+
+    __slots__ = ("_excess", "_row_counts", "by_row")
+
+    def __init__(self) -> None:
+        self.by_row: dict[int, NodeMeasured] = {}
+        self._excess: Column = np.zeros((0, 0), np.int64)
+        self._row_counts: dict[int, int] = {}
+
+    @property
+    def columns(self) -> list[int]:
+        """The kind columns in which some node has excess load."""
+        return list(self._row_counts)
+
+    def shares(self, row: int) -> Vector:
+        """Return a row's reported utilization, which is empty if it has no report."""
+        event = self.by_row.get(row)
+        return event.shares if event else ()
+
+    def until_ms(self, row: int) -> int:
+        """Return the expiry time of a row's report, or 0 if it has none."""
+        event = self.by_row.get(row)
+        return event.until_ms if event else 0
+
+    def record(
+        self, row: int, event: NodeMeasured, excess: Mapping[int, int], shape: tuple[int, int]
+    ) -> None:
+        """Replace a row's report.
+
+        `excess` has positive amounts by column. `shape` is the shape of the capacity matrix.
+        """
+        self.discard(row)
+        self.by_row[row] = event
+        self._resize(shape)
+        for column, amount in excess.items():
+            self._excess[row, column] = amount
+            self._row_counts[column] = self._row_counts.get(column, 0) + 1
+
+    def discard(self, row: int) -> None:
+        if self.by_row.pop(row, None) is None:
+            return
+        for column in np.flatnonzero(self._excess[row]).tolist():
+            self._excess[row, column] = 0
+            self._row_counts[column] -= 1
+            if not self._row_counts[column]:
+                del self._row_counts[column]
+
+    def excess(self, shape: tuple[int, int]) -> Column:
+        """Return the excess load, sized to the capacity matrix. Callers must not modify it."""
+        self._resize(shape)
+        return self._excess
+
+    def _resize(self, shape: tuple[int, int]) -> None:
+        old_shape = self._excess.shape
+        if old_shape != shape:
+            grown = np.zeros(shape, np.int64, order="F")
+            grown[: old_shape[0], : old_shape[1]] = self._excess
+            self._excess = grown

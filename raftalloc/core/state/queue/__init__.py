@@ -1,0 +1,1 @@
+"""Pending requests, their buckets and their planned starts."""

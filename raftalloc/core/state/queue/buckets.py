@@ -1,0 +1,366 @@
+"""Equivalence classes of pending requests (after Borg, EuroSys 2015, section 3.4).
+
+Requests with the same demand, constraints, quota, priority and so on either all fit or all do not.
+They share a FIFO bucket, and the scheduler tries only its head.
+
+A bucket records whether capacity or a particular quota last blocked it. It is retried only when a
+suitable node or provider, or that quota, frees resources. New and restored buckets are tried once.
+Demands are stored in (slots, kinds) arrays, so one NumPy pass compares a freed node with every
+bucket.
+
+All of this is derived from the pending requests.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raftalloc.core.model.events import Queued
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.strings import StringPool
+
+BucketKey = tuple[object, ...]
+SlotMask = NDArray[np.bool_]
+
+EMPTY = 0
+UNKNOWN = 1
+CAPACITY = 2
+QUOTA = 3
+DRAW = 4
+"""The bucket waits for a reservation. Admission, backfill and preemption pass it over."""
+
+_SLOTS_MIN = 64
+_KINDS_MIN = 16
+_NO_CANDIDATE = np.iinfo(np.int64).max
+NO_DURATION = np.iinfo(np.int64).max
+_ZEROED_ARRAYS = (
+    *("priority", "level", "agent_type", "head", "queued_ms", "next_plan_ms", "duration_ms"),
+    *("family", "has_alternatives", "has_topology_rules", "shortest_ms", "has_open_ended"),
+    "subpriority",
+)
+
+
+def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = False) -> BucketKey:
+    """Return the fields that determine whether a request fits, except for its duration.
+
+    Duration matters only against future commitments, in which case `scheduler.admission` looks for
+    a shorter request behind a blocked head. `per_agent` separates agents, as per-agent quota limits
+    require, and `per_workflow` does the same for workflow budgets.
+    """
+    return (
+        queued.priority,
+        queued.agent_type,
+        queued.demand,
+        queued.gpu_models,
+        queued.constraints,
+        queued.policy,
+        queued.count if queued.gang else 0,
+        queued.terms,
+        (queued.agent_id, queued.workflow_id) if queued.terms.has_topology_rules else (),
+        queued.agent_id if per_agent else "",
+        queued.workflow_id if per_workflow else "",
+        (queued.reservation_id, queued.principal) if queued.reservation_id else (),
+        queued.tenant if per_agent or per_workflow or queued.terms.has_topology_rules else "",
+    )
+
+
+@dataclass(slots=True)
+class QueueBucket:
+    """Equivalent pending requests, in arrival order."""
+
+    key: BucketKey
+    slot: int
+    requests: OrderedDict[int, None] = field(default_factory=OrderedDict)
+
+    @property
+    def head(self) -> int:
+        """The ID of the oldest request."""
+        return next(iter(self.requests))
+
+
+class QueueBuckets:
+    """Buckets by key. Arrays are indexed by slot, and `EMPTY` slots are reused."""
+
+    def __init__(self) -> None:
+        self.per_agent = self.per_workflow = False
+        self.by_key: dict[BucketKey, QueueBucket] = {}
+        self.draws: dict[int, dict[int, None]] = {}  # The `DRAW` slots, by reservation ID.
+        self.topology_request_count = 0
+        self.candidate_version = 0
+        self.requeued_count = 0
+        self.status = np.zeros(_SLOTS_MIN, np.int64)
+        self.quota_row = np.zeros(_SLOTS_MIN, np.int64)
+        # Sort keys for `scheduler.order.ranking`: the head's ID, priority, ageing level and agent type.
+        self.candidate = np.full(_SLOTS_MIN, _NO_CANDIDATE, np.int64)
+        self.priority = np.zeros(_SLOTS_MIN, np.int64)
+        self.subpriority = np.zeros(_SLOTS_MIN, np.int64)
+        self.level = np.zeros(_SLOTS_MIN, np.int64)
+        self.agent_type = np.zeros(_SLOTS_MIN, np.int64)
+        # Dominant kind of each demand as of fleet version `dominant_version`; -1 if not computed.
+        self.dominant = np.full(_SLOTS_MIN, -1, np.int64)
+        self.dominant_version = -1
+        # For `scheduler.order.overdue`: the head's ID, arrival time and next planning attempt.
+        self.head = np.zeros(_SLOTS_MIN, np.int64)
+        self.queued_ms = np.zeros(_SLOTS_MIN, np.int64)
+        self.next_plan_ms = np.zeros(_SLOTS_MIN, np.int64)
+        # For `scheduler.backfill.shortest_first`: the head's duration.
+        self.duration_ms = np.zeros(_SLOTS_MIN, np.int64)
+        # For `scheduler.pruning`. Buckets of one family differ only in amounts. The durations are
+        # bounds: they include requests that have left the bucket.
+        self.family = np.zeros(_SLOTS_MIN, np.int64)
+        self.has_alternatives = np.zeros(_SLOTS_MIN, np.int64)
+        self.has_topology_rules = np.zeros(_SLOTS_MIN, np.int64)
+        self.shortest_ms = np.zeros(_SLOTS_MIN, np.int64)
+        self.has_open_ended = np.zeros(_SLOTS_MIN, np.int64)
+        self._families = StringPool()
+        self._types = StringPool()
+        self._node_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
+        self._provider_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
+        # Kinds that any bucket has ever requested. Only these columns are compared.
+        self._node_kinds: dict[int, None] = {}
+        self._provider_kinds: dict[int, None] = {}
+        self._slots: list[QueueBucket | None] = [None] * _SLOTS_MIN
+        self._free = list(range(_SLOTS_MIN - 1, -1, -1))
+
+    def add(
+        self, queued: Queued, node_needs: dict[int, int], provider_needs: dict[int, int]
+    ) -> QueueBucket:
+        """Append a request to its bucket. The needs are amounts by kind column."""
+        key = self.key_of(queued)
+        bucket = self.by_key.get(key)
+        if bucket is None:
+            bucket = self._open(key)
+            if queued.reservation_id:
+                self.status[bucket.slot] = DRAW
+                self.draws.setdefault(queued.reservation_id, {})[bucket.slot] = None
+            self.priority[bucket.slot] = queued.priority
+            self.subpriority[bucket.slot] = queued.terms.subpriority
+            self.agent_type[bucket.slot] = self._types.acquire(queued.agent_type)
+            unsized = replace(queued, demand=tuple((kind, 0) for kind, _ in queued.demand))
+            family = repr(self.key_of(unsized))
+            self.family[bucket.slot] = self._families.acquire(family)
+            self.has_alternatives[bucket.slot] = bool(
+                queued.terms.alternatives or queued.terms.roles
+            )
+            self.has_topology_rules[bucket.slot] = queued.terms.has_topology_rules
+            self.shortest_ms[bucket.slot] = NO_DURATION
+            for needs, kinds, amounts in (
+                (self._node_needs, self._node_kinds, {} if queued.terms.unplaced else node_needs),
+                (self._provider_needs, self._provider_kinds, provider_needs),
+            ):
+                for column, amount in amounts.items():
+                    needs[bucket.slot, column] = amount
+                    kinds[column] = None
+        bucket.requests[queued.request_id] = None
+        if not queued.duration_ms:
+            self.has_open_ended[bucket.slot] = True
+        elif queued.duration_ms < self.shortest_ms[bucket.slot]:
+            self.shortest_ms[bucket.slot] = queued.duration_ms
+        self.topology_request_count += queued.terms.is_placement_sensitive
+        self.requeued_count += queued.behind > 0
+        self.candidate[bucket.slot] = bucket.head
+        return bucket
+
+    def remove(self, queued: Queued) -> QueueBucket | None:
+        """Remove a request and return its bucket, or None if the bucket is now empty."""
+        bucket = self.bucket_for(queued)
+        del bucket.requests[queued.request_id]
+        self.topology_request_count -= queued.terms.is_placement_sensitive
+        self.requeued_count -= queued.behind > 0
+        if bucket.requests:
+            self.candidate[bucket.slot] = bucket.head
+            return bucket
+        if queued.reservation_id:
+            del self.draws[queued.reservation_id][bucket.slot]
+            if not self.draws[queued.reservation_id]:
+                del self.draws[queued.reservation_id]
+        self._close(bucket)
+        return None
+
+    def key_of(self, queued: Queued) -> BucketKey:
+        return bucket_key(queued, per_agent=self.per_agent, per_workflow=self.per_workflow)
+
+    def bucket_for(self, queued: Queued) -> QueueBucket:
+        """Return the bucket of a pending request."""
+        return self.by_key[self.key_of(queued)]
+
+    def find(self, queued: Queued) -> QueueBucket | None:
+        """Return the bucket that a request would join, if it exists."""
+        return self.by_key.get(self.key_of(queued))
+
+    def agent_type_count(self) -> int:
+        """Count the agent types that have pending requests."""
+        # Exclude the pool's permanent empty string. Skip the scan if the queue is empty, as it
+        # usually is.
+        return self._types.count() - 1 if self.by_key else 0
+
+    def agent_types(self, slots: SlotMask) -> list[str]:
+        """Return the distinct agent types of some buckets."""
+        numbers = np.bincount(self.agent_type[slots]).nonzero()[0].tolist()
+        return list(self._types.texts(numbers))
+
+    def has_agent_type(self, name: str) -> bool:
+        """Return whether an agent type has pending requests."""
+        number = self._types.find(name)
+        return number > 0 and bool((self.agent_type == number).any())
+
+    def agent_type_name(self, number: int) -> str:
+        """Decode a value from the `agent_type` array."""
+        return self._types.text(number)
+
+    def at(self, slot: int) -> QueueBucket:
+        """Return the bucket in an occupied slot."""
+        bucket = self._slots[slot]
+        assert bucket is not None, "bucket slot is empty"
+        return bucket
+
+    def block(self, slot: int | Column, status: int, quota_row: int) -> None:
+        """Record why one or several buckets are blocked."""
+        self.status[slot], self.quota_row[slot] = status, quota_row
+
+    def clear_blocker(self, queued: Queued) -> None:
+        """Reset a request's bucket to `UNKNOWN` so that it is retried."""
+        self.block(self.bucket_for(queued).slot, UNKNOWN, -1)
+
+    def set_candidate(self, slot: int, request_id: int) -> None:
+        """Rank a bucket by the given request until its head is restored as the candidate."""
+        self.candidate[slot] = request_id
+        self.candidate_version += 1
+
+    # Queries. Masks have shape (slots,).
+
+    def all_slots(self) -> SlotMask:
+        """Select the buckets that compete for the fleet."""
+        return self.occupied() & (self.status != DRAW) if self.draws else self.occupied()
+
+    def occupied(self) -> SlotMask:
+        """Select all buckets, including those that wait for a reservation."""
+        slots: SlotMask = self.status != EMPTY
+        return slots
+
+    def above(self, queued: Queued) -> SlotMask:
+        """Select the buckets of a higher priority, or of the same and a higher subpriority."""
+        slots: SlotMask = (
+            self.priority + (self.subpriority > queued.terms.subpriority) > queued.priority
+        )
+        return slots
+
+    def unknown(self) -> SlotMask:
+        """Select the buckets with no recorded blocker."""
+        slots: SlotMask = self.status == UNKNOWN
+        return slots
+
+    def unblocked_by_node(self, free: Column) -> SlotMask:
+        """Select the capacity-blocked buckets whose node demand fits `free`, of shape (kinds,)."""
+        return self.filter_fitting(free, self.status == CAPACITY)
+
+    def filter_fitting(self, free: Column, slots: SlotMask) -> SlotMask:
+        """Narrow `slots` in place to the buckets whose node demand fits `free`."""
+        for kind in self._node_kinds:
+            # Negative free capacity must not block buckets that do not request this kind.
+            slots &= self._node_needs[:, kind] <= max(0, int(free[kind]))
+        return slots
+
+    def unblocked_by_provider(self, capacity: Column) -> SlotMask:
+        """Select the capacity-blocked buckets that request a kind this provider offers."""
+        return self.filter_supplied(capacity, self.status == CAPACITY)
+
+    def filter_supplied(self, capacity: Column, slots: SlotMask) -> SlotMask:
+        """Return those of `slots` that request a kind which a provider's `capacity` has."""
+        matching: SlotMask = np.zeros(len(self.status), np.bool_)
+        for kind in self._provider_kinds:
+            if capacity[kind]:
+                matching |= self._provider_needs[:, kind] > 0
+        matching &= slots
+        return matching
+
+    def unblocked_by_quotas(self, rows: Iterable[int]) -> SlotMask:
+        """Select the buckets blocked by any of these quotas."""
+        blocked: SlotMask = np.zeros(len(self.status), np.bool_)
+        for row in rows:
+            blocked |= self.quota_row == row
+        blocked &= self.status == QUOTA
+        return blocked
+
+    def node_needs(self, slots: Column) -> Column:
+        """Return the amounts requested of a node, of shape (slots, all kinds)."""
+        return self._node_needs[slots]
+
+    def provider_needs(self, slots: Column) -> Column:
+        """Return the amounts requested of providers, of shape (slots, all kinds)."""
+        return self._provider_needs[slots]
+
+    def needs(self, slots: Column, kinds: list[int]) -> Column:
+        """Return the requested amounts, of shape (slots, kinds)."""
+        cells = np.ix_(slots, np.array(kinds, np.int64))
+        return self._node_needs[cells] + self._provider_needs[cells]
+
+    def oldest_slot(self, slots: SlotMask) -> int:
+        """Return the slot with the oldest candidate. The mask must select at least one."""
+        return int(np.where(slots, self.candidate, _NO_CANDIDATE).argmin())
+
+    def _open(self, key: BucketKey) -> QueueBucket:
+        if not self._free:
+            self._grow()
+        slot = self._free.pop()
+        bucket = QueueBucket(key, slot)
+        self.by_key[key] = bucket
+        self._slots[slot] = bucket
+        self.status[slot], self.quota_row[slot], self.dominant[slot] = UNKNOWN, -1, -1
+        return bucket
+
+    def _close(self, bucket: QueueBucket) -> None:
+        slot = bucket.slot
+        del self.by_key[bucket.key]
+        self._slots[slot] = None
+        self.status[slot], self.quota_row[slot], self.candidate[slot] = EMPTY, -1, _NO_CANDIDATE
+        self._types.release(int(self.agent_type[slot]))
+        self._types.sweep()
+        self._families.release(int(self.family[slot]))
+        self._families.sweep()
+        for name in _ZEROED_ARRAYS:
+            getattr(self, name)[slot] = 0
+        self._node_needs[slot] = 0
+        self._provider_needs[slot] = 0
+        self._free.append(slot)
+
+    def ensure_kinds(self, kinds: int) -> None:
+        """Widen the demand arrays to at least `kinds` columns."""
+        self._resize(len(self.status), kinds)
+
+    def _grow(self) -> None:
+        old_slots = len(self.status)
+        self._resize(old_slots * 2, self._node_needs.shape[1])
+        self._slots += [None] * old_slots
+        self._free = list(range(old_slots * 2 - 1, old_slots - 1, -1))
+
+    def _resize(self, slots: int, kinds: int) -> None:
+        old_slots, width = self._node_needs.shape
+        while width < kinds:
+            width *= 2
+        if (slots, width) == self._node_needs.shape:
+            return
+        for name in ("_node_needs", "_provider_needs"):
+            old = getattr(self, name)
+            grown = _zeros(slots, width)
+            grown[: old.shape[0], : old.shape[1]] = old
+            setattr(self, name, grown)
+        fills = (
+            ("status", EMPTY),
+            ("quota_row", -1),
+            ("candidate", _NO_CANDIDATE),
+            ("dominant", -1),
+        )
+        for name, fill in (*fills, *((name, 0) for name in _ZEROED_ARRAYS)):
+            longer: Column = np.full(slots, fill, np.int64)
+            longer[:old_slots] = getattr(self, name)
+            setattr(self, name, longer)
+
+
+def _zeros(slots: int, kinds: int) -> Column:
+    return np.zeros((slots, kinds), np.int64, order="F")

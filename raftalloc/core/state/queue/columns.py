@@ -1,0 +1,45 @@
+"""The fields that order pending requests, as arrays. Derived from the requests."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from raftalloc.core.state.fleet.matrix import Column
+
+
+class OrderFields(NamedTuple):
+    """One array per field, with the requests in no particular order."""
+
+    request_id: Column
+    slot: Column
+    queued_ms: Column
+    level: Column
+    behind: Column
+
+
+class QueueColumns:
+    """A dense table with O(1) updates. `rows` maps a request ID to its index in the arrays."""
+
+    def __init__(self) -> None:
+        self.rows: dict[int, int] = {}
+        self._table: Column = np.zeros((len(OrderFields._fields), 64), np.int64)
+
+    def put(self, request_id: int, slot: int, queued_ms: int, level: int, behind: int) -> None:
+        """Add or update a request."""
+        row = self.rows.setdefault(request_id, len(self.rows))
+        if row == self._table.shape[1]:
+            self._table = np.hstack([self._table, np.zeros_like(self._table)])
+        self._table[:, row] = request_id, slot, queued_ms, level, behind
+
+    def remove(self, request_id: int) -> None:
+        """Remove a request, moving the last one into its place."""
+        row = self.rows.pop(request_id)
+        if row < len(self.rows):
+            self._table[:, row] = self._table[:, len(self.rows)]
+            self.rows[self._table.item(0, row)] = row
+
+    def fields(self) -> OrderFields:
+        """Return views that are valid until the next change."""
+        return OrderFields(*self._table[:, : len(self.rows)])

@@ -1,0 +1,279 @@
+"""Pending requests and the scheduler settings. `scheduler.order.ranking` ranks the requests."""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.commands import (
+    CRITICAL,
+    EASY,
+    FAIR_SHARE,
+    FAIR_TREE,
+    FIFO,
+    GREEDY,
+    LOWER_PRIORITY,
+    NO_RECLAIM,
+    PRIORITY,
+    PRIORITY_WITH_FAIR_TREE,
+)
+from raftalloc.core.model.events import Queued, QueueSet
+from raftalloc.core.model.grades import GRADE_MIN, preemptor_grade
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.state.queue.buckets import QueueBuckets
+from raftalloc.core.state.queue.columns import QueueColumns
+
+PENDING_MAX = 1 << 20
+SplitDemand = Callable[[Vector], tuple[dict[int, int], dict[int, int]]]
+"""Splits a demand into (node, provider) amounts by kind column."""
+FAIR_TREE_ORDERS: Final = (FAIR_TREE, PRIORITY_WITH_FAIR_TREE)
+"""Queue orders that use Fair Tree shares."""
+OVERDUE = CRITICAL + 1
+"""The highest priority class, reached by ageing and served in arrival order."""
+HOLD_INTERVALS = 4
+"""Length of a request's first hold, in ageing intervals."""
+NOT_OVERDUE_YET = -1
+
+
+@dataclass(slots=True)
+class PendingRequest:
+    """A queued request, of which `started` members have been granted.
+
+    Attributes:
+        level: Priority classes gained by ageing.
+        next_search_ms: Time of the next victim search, if it may preempt.
+        next_plan_ms: Earliest time of the next attempt to plan a start.
+        long_running_ms: Its holds do not wait for open-ended allocations granted before this time.
+            `NOT_OVERDUE_YET` until the first attempt to plan a hold.
+        expired_holds: Number of its holds that expired. Each doubles the length of the next.
+        expires_ms: When its lease expires, or 0 if it needs no renewal while it waits.
+        slot: Slot of its queue bucket. Derived.
+    """
+
+    queued: Queued
+    started: int
+    queued_ms: int
+    index: int
+    level: int = 0
+    next_search_ms: int = 0
+    next_plan_ms: int = 0
+    long_running_ms: int = NOT_OVERDUE_YET
+    expired_holds: int = 0
+    expires_ms: int = 0
+    slot: int = field(default=-1, compare=False)
+
+    @property
+    def remaining(self) -> int:
+        """The number of members still pending."""
+        return self.queued.count - self.started
+
+    @property
+    def withdraw_ms(self) -> int:
+        """The end of the wait, or of the lease if that is earlier."""
+        return min(self.queued.deadline_ms, self.expires_ms or self.queued.deadline_ms)
+
+
+class Queue:
+    """Pending requests by ID and by bucket. `configured` is true once settings have been set."""
+
+    def __init__(self) -> None:
+        self.requests: dict[int, PendingRequest] = {}
+        self.principal_counts: Counter[str] = Counter()  # Derived.
+        self.exclusive_counts: Counter[tuple[str, str]] = Counter()  # Derived; (principal, agent).
+        self.buckets = QueueBuckets()
+        self.columns = QueueColumns()
+        # Derived: incremented by every change to the order, except for shares and settings.
+        self.version = 0
+        self.settings = QueueSet()
+        self.configured = False
+        # Open-ended allocations granted before this time have outlasted some request's hold.
+        self.long_running_ms = 0
+        self._by_type: dict[str, OrderedDict[int, int]] | None = None
+
+    def add(
+        self, pending: PendingRequest, node_needs: dict[int, int], provider_needs: dict[int, int]
+    ) -> bool:
+        """Append a request to its bucket and return whether it is the head.
+
+        The needs are amounts by kind column.
+        """
+        queued = pending.queued
+        assert queued.request_id not in self.requests, "request is already queued"
+        self.requests[queued.request_id] = pending
+        self.principal_counts[queued.principal] += 1
+        if queued.terms.exclusive:
+            self.exclusive_counts[queued.principal, queued.agent_id] += 1
+        bucket = self.buckets.add(queued, node_needs, provider_needs)
+        pending.slot = bucket.slot
+        self._index_order(pending)
+        self.version += 1
+        if self._by_type is not None:
+            self._index_by_type(pending)
+        if bucket.head != queued.request_id:
+            return False
+        self._index_head(pending)
+        return True
+
+    def remove(self, request_id: int) -> int:
+        """Remove a request. Return its bucket's new head if the head changed, otherwise 0."""
+        queued = self.requests[request_id].queued
+        was_head = self.is_head(queued)
+        del self.requests[request_id]
+        self.principal_counts[queued.principal] -= 1
+        if not self.principal_counts[queued.principal]:
+            del self.principal_counts[queued.principal]
+        if queued.terms.exclusive:
+            self.exclusive_counts[holder := (queued.principal, queued.agent_id)] -= 1
+            if not self.exclusive_counts[holder]:
+                del self.exclusive_counts[holder]
+        self.columns.remove(request_id)
+        if self._by_type is not None and not queued.reservation_id:
+            del self._by_type[queued.agent_type][request_id]
+            if not self._by_type[queued.agent_type]:
+                del self._by_type[queued.agent_type]
+        self.version += 1
+        bucket = self.buckets.remove(queued)
+        if bucket is None or not was_head:
+            return 0
+        self._index_head(self.requests[bucket.head])
+        return bucket.head
+
+    def leased(self) -> list[PendingRequest]:
+        """Return the requests that must be renewed while they wait."""
+        return [each for each in work.counted(self.requests.values(), 1) if each.expires_ms]
+
+    def age(self, request_id: int, level: int) -> None:
+        """Set the number of priority classes that a request has gained."""
+        pending = self.requests[request_id]
+        pending.level = level
+        self._index_order(pending)
+        self.version += 1
+        if self.is_head(pending.queued):
+            self.buckets.level[pending.slot] = level
+
+    def defer_planning(self, pending: PendingRequest, until_ms: int) -> None:
+        """Set the earliest time of the next attempt to plan a request's start."""
+        pending.next_plan_ms = until_ms
+        if self.is_head(pending.queued):
+            self._index_head(pending)
+
+    def mark_long_running(self, before_ms: int, first_id: int) -> None:
+        """Stop requests from `first_id` on from waiting for allocations granted before a time.
+
+        Earlier overdue requests are unaffected, or a stream of later ones could starve them.
+        """
+        self.long_running_ms = max(self.long_running_ms, before_ms)
+        for request_id, pending in work.counted(self.requests.items(), 1):
+            if request_id >= first_id and pending.long_running_ms != NOT_OVERDUE_YET:
+                pending.long_running_ms = max(pending.long_running_ms, before_ms)
+
+    def _index_order(self, pending: PendingRequest) -> None:
+        queued = pending.queued
+        self.columns.put(
+            queued.request_id, pending.slot, pending.queued_ms, pending.level, queued.behind
+        )
+
+    def _index_head(self, head: PendingRequest) -> None:
+        buckets, slot = self.buckets, head.slot
+        buckets.head[slot], buckets.level[slot] = head.queued.request_id, head.level
+        buckets.queued_ms[slot], buckets.next_plan_ms[slot] = head.queued_ms, head.next_plan_ms
+        buckets.duration_ms[slot] = head.queued.duration_ms
+
+    def rebuild_buckets(
+        self, split_demand: SplitDemand, kinds: int, *, per_agent: bool, per_workflow: bool
+    ) -> None:
+        """Regroup all requests in O(pending), optionally into separate buckets per agent or workflow."""
+        pending, self.requests = list(self.requests.values()), {}
+        self._by_type = None
+        self.principal_counts.clear()
+        self.exclusive_counts.clear()
+        self.buckets = QueueBuckets()
+        self.buckets.per_agent = per_agent
+        self.buckets.per_workflow = per_workflow
+        self.buckets.ensure_kinds(kinds)
+        for request in work.counted(pending):
+            self.add(request, *split_demand(request.queued.demand))
+
+    def by_type(self) -> Mapping[str, OrderedDict[int, int]]:
+        """Return enqueue times by agent type and request ID, in arrival order.
+
+        The index is built on first use and maintained from then on.
+        """
+        if self._by_type is None:
+            self._by_type = {}
+            for pending in self.requests.values():
+                self._index_by_type(pending)
+        return self._by_type
+
+    def _index_by_type(self, pending: PendingRequest) -> None:
+        assert self._by_type is not None, "the agent type index has not been built"
+        if pending.queued.reservation_id:
+            return  # More quota would not open its window.
+        enqueue_times = self._by_type.setdefault(pending.queued.agent_type, OrderedDict())
+        enqueue_times[pending.queued.request_id] = pending.queued_ms
+
+    # Priority classes and ageing; see `scheduler.order.ranking`.
+
+    def uses_shares(self) -> bool:
+        """Return whether the queue order depends on fair shares."""
+        return self.settings.order not in (FIFO, PRIORITY)
+
+    def uses_priorities(self) -> bool:
+        return self.settings.order not in (FIFO, FAIR_SHARE, FAIR_TREE)
+
+    def has_subpriorities(self) -> bool:
+        """Return whether subpriorities affect the order of the pending requests."""
+        return bool(np.count_nonzero(self.buckets.subpriority)) and self.uses_priorities()
+
+    def uses_fair_tree(self) -> bool:
+        return self.settings.order in FAIR_TREE_ORDERS
+
+    def base_class(self, priority: int) -> int:
+        """Return a request's priority class before ageing. FIFO has a single class."""
+        if self.settings.order == FIFO:
+            return OVERDUE
+        return CRITICAL if self.settings.order in (FAIR_SHARE, FAIR_TREE) else priority
+
+    def ageing_due_ms(self, pending: PendingRequest) -> int:
+        """Return when a request next gains a priority class, or 0 if never."""
+        level, ageing_ms = pending.level, self.settings.ageing_ms
+        if not ageing_ms or self.base_class(pending.queued.priority) + level >= OVERDUE:
+            return 0
+        return pending.queued_ms + ageing_ms * (level + 1)
+
+    def level_at(self, pending: PendingRequest, now_ms: int) -> int:
+        """Return the classes that a request has earned by `now_ms`, even if not yet applied."""
+        max_level = OVERDUE - self.base_class(pending.queued.priority)
+        if not self.settings.ageing_ms:
+            return pending.level
+        earned = (now_ms - pending.queued_ms) // self.settings.ageing_ms
+        return max(pending.level, min(earned, max_level))
+
+    def hold_ms(self, pending: PendingRequest) -> int:
+        """Return how long a request's next hold waits for open-ended allocations."""
+        interval_ms = self.settings.ageing_ms or QueueSet().ageing_ms
+        return (HOLD_INTERVALS * interval_ms) << pending.expired_holds
+
+    def search_due_ms(self, pending: PendingRequest) -> int:
+        """Return when a bucket's head next searches for victims, or 0 if it cannot preempt."""
+        may_preempt = (
+            self.settings.preemption == LOWER_PRIORITY
+            and preemptor_grade(pending.queued) > GRADE_MIN
+        )
+        may_preempt = may_preempt or self.settings.reclaim != NO_RECLAIM
+        return pending.next_search_ms if may_preempt and not pending.queued.reservation_id else 0
+
+    def backfill_depth(self) -> int:
+        """Return the number of leading buckets that backfill protects."""
+        if self.settings.backfill == GREEDY:
+            return 0
+        return 1 if self.settings.backfill == EASY else self.settings.depth
+
+    def is_head(self, queued: Queued) -> bool:
+        """Return whether a pending request is first in its bucket."""
+        return self.buckets.at(self.requests[queued.request_id].slot).head == queued.request_id

@@ -1,0 +1,52 @@
+"""The migrations and reservations that wait for capacity. See `scheduler.capacity_waits.waits`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from raftalloc.core.model.events import Promised
+from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.state.queue.planned_starts import PlannedStart, build_planned_start
+
+
+class Waits:
+    """Waits by the ID of their allocation or reservation.
+
+    Attributes:
+        holds: The capacity that a wait keeps, in the form that placement respects. Derived.
+        by_supplier: The owners of the holds on each node or provider. Derived.
+        claims: The owner of each claim ID. Derived.
+    """
+
+    def __init__(self) -> None:
+        self.by_id: dict[int, CapacityAwaited] = {}
+        self.holds: dict[int, PlannedStart] = {}
+        self.by_supplier: dict[str, dict[int, None]] = {}
+        self.claims: dict[int, int] = {}
+
+    def add(self, wait: CapacityAwaited) -> None:
+        self.by_id[wait.owner_id] = wait
+        if wait.claim_id:
+            self.claims[wait.claim_id] = wait.owner_id
+        if wait.suppliers:
+            run = wait.claim_id, wait.start_ms, wait.end_ms, bool(wait.claim_id)
+            hold = build_planned_start(
+                Promised(
+                    *run, len(wait.nodes), wait.demand, wait.nodes, wait.suppliers, wait.devices
+                )
+            )
+            self.holds[wait.owner_id] = replace(hold, is_wait=True)
+        for node_id in wait.suppliers:
+            self.by_supplier.setdefault(node_id, {})[wait.owner_id] = None
+
+    def remove(self, owner_id: int) -> None:
+        wait = self.by_id.pop(owner_id)
+        self.claims.pop(wait.claim_id, None)
+        self.holds.pop(owner_id, None)
+        for node_id in dict.fromkeys(wait.suppliers):
+            del self.by_supplier[node_id][owner_id]
+            if not self.by_supplier[node_id]:
+                del self.by_supplier[node_id]
+
+    def on_supplier(self, node_id: str) -> list[CapacityAwaited]:
+        return [self.by_id[owner_id] for owner_id in self.by_supplier.get(node_id, ())]

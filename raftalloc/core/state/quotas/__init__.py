@@ -1,0 +1,1 @@
+"""The quota tree, with its usage, budgets and tenants."""

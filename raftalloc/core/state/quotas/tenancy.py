@@ -1,0 +1,155 @@
+"""Resolve a scoped caller's agent IDs, workflow IDs and labels within its tenant.
+
+A tenant is the quota that the caller is bound to. The names in its requests refer only to work whose
+agent type lies in that subtree. The empty tenant, that of an unscoped caller, is the whole cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.access import ALLOCATE, RESERVE
+from raftalloc.core.model.rejections import UNKNOWN_QUOTA, Rejection
+from raftalloc.core.state.quotas.tree import DEFAULT, QUOTA_DEPTH_MAX, ROOT
+from raftalloc.core.state.reservations.bookings import BookingColumns
+from raftalloc.core.state.root import State
+
+
+class TenantRecord(Protocol):
+    """A request or a quota charge."""
+
+    @property
+    def agent_id(self) -> str: ...
+    @property
+    def agent_type(self) -> str: ...
+    @property
+    def tenant(self) -> str: ...
+
+
+def tenants_of(state: State, principal: str) -> list[str]:
+    """Return the quotas to which a principal's requests are confined, or none if it is unscoped."""
+    found = []
+    for binding in state.access.bindings.get(principal, ()) if state.rules.tenant_names else ():
+        permissions = state.access.permissions(binding.role)
+        if ALLOCATE in permissions or RESERVE in permissions:
+            if binding.quota:
+                found.append(binding.quota)
+            elif not binding.pool:
+                return []
+    return found
+
+
+def tenant_of(state: State, principal: str, agent_type: str) -> str:
+    """Return the tenant of a principal's new request."""
+    tenants = tenants_of(state, principal)
+    return widest(state, tenants, agent_type) if tenants else ""
+
+
+def allocation_tenant(state: State, row: int) -> str:
+    """Return the tenant of a request that resizes, moves or requeues an allocation."""
+    get, text = state.allocations.get, state.strings.text
+    return tenant_of(state, text(get(row, "principal")), text(get(row, "agent_type")))
+
+
+def current_tenant(state: State, record: TenantRecord) -> str:
+    """Return a request's tenant, unless its quota has since been moved out of it."""
+    return record.tenant if in_tenant(state, record.tenant, record.agent_type) else ""
+
+
+def widest(state: State, quotas: Iterable[str], agent_type: str) -> str:
+    """Return the highest of `quotas` that contains an agent type, or an empty string."""
+    path = state.tenant_names(agent_type)
+    return max(filter(path.__contains__, quotas), key=path.index, default="")
+
+
+def in_tenant(state: State, tenant: str, agent_type: str) -> bool:
+    if not tenant or tenant == agent_type:
+        return True
+    quotas = state.quotas
+    return quotas.in_subtree(quotas.charged_row(agent_type), quotas.row(tenant))
+
+
+def tenant_filter(state: State, principal: str, agent_type: str) -> Callable[[str], bool]:
+    """Return a test for the agent types in the tenant of a principal's request."""
+    return partial(in_tenant, state, tenant_of(state, principal, agent_type))
+
+
+def path_at(state: State, name: str, index: int) -> list[str]:
+    """Return an agent type and the quotas that were above it after a log entry."""
+    quotas, path = state.quotas, [name]
+    while path[-1] != ROOT and len(path) <= QUOTA_DEPTH_MAX:
+        parent = quotas.lineage.parent_at(path[-1], index)
+        path.append((quotas.parent_name(path[-1]) if parent is None else parent) or DEFAULT)
+    return path
+
+
+def former_ancestors(state: State, name: str) -> list[str]:
+    """Return the quotas above a deleted one just before its deletion, or none if that is unknown."""
+    lineage = state.quotas.lineage
+    parent = lineage.last_parent(name)
+    return path_at(state, parent, lineage.changes[name][-1][0] - 1) if parent else []
+
+
+def was_deleted(state: State, name: str) -> bool:
+    """Return whether a quota was deleted from a group, whose limits its agent type would now escape."""
+    return state.quotas.lineage.last_parent(name) not in ("", ROOT, DEFAULT)
+
+
+def check_not_deleted(state: State, principal: str, agent_type: str) -> Rejection | None:
+    """Reject a scoped request that was authorized just before its quota was deleted."""
+    if (
+        state.quotas.row(agent_type) < 0
+        and was_deleted(state, agent_type)
+        and tenants_of(state, principal)
+    ):
+        return Rejection(UNKNOWN_QUOTA, "agent_type", agent_type)
+    return None
+
+
+def tenant_rows(state: State, tenant: str, rows: Column) -> Column:
+    """Select a tenant's live allocations, including its draws that are charged to another quota."""
+    if not (tenant and len(rows)):
+        return rows
+    types = state.allocations.table.columns["agent_type"][rows]
+    numbers, indices = np.unique(types, return_inverse=True)
+    names = map(state.strings.text, work.counted(numbers.tolist(), 2))
+    found: Column = rows[np.array([in_tenant(state, tenant, name) for name in names])[indices]]
+    return found
+
+
+class Agent(NamedTuple):
+    """An agent ID within a tenant: the subject of a per-agent limit."""
+
+    agent_id: str
+    tenant: str = ""
+
+    def owns(self, state: State, agent_id: str, agent_type: str) -> bool:
+        return agent_id == self.agent_id and in_tenant(state, self.tenant, agent_type)
+
+    def owns_row(self, state: State, row: int) -> bool:
+        get, text = state.allocations.get, state.strings.text
+        return self.owns(state, text(get(row, "agent")), text(get(row, "agent_type")))
+
+    def select(self, state: State, rows: Column) -> Column:
+        """Select the agent's allocations among some rows."""
+        agents = state.allocations.table.columns["agent"][rows]
+        return tenant_rows(state, self.tenant, rows[agents == state.strings.find(self.agent_id)])
+
+    def bookings(self, state: State, column: int) -> BookingColumns:
+        """Return the agent's upcoming and open bookings of one kind."""
+        booked = state.reservations.bookings_of(self.agent_id, column)
+        if not self.tenant:
+            return booked
+        names = (state.quotas.names[row] for row in work.counted(booked.quota.tolist(), 2))
+        is_own = np.array([in_tenant(state, self.tenant, name) for name in names], np.bool_)
+        return BookingColumns(*(each[is_own] for each in booked))
+
+
+def agent_of(state: State, record: TenantRecord) -> Agent:
+    return Agent(record.agent_id, record.tenant and current_tenant(state, record))

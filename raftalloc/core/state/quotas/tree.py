@@ -1,0 +1,391 @@
+"""The quota tree: limits on the concurrent usage of agent types and groups of them.
+
+Each quota has a name, a parent, a fair-share weight and optional limits per kind. A request is
+charged to the quota named after its agent type and to every ancestor, and must fit all of them.
+`root` covers the whole fleet. Unconfigured agent types get implicit quotas under `default`. Depth
+is limited only by `QUOTA_DEPTH_MAX`.
+
+Arrays are (rows, kinds) int64, with `NO_LIMIT` for unset limits. Lowering a limit can leave usage
+above it, which blocks new grants until usage falls.
+
+An optional `QuotaSpec` adds borrowing (`lending`), per-agent limits (`agent_usage`), allocation
+count limits and soft enforcement, at no cost to trees without one. A quota's version is the log
+index of its last change, or 0 if it is implicit or unversioned.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Iterator, Mapping
+from typing import TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raftalloc.core.model.adjustments import Adjustments, ConfiguredValues
+from raftalloc.core.model.commands import WEIGHT_ONE
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT, NO_QUOTA_SPEC, QuotaBurst, QuotaSpec
+from raftalloc.core.state.quotas.agent_usage import AgentUsageTracker
+from raftalloc.core.state.quotas.lending import NO_LIMIT, Lending
+from raftalloc.core.state.quotas.lineage import Lineage
+from raftalloc.core.state.quotas.usage_history import UsageHistory
+
+ROOT = "root"
+DEFAULT = "default"
+QUOTA_DEPTH_MAX = 32
+QUOTAS_MAX = 1 << 16
+"""Maximum quotas. Includes implicit ones, to bound the cost of unknown agent types."""
+Value = TypeVar("Value")
+_ROWS_MIN = 16
+_KINDS_MIN = 16
+__all__ = [
+    "DEFAULT",
+    "NO_LIMIT",
+    "QUOTAS_MAX",
+    "QUOTA_DEPTH_MAX",
+    "ROOT",
+    "Quotas",
+]
+
+
+class Quotas:
+    """The quota tree. Lists are indexed by row; an unused row has an empty name."""
+
+    def __init__(self) -> None:
+        """Create `root` (row 0) and `default` (row 1)."""
+        self.names: list[str] = []
+        self.parents = array("q")
+        self.implicit: list[bool] = []
+        self.allocations = array("q")
+        self.child_counts: list[int] = []
+        # Child rows by parent row. Leaves have no entry.
+        self.child_rows: dict[int, dict[int, None]] = {}
+        self.weights: list[int] = []
+        self.free_rows: list[int] = []
+        self.limit = np.full((_ROWS_MIN, _KINDS_MIN), NO_LIMIT, np.int64)
+        self.used = np.zeros((_ROWS_MIN, _KINDS_MIN), np.int64)
+        self.held = np.zeros((_ROWS_MIN, _KINDS_MIN), np.int64)
+        self.lending = Lending(_ROWS_MIN, _KINDS_MIN)
+        self.agent_usage = AgentUsageTracker()
+        self.history = UsageHistory()
+        self.lineage = Lineage()
+        self.specs: dict[int, QuotaSpec] = {}
+        self.soft: dict[int, None] = {}
+        self.nominal_shares: dict[int, None] = {}
+        self.allocations_max: dict[int, int] = {}
+        self.versions: dict[int, int] = {}
+        self.overruns: dict[int, int] = {}
+        self.bursts: dict[int, QuotaBurst] = {}
+        self.burstable: dict[int, None] = {}
+        self.adjustments = Adjustments()
+        # Derived: whether settings have changed since the last check for exceeded quotas.
+        self.needs_overrun_check = False
+        self.version = 0
+        self._rows: dict[str, int] = {}
+        self._chain_offsets: dict[tuple[int, int], list[int]] = {}
+        self._rebind_views()
+        self.add(ROOT, -1, implicit=False)
+        self.add(DEFAULT, 0, implicit=False)
+
+    # Queries.
+
+    def row(self, name: str) -> int:
+        """Return a quota's row, or -1."""
+        return self._rows.get(name, -1)
+
+    def charged_row(self, agent_type: str) -> int:
+        """Return the row of an agent type's quota, falling back to `default`."""
+        return self._rows.get(agent_type, self._rows[DEFAULT])
+
+    def parent_name(self, name: str) -> str:
+        """Return the name of a quota's parent, or an empty string for the root or an unknown name."""
+        row = self.row(name)
+        return self.names[self.parents[row]] if row > 0 else ""
+
+    def chain(self, row: int) -> Iterator[int]:
+        """Yield a row and its ancestors, ending with the root."""
+        while row >= 0:
+            yield row
+            row = self.parents[row]
+
+    def in_subtree(self, row: int, ancestor: int) -> bool:
+        """Return whether `row` is `ancestor` or one of its descendants."""
+        return ancestor in self.chain(row)
+
+    def rejects_unknown(self) -> bool:
+        """Return whether agent types without a configured quota are rejected."""
+        return self.specs.get(self._rows[DEFAULT], NO_QUOTA_SPEC).refuse_unknown
+
+    def free(self, row: int, kind: int) -> int:
+        """Return limit - used - held, which is very large if there is no limit."""
+        return self.limit.item(row, kind) - self.charged(row, kind)
+
+    def effective_limits(self, row: int) -> dict[int, int]:
+        """Return the limits in effect by column, omitting unlimited kinds."""
+        limited = np.flatnonzero(self.limit[row] != NO_LIMIT)
+        return {kind: int(self.limit[row, kind]) for kind in limited.tolist()}
+
+    def configured_values(self, row: int) -> ConfiguredValues:
+        """Return a quota's limits and weight before adjustments."""
+        found = self.adjustments.configured.get(row)
+        return found or ConfiguredValues(self.effective_limits(row), self.weights[row])
+
+    def charged(self, row: int, kind: int) -> int:
+        """Return used + held for one quota and kind."""
+        return self.used.item(row, kind) + self.held.item(row, kind)
+
+    def all_charged(self) -> dict[int, dict[int, int]]:
+        """Return the nonzero values of used + held, by row and kind."""
+        found: dict[int, dict[int, int]] = {}
+        charged = self.used + self.held
+        for row, kind in np.argwhere(charged).tolist():
+            found.setdefault(row, {})[kind] = charged.item(row, kind)
+        return found
+
+    def history_reset_ms(self) -> int:
+        """Return the time of the next usage history reset, or 0 if none is needed."""
+        if not self.history.ends_ms:
+            return 0
+        root = self._rows[ROOT]
+        is_used = self.used[root].any() or self.held[root].any()
+        return (
+            self.history.ends_ms
+            if is_used or any(self.history.offsets.get(root, {}).values())
+            else 0
+        )
+
+    def rows_in_order(self) -> list[int]:
+        """Return the occupied rows in creation order."""
+        return list(self._rows.values())
+
+    def count(self) -> int:
+        """Return the number of quotas, including implicit ones."""
+        return len(self._rows)
+
+    # Mutations, called only by `evolve` and snapshot restore.
+
+    def add(self, name: str, parent: int, *, implicit: bool) -> int:
+        """Add a quota without limits and return its row."""
+        if self.free_rows:
+            row = self.free_rows.pop()
+        else:
+            row = len(self.names)
+            self.names.append("")
+            self.parents.append(-1)
+            self.implicit.append(False)
+            self.allocations.append(0)
+            self.child_counts.append(0)
+            self.weights.append(WEIGHT_ONE)
+        self.ensure_size(len(self.names), self.limit.shape[1])
+        self.names[row], self.parents[row], self.implicit[row] = name, parent, implicit
+        self._rows[name] = row
+        if parent >= 0:
+            self._attach(row, parent)
+        return row
+
+    def set(self, row: int, parent: int, limits: Mapping[int, int], *, implicit: bool) -> None:
+        """Set a quota's parent and limits. The subtree's usage moves to the new ancestors."""
+        old_parent = self.parents[row]
+        if parent != old_parent:
+            self._charge_ancestors(old_parent, row, -1)
+            self.lending.add_subtree(row, list(self.chain(old_parent)), -1)
+            self.history.add_subtree(row, self.chain(old_parent), -1)
+            self.parents[row] = parent
+            self._charge_ancestors(parent, row, +1)
+            self.lending.add_subtree(row, list(self.chain(parent)), +1)
+            self.history.add_subtree(row, self.chain(parent), +1)
+            self._detach(row, old_parent)
+            self._attach(row, parent)
+        self.implicit[row] = implicit
+        self.set_limits(row, limits)
+
+    def set_limits(self, row: int, limits: Mapping[int, int]) -> None:
+        """Replace a quota's limits. Omitted kinds are unlimited."""
+        self.limit[row] = NO_LIMIT
+        for kind, amount in limits.items():
+            self.limit[row, kind] = amount
+
+    def set_spec(
+        self, row: int, spec: QuotaSpec, to_columns: Callable[[Vector], dict[int, int]]
+    ) -> None:
+        """Replace a quota's spec. `to_columns` converts a vector to amounts by column."""
+        if spec == self.specs.get(row, NO_QUOTA_SPEC):
+            return
+        self.specs[row] = spec
+        if spec == NO_QUOTA_SPEC:
+            del self.specs[row]
+        _set_or_remove(self.soft, row, None, present=spec.soft)
+        _set_or_remove(self.nominal_shares, row, None, present=spec.nominal_from_parent and row > 0)
+        _set_or_remove(self.agent_usage.nested, row, None, present=spec.nested_agent_limits)
+        _set_or_remove(self.burstable, row, None, present=spec.burst > 0)
+        count_limit = spec.allocations_max
+        _set_or_remove(
+            self.allocations_max, row, count_limit, present=count_limit != NO_COUNT_LIMIT
+        )
+        self.agent_usage.set_limits(row, to_columns(spec.agent_limits), spec.agent_allocations_max)
+        self.adjustments.replace(row, spec.adjustments)
+        has_lending = bool(spec.nominal or spec.borrowing or spec.lending)
+        if has_lending or row in self.lending.configured_rows:
+            if not self.lending.active:
+                self.lending.load[:] = self.used + self.held  # No quota is private yet.
+            self.set_lending(row, to_columns(spec.nominal), to_columns(spec.borrowing), to_columns)
+            self.lending.mark_configured(row, has_rules=has_lending)
+        self.lending.soft_root = self._rows[ROOT] in self.soft
+
+    def set_lending(
+        self,
+        row: int,
+        nominal: Mapping[int, int],
+        borrowing: Mapping[int, int],
+        to_columns: Callable[[Vector], dict[int, int]],
+    ) -> None:
+        """Set the effective nominal quota and borrowing limit, with the spec's lending limit."""
+        spec = self.specs.get(row, NO_QUOTA_SPEC)
+        self.lending.configure(
+            list(self.chain(row)),
+            nominal,
+            {} if spec.soft else borrowing,
+            to_columns(spec.lending),
+        )
+
+    def set_version(self, row: int, version: int) -> None:
+        """Record a change's version (0 if unversioned). Pass row -1 for a deletion."""
+        self.version = max(self.version, version)
+        if row >= 0:
+            _set_or_remove(self.versions, row, version, present=version > 0)
+
+    def set_overrun(self, row: int, deadline_ms: int) -> None:
+        """Set the time when a quota's excess usage is preempted, or clear it with 0."""
+        _set_or_remove(self.overruns, row, deadline_ms, present=deadline_ms > 0)
+
+    def deadline_ms(self, name: str, *, burst: bool) -> int:
+        """Return the overrun deadline or, with `burst`, the burst's end or recharge; 0 if none."""
+        row = self.row(name)
+        if not burst:
+            return self.overruns.get(row, 0)
+        return self.bursts[row].until_ms or self.bursts[row].full_ms if row in self.bursts else 0
+
+    def remove(self, row: int) -> None:
+        """Remove a quota that has no allocations or children."""
+        assert not self.allocations[row], "cannot remove a quota that has allocations"
+        assert not self.child_counts[row], "cannot remove a quota that has children"
+        self.set_spec(row, NO_QUOTA_SPEC, lambda _: {})
+        self.lending.clear_row(row)
+        self.history.clear_row(row)
+        for table in (self.versions, self.overruns, self.bursts, self.adjustments.configured):
+            table.pop(row, None)
+        self._detach(row, self.parents[row])
+        del self._rows[self.names[row]]
+        self.names[row], self.parents[row], self.implicit[row] = "", -1, False
+        self.weights[row] = WEIGHT_ONE
+        self.limit[row], self.used[row], self.held[row] = NO_LIMIT, 0, 0
+        self.free_rows.append(row)
+
+    def change(self, row: int, kind: int, *, used: int = 0, held: int = 0) -> None:
+        """Add signed deltas to the used and held amounts of a quota and its ancestors."""
+        offsets = self._chain_offsets.get((row, kind))
+        if offsets is None:
+            width = self.used.shape[1]
+            offsets = self._chain_offsets[row, kind] = [
+                ancestor * width + kind for ancestor in self.chain(row)
+            ]
+        if used:
+            _add(self._used_cells, offsets, used)
+            assert self._used_cells[offsets[0]] >= 0, "negative quota usage"
+        if held:
+            _add(self._held_cells, offsets, held)
+            assert self._held_cells[offsets[0]] >= 0, "negative held quota"
+        if self.lending.configured_rows and used + held:
+            self.lending.charge(self.chain(row), kind, used + held)
+        if self.history.enabled and used + held:
+            self.history.charge(self.chain(row), kind, used + held)
+            self.rescale_history()
+
+    def rescale_history(self) -> None:
+        """Rescale the usage history if its weights have grown too large. Call after a charge."""
+        if self.history.needs_rescale():
+            self.configure_history(self.history.half_life_ms, self.history.reset)
+
+    def configure_history(self, half_life_ms: int, reset: int) -> None:
+        """Track historical usage with this half-life or reset period; see `usage_history`."""
+        self.history.rebase(half_life_ms, reset, self.all_charged(), self.parents)
+
+    def count_allocation(self, row: int, delta: int) -> None:
+        """Add `delta` to the allocation count of a quota and its ancestors."""
+        for ancestor in self.chain(row):
+            self.allocations[ancestor] += delta
+
+    def ensure_size(self, rows: int, kinds: int) -> None:
+        """Grow by doubling until (rows, kinds) fit."""
+        old_rows, old_kinds = self.limit.shape
+        new_rows, new_kinds = old_rows, old_kinds
+        while new_rows < rows:
+            new_rows *= 2
+        while new_kinds < kinds:
+            new_kinds *= 2
+        if (new_rows, new_kinds) == (old_rows, old_kinds):
+            return
+        for name, fill in (("limit", NO_LIMIT), ("used", 0), ("held", 0)):
+            grown: NDArray[np.int64] = np.full((new_rows, new_kinds), fill, np.int64)
+            grown[:old_rows, :old_kinds] = getattr(self, name)
+            setattr(self, name, grown)
+        self._rebind_views()
+        self.lending.ensure_size(new_rows, new_kinds)
+
+    def restore(
+        self,
+        names: list[str],
+        parents: list[int],
+        implicit: list[bool],
+        order: list[int],
+        free_rows: list[int],
+        weights: list[int],
+    ) -> None:
+        """Load the tree structure from a snapshot. The caller restores limits and usage."""
+        count = len(names)
+        self.names, self.parents, self.implicit = list(names), array("q", parents), list(implicit)
+        self.allocations, self.child_counts = array("q", bytes(8 * count)), [0] * count
+        self.free_rows, self.weights = list(free_rows), list(weights)
+        self._rows = {names[row]: row for row in order}
+        self.child_rows = {}
+        for row in order:
+            if parents[row] >= 0:
+                self._attach(row, parents[row])
+        self.ensure_size(count, self.limit.shape[1])
+
+    def _rebind_views(self) -> None:
+        """Create flat memoryviews of `used` and `held`, which are faster for scalar updates."""
+        self._used_cells = self.used.reshape(-1).data
+        self._held_cells = self.held.reshape(-1).data
+        self._chain_offsets.clear()
+
+    def _attach(self, row: int, parent: int) -> None:
+        self._chain_offsets.clear()
+        self.child_counts[parent] += 1
+        self.child_rows.setdefault(parent, {})[row] = None
+
+    def _detach(self, row: int, parent: int) -> None:
+        self._chain_offsets.clear()
+        self.child_counts[parent] -= 1
+        del self.child_rows[parent][row]
+        if not self.child_rows[parent]:
+            del self.child_rows[parent]
+
+    def _charge_ancestors(self, parent: int, row: int, sign: int) -> None:
+        for ancestor in self.chain(parent):
+            self.used[ancestor] += sign * self.used[row]
+            self.held[ancestor] += sign * self.held[row]
+            self.allocations[ancestor] += sign * self.allocations[row]
+
+
+def _add(cells: memoryview, offsets: list[int], amount: int) -> None:
+    for offset in offsets:
+        cells[offset] += amount
+
+
+def _set_or_remove(table: dict[int, Value], row: int, value: Value, *, present: bool) -> None:
+    if present:
+        table[row] = value
+    else:
+        table.pop(row, None)

@@ -1,0 +1,1 @@
+"""Reservations, their templates and the indexes over reserved capacity."""

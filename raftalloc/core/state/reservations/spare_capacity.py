@@ -1,0 +1,129 @@
+"""The capacity that each node or provider will have left when each of its reservations starts.
+
+The table is derived. `placement.timeline` fills in a row when it is first needed; after that, the
+slow path and the kernel both update it in place. Which rows are filled in, and where, can differ
+between replicas, and no decision depends on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.state.reservations.bookings import FOREVER_MS
+
+
+class Profile(NamedTuple):
+    """A row's free capacity at ascending times: `(times, kinds)` and `(times, devices)`."""
+
+    times: Column
+    free: Column
+    device_free: Column
+
+
+class SpareArrays(NamedTuple):
+    """One point per fleet row and reservation start. A row's points are adjacent, in time order.
+
+    Attributes:
+        first: (rows,) each row's first point.
+        counts: (rows,) each row's number of points; 0 if it has none or is not filled in.
+        rows: (points,) fleet rows.
+        times: (points,) start times. An unused point has `FOREVER_MS`, which precedes no end.
+        free: (kinds, points).
+        device_free: (points, devices).
+    """
+
+    first: Column
+    counts: Column
+    rows: Column
+    times: Column
+    free: Column
+    device_free: Column
+
+
+def _allocate(rows: int, kinds: int, devices: int, points: int) -> SpareArrays:
+    return SpareArrays(
+        np.zeros(rows, np.int64),
+        np.zeros(rows, np.int64),
+        np.zeros(points, np.int64),
+        np.full(points, FOREVER_MS),
+        np.zeros((kinds, points), np.int64),
+        np.zeros((points, devices), np.int64),
+    )
+
+
+NO_SPARE: Final = _allocate(0, 0, 0, 0)
+
+
+class SpareCapacity:
+    """The table and its storage management.
+
+    Attributes:
+        shape: The fleet's (rows, kinds, devices) for which `arrays` was allocated.
+        size: The points from this one on are all unused. It is 0 if all points are.
+        missing: Rows that may have upcoming reservations but are not filled in.
+        version: Incremented by every change other than a grant or release.
+        last_horizons: For `placement.lookahead`: its latest result, and what that depends on.
+    """
+
+    def __init__(self) -> None:
+        self.arrays = NO_SPARE
+        self.shape = (0, 0, 0)
+        self.size = 0
+        self.missing: dict[int, None] = {}
+        self.version = 0
+        self.last_horizons: tuple[object, Column] | None = None
+        self._in_use = 0
+
+    def reset(self, shape: tuple[int, int, int], booked_rows: Iterable[int]) -> None:
+        """Start an empty table."""
+        self.arrays, self.shape = _allocate(*shape, 0), shape
+        self.size = self._in_use = 0
+        self.missing = dict.fromkeys(booked_rows)
+        self.version += 1
+
+    def invalidate(self, row: int) -> None:
+        """Drop a row's points."""
+        if 0 <= row < len(self.arrays.counts):
+            count = self.arrays.counts.item(row)
+            self.arrays.times[self._points(row)] = FOREVER_MS
+            self.arrays.counts[row] = 0
+            self.missing[row] = None
+            self.version += count > 0
+            self._in_use -= count
+            self.size = self.size if self._in_use else 0
+
+    def get(self, row: int) -> Profile:
+        """Return views of a row's points, valid until the next `fill`."""
+        arrays, points = self.arrays, self._points(row)
+        return Profile(arrays.times[points], arrays.free.T[points], arrays.device_free[points])
+
+    def fill(self, row: int, profile: Profile) -> None:
+        """Store a missing row, in amortized time proportional to its points."""
+        count = len(profile.times)
+        if self.size + count > len(self.arrays.times):
+            self._compact(count)
+        self.arrays.first[row], self.arrays.counts[row] = self.size, count
+        self.arrays.rows[self._points(row)] = row
+        for stored, values in zip(self.get(row), profile, strict=True):
+            stored[:] = values
+        self.size += count
+        self._in_use += count
+        self.version += 1
+        del self.missing[row]
+
+    def _points(self, row: int) -> slice:
+        first = self.arrays.first.item(row)
+        return slice(first, first + self.arrays.counts.item(row))
+
+    def _compact(self, extra: int) -> None:
+        """Close the gaps left by `invalidate`, and make room for at least `extra` more points."""
+        old, live = self.arrays, np.flatnonzero(self.arrays.times < FOREVER_MS)
+        size = self.size = len(live)
+        new = self.arrays = _allocate(*self.shape, (size + extra) * 3 // 2)
+        new.first[:], new.counts[:] = live.searchsorted(old.first), old.counts
+        new.rows[:size], new.times[:size] = old.rows[live], old.times[live]
+        new.free[:, :size], new.device_free[:size] = old.free[:, live], old.device_free[live]

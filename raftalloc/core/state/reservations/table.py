@@ -1,0 +1,411 @@
+"""Reservations: capacity guaranteed for a time window.
+
+A reservation is bound to suppliers and GPUs when it is created. While upcoming it holds nothing,
+but placement rejects grants that would still need that capacity when the window opens. Once open,
+its whole demand is held and only allocations that name the reservation can use it. When the window
+closes, those allocations end and the remainder is freed.
+
+A reservation of several nodes is a *group*: one `Reservation` per node, with consecutive IDs and the
+same window. Any other reservation is a group of one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from typing import TypeVar
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.model.events import (
+    CORDONED,
+    READY,
+    ReservationAtRisk,
+    ReservationMade,
+    ReservationMoved,
+)
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.state.reservations.bookings import FOREVER_MS, Booking, BookingColumns, Bookings
+
+Key = TypeVar("Key")
+
+RESERVATIONS_MAX = 4096
+"""Maximum upcoming and open reservations, counting each node, which bounds the work per decision."""
+DISTANT_MS = 600_000
+"""A request without a duration may run until a reservation that is at least this far away."""
+SERVING_STATES = (READY, CORDONED)
+"""Node states in which reservations can open and be used. A cordon honours existing reservations."""
+
+
+@dataclass(slots=True)
+class Reservation:
+    """An upcoming or open reservation.
+
+    A supplier is empty while the reservation is at risk. The amounts below are set once it is open.
+
+    Attributes:
+        remaining: Undrawn units by kind, in demand order. The quota is charged for these.
+        devices: Units held on its node, by GPU number.
+        held: Units held on its suppliers, by kind. This derived value also covers draws that were
+            left behind by a move, so that they can be replaced.
+        unreserved: Units of other kinds that its draws took from the fleet, by row and booking slot.
+            Projections count them as returned when the window closes. Derived.
+        check_ms: When to retry its placement or look for victims, or 0.
+    """
+
+    event: ReservationMade
+    index: int
+    open: bool
+    remaining: dict[str, int]
+    devices: dict[int, int]
+    held: dict[str, int] = field(default_factory=dict)
+    check_ms: int = 0
+    unreserved: Counter[tuple[int, int]] = field(default_factory=Counter)
+
+    @property
+    def until_ms(self) -> int:
+        """The end of its window, or `FOREVER_MS` for a standing reservation."""
+        return self.event.end_ms or FOREVER_MS
+
+    @property
+    def group_id(self) -> int:
+        return self.event.group_id or self.event.reservation_id
+
+    def rank(self) -> tuple[int, int]:
+        """Return a sort key that puts the highest priority first, then the oldest."""
+        return -self.event.priority, self.event.reservation_id
+
+    def has_device(self, node_id: str, device: int) -> bool:
+        """Return whether this open reservation is bound to a GPU."""
+        return node_id == self.event.node_id and device in self.devices
+
+    def supplier_ids(self) -> list[str]:
+        """Return the distinct nodes and providers that it is bound to."""
+        return [supplier for supplier in dict.fromkeys(self.event.suppliers) if supplier]
+
+    def supplier(self, kind: str) -> str:
+        """Return the ID of the node or provider that supplies a kind, or "" if none does."""
+        for (name, _), supplier in zip(self.event.demand, self.event.suppliers, strict=True):
+            if name == kind:
+                return supplier
+        return ""
+
+
+class GroupAmounts:
+    """A group's amounts as one array per kind, so that a draw need not visit each node. Derived.
+
+    Attributes:
+        reserved: Units by kind, with one entry per node.
+        remaining: The undrawn units of the open ones.
+        drawn_ids: The reservations that have draws.
+    """
+
+    def __init__(self, reservations: list[Reservation]) -> None:
+        self._reservations = reservations
+        self._positions = {each.event.reservation_id: at for at, each in enumerate(reservations)}
+        self.reserved: dict[str, Column] = {}
+        self.remaining: dict[str, Column] = {}
+        self.drawn_ids: dict[int, None] = {}
+        self._most_remaining: dict[str, int] | None = None
+        for position, reservation in enumerate(work.counted(reservations, 5)):
+            for kind, amount in reservation.event.demand:
+                if kind not in self.reserved:
+                    self.reserved[kind] = np.zeros(len(reservations), np.int64)
+                    self.remaining[kind] = np.zeros(len(reservations), np.int64)
+                self.reserved[kind][position] = amount
+            self.update(reservation)
+
+    def update(self, reservation: Reservation) -> None:
+        """Copy a reservation's remaining units."""
+        event, self._most_remaining = reservation.event, None
+        for kind, amount in reservation.remaining.items():
+            self.remaining[kind][self._positions[event.reservation_id]] = amount
+        if reservation.open and reservation.remaining != dict(event.demand):
+            self.drawn_ids[event.reservation_id] = None
+        else:
+            self.drawn_ids.pop(event.reservation_id, None)
+
+    def remove(self, reservation_id: int) -> None:
+        self._most_remaining = None
+        for amounts in (*self.reserved.values(), *self.remaining.values()):
+            amounts[self._positions[reservation_id]] = 0
+
+    def most_remaining(self) -> dict[str, int]:
+        """Return the largest remainder of each kind on any one node."""
+        if self._most_remaining is None:
+            self._most_remaining = {kind: int(each.max()) for kind, each in self.remaining.items()}
+        return self._most_remaining
+
+    def may_fit(self, resources: Iterable[tuple[str, int]]) -> bool:
+        """Return False if some amount exceeds what remains on every node."""
+        most = self.most_remaining()
+        return all(amount <= most.get(kind, 0) for kind, amount in resources)
+
+    def fitting(self, resources: Vector, *, if_undrawn: bool) -> Iterator[tuple[Reservation, int]]:
+        """Yield the reservations whose amounts cover `resources`, and how many times, by ID."""
+        amounts = self.reserved if if_undrawn else self.remaining
+        work.spend(10 + len(self._reservations) // 100)
+        if all(kind in amounts for kind, _ in resources):
+            counts = np.minimum.reduce([amounts[kind] // amount for kind, amount in resources])
+            for position in np.flatnonzero(counts > 0).tolist():
+                yield self._reservations[position], counts.item(position)
+
+
+class Group:
+    """The reservations that were booked together, one per node.
+
+    Attributes:
+        by_id: Its reservations, in ID order.
+        usage: Drawn units by agent type and kind column, or None until they are needed. Derived.
+    """
+
+    def __init__(self) -> None:
+        self.by_id: dict[int, Reservation] = {}
+        self.usage: dict[str, Counter[int]] | None = None
+        self._amounts: GroupAmounts | None = None
+
+    @property
+    def first(self) -> Reservation:
+        """Any of its reservations tells the owner, window and terms of all."""
+        return next(iter(self.by_id.values()))
+
+    @property
+    def amounts(self) -> GroupAmounts:
+        if self._amounts is None:
+            self._amounts = GroupAmounts(list(self.by_id.values()))
+        return self._amounts
+
+    def add(self, reservation: Reservation) -> None:
+        self.by_id[reservation.event.reservation_id] = reservation
+        self._amounts = None
+
+    def remove(self, reservation_id: int) -> None:
+        del self.by_id[reservation_id]
+        if self._amounts is not None:
+            self._amounts.remove(reservation_id)
+
+    def update(self, reservation: Reservation) -> None:
+        """Note a change to a reservation's remaining units."""
+        if self._amounts is not None:
+            self._amounts.update(reservation)
+
+    def count_draw(self, agent_type: str, amounts: dict[int, int]) -> None:
+        """Add signed amounts to `usage`, if it is being kept."""
+        if self.usage is not None:
+            used = self.usage.setdefault(agent_type, Counter())
+            used.update(amounts)
+            if not any(used.values()):
+                del self.usage[agent_type]
+
+
+class Reservations:
+    """Upcoming and open reservations by ID.
+
+    Attributes:
+        idle_since_ms: When each open group with an idle timeout last had no draws, while it has none.
+        groups: Groups by the ID of their first reservation. Derived.
+        shared: The IDs of the open groups that each quota subtree may draw from. Derived.
+        shared_later: Likewise for the upcoming groups.
+        has_sharing_changed: Whether pending requests must be offered the open ones again. Derived.
+    """
+
+    def __init__(self, to_bookings: Callable[[Reservation], list[Booking]]) -> None:
+        self.by_id: dict[int, Reservation] = {}
+        self.bookings = Bookings()
+        self.at_risk: dict[int, ReservationAtRisk] = {}
+        self.idle_since_ms: dict[int, int] = {}
+        self.shared: dict[str, dict[int, None]] = {}
+        self.shared_later: dict[str, dict[int, None]] = {}
+        self.has_sharing_changed = True
+        self.groups: dict[int, Group] = {}
+        self._by_agent: dict[str, dict[int, None]] = {}
+        self._by_template: dict[int, dict[int, None]] = {}
+        self._to_bookings = to_bookings
+        self._upcoming_by_supplier: dict[str, dict[int, None]] = {}
+        self._open_by_supplier: dict[str, dict[int, None]] = {}
+        self._upcoming_count = 0
+
+    def add(self, event: ReservationMade, index: int) -> Reservation:
+        """Add an upcoming reservation."""
+        reservation = Reservation(event, index, open=False, remaining={}, devices={})
+        self.by_id[event.reservation_id] = reservation
+        if reservation.group_id not in self.groups:
+            self.groups[reservation.group_id] = Group()
+            for tenant in event.shared_with:
+                self.shared_later.setdefault(tenant, {})[reservation.group_id] = None
+        self.groups[reservation.group_id].add(reservation)
+        self._by_agent.setdefault(event.agent_id, {})[event.reservation_id] = None
+        if event.template_id:
+            self._by_template.setdefault(event.template_id, {})[reservation.group_id] = None
+        self._link(reservation)
+        return reservation
+
+    def move(self, event: ReservationMoved) -> None:
+        """Bind a reservation to other suppliers."""
+        reservation = self.by_id[event.reservation_id]
+        self._unlink(reservation)
+        reservation.event = replace(
+            reservation.event,
+            node_id=event.node_id,
+            suppliers=event.suppliers,
+            devices=event.devices,
+            demand=event.reduce(reservation.event.demand),
+        )
+        if event.reduced_by:
+            reservation.remaining = dict(event.reduce(reservation.remaining.items()))
+            self.groups[reservation.group_id].add(reservation)
+        self._link(reservation)
+        if all(event.suppliers):
+            self.at_risk.pop(event.reservation_id, None)
+
+    def put_at_risk(self, event: ReservationAtRisk) -> None:
+        """Unbind a reservation from the supplier that failed."""
+        booking = self.by_id[event.reservation_id].event
+        suppliers = tuple("" if each == event.node_id else each for each in booking.suppliers)
+        node_id = "" if booking.node_id == event.node_id else booking.node_id
+        devices = booking.devices if node_id else ()
+        self.move(ReservationMoved(event.reservation_id, node_id, suppliers, devices))
+        self.at_risk[event.reservation_id] = event
+
+    def open(self, reservation_id: int) -> Reservation:
+        """Open a reservation, making its whole demand available."""
+        reservation = self.by_id[reservation_id]
+        self._unlink(reservation)
+        reservation.open = True
+        reservation.remaining = dict(reservation.event.demand)
+        reservation.held = dict(reservation.event.demand)
+        reservation.devices = {int(device): amount for device, amount in reservation.event.devices}
+        self._link(reservation)
+        self.groups[reservation.group_id].update(reservation)
+        for tenant in reservation.event.shared_with:
+            _discard(self.shared_later, tenant, reservation.group_id)
+            self.shared.setdefault(tenant, {})[reservation.group_id] = None
+        return reservation
+
+    def remove(self, reservation_id: int) -> None:
+        reservation = self.by_id.pop(reservation_id)
+        self._unlink(reservation)
+        self.at_risk.pop(reservation_id, None)
+        event, group_id = reservation.event, reservation.group_id
+        _discard(self._by_agent, event.agent_id, reservation_id)
+        self.groups[group_id].remove(reservation_id)
+        if not self.groups[group_id].by_id:
+            del self.groups[group_id]
+            self.idle_since_ms.pop(group_id, None)
+            _discard(self._by_template, event.template_id, group_id)
+            for tenant in event.shared_with:
+                _discard(self.shared, tenant, group_id)
+                _discard(self.shared_later, tenant, group_id)
+
+    def group(self, group_id: int) -> list[Reservation]:
+        """Return the reservations of a group, in ID order."""
+        return list(self.groups[group_id].by_id.values()) if group_id in self.groups else []
+
+    def group_ids(self) -> list[int]:
+        return sorted(self.groups)
+
+    def booked_by(self, template_id: int) -> list[list[Reservation]]:
+        """Return the groups that a recurring or conditional reservation has booked, by start."""
+        groups = map(self.group, self._by_template.get(template_id, ()))
+        return sorted(groups, key=lambda group: _by_start(group[0]))
+
+    def find_group(self, reservation_id: int) -> Group | None:
+        """Return the group that an ID stands for. For a template, that is its first booking."""
+        if reservation_id in self.by_id:
+            return self.groups[self.by_id[reservation_id].group_id]
+        booked = work.counted(self._by_template.get(reservation_id, (reservation_id,)), 1)
+        groups = (self.groups[each] for each in booked if each in self.groups)
+        return min(groups, key=lambda group: _by_start(group.first), default=None)
+
+    def resolve(self, reservation_id: int) -> list[Reservation]:
+        """Return the reservations of `find_group`, or none."""
+        group = self.find_group(reservation_id)
+        return list(group.by_id.values()) if group else []
+
+    def idle_deadline_ms(self, group_id: int) -> int:
+        """Return when an unused group ends, or 0. The timer is off while the group is at risk."""
+        group = self.groups[group_id] if group_id in self.idle_since_ms else None
+        if group is None or not self.at_risk.keys().isdisjoint(group.by_id.keys()):
+            return 0
+        return self.idle_since_ms[group_id] + group.first.event.idle_ms
+
+    def bookings_of(self, agent_id: str, column: int) -> BookingColumns:
+        """Return an agent's upcoming and open bookings of one kind."""
+        ids, columns = (
+            np.fromiter(self._by_agent.get(agent_id, ()), np.int64),
+            self.bookings.columns,
+        )
+        work.spend(50 + len(columns.slot) // 20)
+        entries = np.flatnonzero(columns.slot == column)
+        return self.bookings.select(entries[np.isin(columns.reservation_id[entries], ids)])
+
+    def cutoffs_ms(self, now_ms: int) -> Column:
+        """Return the ends that may be imposed on a request without a duration, earliest first."""
+        starts = self.bookings.starts()
+        return starts[starts.searchsorted(now_ms + DISTANT_MS) :]
+
+    def earliest_cutoff_ms(self, now_ms: int) -> int:
+        """Return the first of `cutoffs_ms`, or 0 if there is none."""
+        cutoffs = self.cutoffs_ms(now_ms)
+        return int(cutoffs[0]) if len(cutoffs) else 0
+
+    def any_upcoming_on(self, node_id: str) -> bool:
+        return node_id in self._upcoming_by_supplier
+
+    def any_upcoming(self) -> bool:
+        return self._upcoming_count > 0
+
+    def upcoming_suppliers(self) -> Iterable[str]:
+        """Return the IDs of the suppliers that have upcoming reservations."""
+        return self._upcoming_by_supplier
+
+    def upcoming_on(self, node_id: str) -> list[Reservation]:
+        """Return a supplier's upcoming reservations, sorted by start time."""
+        if node_id not in self._upcoming_by_supplier:
+            return []
+        found = [
+            self.by_id[reservation_id] for reservation_id in self._upcoming_by_supplier[node_id]
+        ]
+        return sorted(found, key=_by_start)
+
+    def upcoming(self) -> list[Reservation]:
+        """Return all upcoming reservations, sorted by start time."""
+        return sorted((r for r in self.by_id.values() if not r.open), key=_by_start)
+
+    def on_supplier(self, node_id: str) -> list[Reservation]:
+        """Return a supplier's upcoming and open reservations, sorted by ID."""
+        ids = *self._upcoming_by_supplier.get(node_id, ()), *self._open_by_supplier.get(node_id, ())
+        return [self.by_id[reservation_id] for reservation_id in sorted(ids)]
+
+    def update_bookings(self, reservation: Reservation) -> None:
+        self.bookings.replace(reservation.event.reservation_id, self._to_bookings(reservation))
+
+    def _link(self, reservation: Reservation) -> None:
+        reservation_id = reservation.event.reservation_id
+        index = self._open_by_supplier if reservation.open else self._upcoming_by_supplier
+        self._upcoming_count += not reservation.open
+        for supplier in reservation.supplier_ids():
+            index.setdefault(supplier, {})[reservation_id] = None
+        self.update_bookings(reservation)
+
+    def _unlink(self, reservation: Reservation) -> None:
+        reservation_id = reservation.event.reservation_id
+        index = self._open_by_supplier if reservation.open else self._upcoming_by_supplier
+        self._upcoming_count -= not reservation.open
+        for supplier in reservation.supplier_ids():
+            _discard(index, supplier, reservation_id)
+        self.bookings.replace(reservation_id, ())
+
+
+def _discard(index: dict[Key, dict[int, None]], key: Key, value: int) -> None:
+    values = index.get(key, {})
+    values.pop(value, None)
+    if not values:
+        index.pop(key, None)
+
+
+def _by_start(reservation: Reservation) -> tuple[int, int]:
+    return reservation.event.start_ms, reservation.event.reservation_id

@@ -1,0 +1,1 @@
+"""Rate limits, their holders and their billing."""

@@ -1,0 +1,353 @@
+"""Rate limits, holds and provider health.
+
+The records are immutable, so a snapshot shares them instead of copying. A holder's record is its
+latest `RateDrawn` event, which also answers a retry of that draw.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, assert_never
+
+from raftalloc.core import work
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.throttle import (
+    CLOSED,
+    NO_LIMIT_SPEC,
+    PROVIDER_SCOPE,
+    REQUESTS,
+    SLOTS,
+    TENANT_PREFIX,
+    WHOLE_PROVIDER,
+    Circuit,
+    LimitSpec,
+    split_tenant,
+)
+from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.state import deadlines
+from raftalloc.core.state.allocations.table import earlier_deadline
+from raftalloc.core.state.deadlines import RateTimerType
+from raftalloc.core.state.throttle.sleepers import Sleepers
+
+MILLI: Final = 1_000
+STALE_TIMERS_MIN: Final = 4_096
+"""The number of superseded timers below which the heap is never rebuilt."""
+
+
+class Bucket(NamedTuple):
+    """A token bucket in exact integer arithmetic.
+
+    `rate` is in thousandths of a token per period. `level` is in units of 1/`scale` token, so it
+    gains exactly `rate` per millisecond. Held tokens are part of the level until they are charged.
+    """
+
+    dimension: str
+    period_ms: int
+    rate: int
+    burst: int
+    level: int = 0
+
+    @property
+    def scale(self) -> int:
+        return self.period_ms * MILLI
+
+    @property
+    def tokens(self) -> int:
+        return self.level // (self.period_ms * MILLI)
+
+    @property
+    def is_full(self) -> bool:
+        return self.tokens >= self.burst
+
+    def with_level(self, level: int) -> Bucket:
+        """Return a copy at `level`, capped at the burst."""
+        dimension, period_ms, rate, burst, _ = self
+        return Bucket(dimension, period_ms, rate, burst, min(level, burst * period_ms * MILLI))
+
+    def with_tokens(self, tokens: int) -> Bucket:
+        return self.with_level(tokens * self.scale)
+
+    def charge(self, tokens: int) -> Bucket:
+        """Subtract tokens. The debt is capped, so that one absurd report cannot block forever."""
+        _, period_ms, rate, burst, level = self
+        scale = period_ms * MILLI
+        rest = level - tokens * scale
+        if rest < 0:
+            rest = max(rest, min(level, -max(burst, rate // MILLI) * scale))
+        return self.with_level(rest)
+
+    def wait_ms(self, tokens: int) -> int:
+        """Return the time to refill to `tokens`, ignoring the burst."""
+        return max(0, -((self.level - tokens * self.scale) // max(self.rate, 1)))
+
+
+class Limit(NamedTuple):
+    """The state of one scope as of `updated_ms`.
+
+    Attributes:
+        spec: The configuration. It has no rates if the limit is deleted or derived.
+        retired: Buckets removed from the configuration, kept until full in case they return.
+        held: The sum of the holds on this scope, less their prepaid parts, and of the slots in use.
+        leases: (lessee, end time) for each fallback share in use.
+        leased_spec: The configuration under which those shares were issued.
+        sweep_ms: When to check whether a deleted, derived or copied limit can be removed.
+        prepaid: The sum of the prepaid parts, which may yet be refunded.
+    """
+
+    scope: str
+    spec: LimitSpec = NO_LIMIT_SPEC
+    updated_ms: int = 0
+    buckets: tuple[Bucket, ...] = ()
+    retired: tuple[Bucket, ...] = ()
+    held: Vector = ()
+    leases: tuple[tuple[str, int], ...] = ()
+    leased_spec: LimitSpec = NO_LIMIT_SPEC
+    sweep_ms: int = 0
+    prepaid: Vector = ()
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether an operator set this limit. Any other is removed once its buckets are full."""
+        return bool(self.spec.rates) and not self.scope.startswith(TENANT_PREFIX)
+
+    def held_in(self, bucket: Bucket) -> int:
+        held = dict(self.held)
+        # A request that has been granted may be running already.
+        granted = held.get(REQUESTS, 0) if bucket.dimension == SLOTS else 0
+        return held.get(bucket.dimension, 0) + granted
+
+
+class CallCounts(NamedTuple):
+    """Outcomes in the current half of the breaker's window, and in the half before it."""
+
+    since_ms: int = 0
+    calls: int = 0
+    failures: int = 0
+    earlier_calls: int = 0
+    earlier_failures: int = 0
+
+    def slide(self, window_ms: int, now_ms: int) -> CallCounts:
+        """Forget the outcomes that have left the window."""
+        halves = (now_ms - self.since_ms) // (window_ms // 2)
+        if halves == 1:
+            return CallCounts(self.since_ms + window_ms // 2, 0, 0, self.calls, self.failures)
+        return CallCounts(now_ms) if halves else self
+
+    def add(self, successes: int, failures: int) -> CallCounts:
+        since_ms, calls, failed, *earlier = self
+        return CallCounts(since_ms, calls + successes + failures, failed + failures, *earlier)
+
+    def is_failing(self, percent: int, minimum_calls: int) -> bool:
+        calls = self.calls + self.earlier_calls
+        return (
+            calls >= minimum_calls
+            and (self.failures + self.earlier_failures) * 100 >= calls * percent
+        )
+
+
+class Witness(NamedTuple):
+    """A part of a circuit, when it last reported, and when a caller in it was last succeeding."""
+
+    circuit: Circuit
+    seen_ms: int
+    healthy_ms: int
+
+
+class Tally(NamedTuple):
+    """A circuit's recent outcomes, and the last few of its parts that reported any."""
+
+    counts: CallCounts = CallCounts()
+    witnesses: tuple[Witness, ...] = ()
+    healthy_ms: int = 0
+
+
+class Health(NamedTuple):
+    """The state of one circuit. Only the whole provider uses AIMD.
+
+    Attributes:
+        counts: While half-open, `counts.calls` counts successful probes.
+        probe_ms: When the billing block or pause may be probed, or 0 if never.
+        remove_ms: When to forget a circuit other than the whole provider.
+        opened_by: The caller whose failures alone opened the breaker, if any.
+        stopped_by: The last few parts of the circuit that blocked it or paused it for long.
+    """
+
+    counts: CallCounts = CallCounts()
+    probers: tuple[str, ...] = ()
+    breaker: str = CLOSED
+    open_until_ms: int = 0
+    percent: int = 100
+    increase_ms: int = 0
+    episode_until_ms: int = 0
+    paused_until_ms: int = 0
+    billing_error: str = ""
+    probe_ms: int = 0
+    remove_ms: int = 0
+    opened_by: tuple[str, ...] = ()
+    stopped_by: tuple[tuple[str, ...], ...] = ()
+
+    @property
+    def deadline_ms(self) -> int:
+        return earlier_deadline(self.open_until_ms, self.increase_ms or self.remove_ms)
+
+    def is_halted(self, now_ms: int) -> bool:
+        """Return whether the circuit is blocked or paused."""
+        return bool(self.billing_error) or self.paused_until_ms > now_ms
+
+    def is_stopped(self, now_ms: int) -> bool:
+        return self.breaker != CLOSED or self.is_halted(now_ms)
+
+    def is_probe_due(self, now_ms: int) -> bool:
+        """Return whether a block or pause is ready to be probed."""
+        return 0 < self.probe_ms <= now_ms and self.is_halted(now_ms)
+
+
+HEALTHY: Final = Health()
+
+
+@dataclass(slots=True)
+class Provider:
+    """All throttling state under one name.
+
+    Attributes:
+        clock: The virtual time of the fair queue.
+        claimants: Derived: the polling holders that have a claim. No decision depends on their order.
+        circuits: The health of quotas, agents and models that have had errors.
+        tallies: Recent outcomes by circuit, least recently reported first.
+    """
+
+    name: str
+    health: Health = field(default_factory=Health)
+    clock: int = 0
+    limits: dict[str, Limit] = field(default_factory=dict)
+    holders: dict[str, RateDrawn] = field(default_factory=dict)
+    claimants: dict[str, RateDrawn] = field(default_factory=dict)
+    sleepers: Sleepers = field(default_factory=Sleepers)
+    circuits: dict[Circuit, Health] = field(default_factory=dict)
+    tallies: OrderedDict[Circuit, Tally] = field(default_factory=OrderedDict)
+
+    def is_healthy(self, now_ms: int) -> bool:
+        """Return True if no call is stopped, and no circuit has been lately."""
+        return not (self.circuits or self.health.is_stopped(now_ms))
+
+    def health_of(self, circuit: Circuit) -> Health:
+        return self.health if circuit == WHOLE_PROVIDER else self.circuits.get(circuit, HEALTHY)
+
+    def set_health(self, circuit: Circuit, health: Health) -> None:
+        if circuit == WHOLE_PROVIDER:
+            self.health = health
+        else:
+            self.circuits[circuit] = health
+
+    def counts_running(self, scopes: tuple[str, ...]) -> bool:
+        """Return whether any of these limits caps the calls in flight."""
+        return any(self.spec(scope).concurrency for scope in scopes)
+
+    def spec(self, scope: str = PROVIDER_SCOPE) -> LimitSpec:
+        limit = self.limits.get(scope) or self.limits.get(split_tenant(scope)[1])
+        return limit.spec if limit else NO_LIMIT_SPEC
+
+    def copies(self) -> dict[str, list[str]]:
+        """Return the scopes of the tenants' copies, by the scope that they copy."""
+        found: dict[str, list[str]] = {}
+        for scope in work.counted(self.limits, 1):
+            if scope.startswith(TENANT_PREFIX):
+                found.setdefault(split_tenant(scope)[1], []).append(scope)
+        return found
+
+    def waiters(self, now_ms: int) -> list[RateDrawn]:
+        """Return the holders in line whose last draw got nothing."""
+        claimants = self.claimants.values()
+        polling = (each for each in claimants if each.reason and each.claim_until_ms > now_ms)
+        return [*polling, *self.sleepers.records.values()]
+
+    def put_holder(self, record: RateDrawn) -> None:
+        self.holders[record.holder] = record
+        self.sleepers.discard(record.holder)
+        if record.sleeps_for:
+            self.sleepers.add(record)
+        if record.claim and not record.sleeps_for:
+            self.claimants[record.holder] = record
+        else:
+            self.claimants.pop(record.holder, None)
+
+    def pop_holder(self, holder: str) -> RateDrawn:
+        self.claimants.pop(holder, None)
+        self.sleepers.discard(holder)
+        return self.holders.pop(holder)
+
+
+class Throttle:
+    """The providers that have any limit or holder."""
+
+    def __init__(self) -> None:
+        self.providers: dict[str, Provider] = {}
+        # Derived: the number of configured limits.
+        self.limit_count = 0
+        # A separate heap, so that a backlog of holds never delays an allocation's timers.
+        self.deadlines = deadlines.Deadlines(self._deadline_ms)
+        self._pushes_left = STALE_TIMERS_MIN
+
+    def provider(self, name: str) -> Provider:
+        """Return a provider, or a blank one that is not stored."""
+        return self.providers.get(name) or Provider(name)
+
+    def schedule(self, at_ms: int, timer_type: int, subject: str) -> None:
+        """Schedule a deadline that is already stored in its record."""
+        self.deadlines.push(at_ms, timer_type, subject)
+        self._pushes_left -= 1
+        if not self._pushes_left:
+            self.rebuild_deadlines()
+
+    def rebuild_deadlines(self) -> None:
+        """Drop superseded timers, which would otherwise all be popped in one step when idle."""
+        timers = list(self.timers())
+        self.deadlines.clear()
+        for timer in timers:
+            self.deadlines.push(*timer)
+        self._pushes_left = max(len(timers), STALE_TIMERS_MIN)
+
+    def _deadline_ms(self, timer_type: int, subject: int | str) -> int:
+        """Return a timer's current deadline, or 0 if it no longer applies."""
+        name, key = split_subject(str(subject))
+        provider = self.provider(name)
+        match RateTimerType(timer_type):
+            case RateTimerType.HOLD:
+                return provider.holders[key].expires_ms if key in provider.holders else 0
+            case RateTimerType.SWEEP:
+                return provider.limits[key].sweep_ms if key in provider.limits else 0
+            case RateTimerType.HEALTH:
+                return provider.health_of(parse_circuit(key)).deadline_ms
+            case unknown:
+                assert_never(unknown)
+
+    def timers(self) -> Iterator[deadlines.Timer]:
+        """Yield every timer, with a time of 0 if it is unset."""
+        for name, provider in self.providers.items():
+            yield provider.health.deadline_ms, RateTimerType.HEALTH, name
+            for circuit, health in provider.circuits.items():
+                yield health.deadline_ms, RateTimerType.HEALTH, circuit_subject(name, circuit)
+            for scope, limit in provider.limits.items():
+                yield limit.sweep_ms, RateTimerType.SWEEP, join_subject(name, scope)
+            for holder, record in provider.holders.items():
+                yield record.expires_ms, RateTimerType.HOLD, join_subject(name, holder)
+
+
+def join_subject(name: str, key: str) -> str:
+    """Combine two names into one key. Names contain no control characters."""
+    return f"{name}\n{key}"
+
+
+def split_subject(subject: str) -> tuple[str, str]:
+    name, _, key = subject.partition("\n")
+    return name, key
+
+
+def circuit_subject(name: str, circuit: Circuit) -> str:
+    return name if circuit == WHOLE_PROVIDER else "\n".join((name, *circuit))
+
+
+def parse_circuit(key: str) -> Circuit:
+    return Circuit(*key.split("\n"))
