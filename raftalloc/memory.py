@@ -84,7 +84,8 @@ def evict_library_pages(library: str) -> int:
 
     Returns the size of those mappings in bytes, or 0 if the library is not loaded.
     """
-    madvise, evicted_bytes = ctypes.CDLL(None).madvise, 0
+    madvise = ctypes.CDLL(None).madvise
+    evicted_bytes = 0
     for start, end in _clean_mappings(library):
         if not madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MADV_DONTNEED):
             evicted_bytes += end - start

@@ -225,7 +225,8 @@ def preallocate(descriptor: int, size: int) -> None:
     if hasattr(os, "posix_fallocate"):
         os.posix_fallocate(descriptor, 0, size)
         return
-    zeros, offset = memoryview(bytes(_ZERO_FILL_BYTES)), 0
+    zeros = memoryview(bytes(_ZERO_FILL_BYTES))
+    offset = 0
     while offset < size:
         offset += os.pwrite(descriptor, zeros[: size - offset], offset)
 
@@ -436,7 +437,9 @@ class _Listener:
         buffer: memoryview,
     ) -> None:
         """Bind and start accepting. Raises `OSError` if the address is unavailable."""
-        self._admit, self._on_error, self._buffer = admit, on_error, buffer
+        self._admit = admit
+        self._on_error = on_error
+        self._buffer = buffer
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[object]] = set()
         self._resume_timer: asyncio.TimerHandle | None = None
@@ -522,7 +525,8 @@ class SystemChild:
         They are not pipes, which uvloop closes twice: another thread may have reused the descriptor.
         """
         with contextlib.ExitStack() as child_ends, contextlib.ExitStack() as on_failure:
-            streams, sockets = [], {}
+            streams = []
+            sockets = {}
             for name in ("stdin", "stdout"):
                 ours, theirs = socket.socketpair()
                 sockets[name] = child_ends.enter_context(theirs)
@@ -634,5 +638,6 @@ class CpuPressure:
         total = busy + nice + idle + iowait
         if total - self._total_ticks >= self.TICKS_MIN:
             self._is_busy = 2 * (busy - self._busy_ticks) > total - self._total_ticks
-            self._busy_ticks, self._total_ticks = busy, total
+            self._busy_ticks = busy
+            self._total_ticks = total
         return self._is_busy

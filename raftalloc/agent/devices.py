@@ -42,7 +42,8 @@ class Gpu:
 
 def usable_gpus() -> list[Gpu]:
     """Return the devices that `CUDA_VISIBLE_DEVICES` allows, or none without a driver."""
-    gpus, visible = _all_gpus(), os.environ.get("CUDA_VISIBLE_DEVICES")
+    gpus = _all_gpus()
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     return (gpus if visible is None else _select(gpus, visible))[:DEVICES_PER_NODE_MAX]
 
 

@@ -167,7 +167,8 @@ def command_line(pid: int) -> list[str]:
 
 def process_use(pids: Collection[int]) -> ProcessUse:
     """Sum the processes' use. CPU time includes the children that they have waited for."""
-    cpu_s, memory_bytes = 0.0, 0
+    cpu_s = 0.0
+    memory_bytes = 0
     for pid in pids:
         with suppress(psutil.Error, ValueError):  # The process has just exited.
             process = psutil.Process(pid)

@@ -48,7 +48,8 @@ def discover(*, root: Path = ROOT, disk_path: str = "/") -> Machine:
 
     Blocks while reading a few dozen small files.
     """
-    speeds, gpus = host.link_speeds_mbps(root).values(), usable_gpus()
+    speeds = host.link_speeds_mbps(root).values()
+    gpus = usable_gpus()
     capacity = {
         "cpu": cpu_millicores(root),
         "memory": memory_mib(root),

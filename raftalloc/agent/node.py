@@ -94,7 +94,8 @@ class NodeAgent:
 
     async def stop(self) -> None:
         """Stop sending heartbeats. The node stays registered."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
@@ -123,7 +124,8 @@ class NodeAgent:
         self, request: fleet_pb2.RegisterNodeRequest, node: fleet_pb2.Node
     ) -> None:
         """Warn about values that had no effect. A program expects its report to be overridden."""
-        sent, actual = to_layer(request), to_layer(node)
+        sent = to_layer(request)
+        actual = to_layer(node)
         if self._source == fleet_pb2.NodeMerge.SOURCE_AGENT:
             sent = to_layer(request.merge.discovered) | sent
             if node.static:
@@ -151,7 +153,8 @@ class NodeAgent:
         leave_trace()
         loop = asyncio.get_running_loop()
         next_discovery = loop.time() + DISCOVERY_INTERVAL_S
-        in_outage, sent_at = False, loop.time()
+        in_outage = False
+        sent_at = loop.time()
         while True:
             pause_s = min(self._interval_s, RETRY_MARGIN_S / 2) if in_outage else self._interval_s
             await asyncio.sleep(max(sent_at + pause_s - loop.time(), INTERVAL_S_MIN))
@@ -194,7 +197,8 @@ class NodeAgent:
     async def _register_if_changed(self) -> None:
         """Pick up changes such as added memory or a lowered cgroup limit."""
         assert self._registration is not None, "the loop starts after the first registration"
-        old, new = self._registration.merge.discovered, (await self._discover()).merge.discovered
+        old = self._registration.merge.discovered
+        new = (await self._discover()).merge.discovered
         if _renumbers_gpus(old.attributes, new.attributes):
             _log.error(
                 "the GPUs of node %s changed; drain the node and restart its agent", self.node_id

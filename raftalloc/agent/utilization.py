@@ -107,5 +107,6 @@ class UtilizationMeter:
         percents = [gpu.busy_percent for gpu in gpus if gpu.busy_percent is not None]
         if not gpus or len(percents) < len(gpus):
             return None
-        elapsed, self._gpu_sampled_at = now - self._gpu_sampled_at, now
+        elapsed = now - self._gpu_sampled_at
+        self._gpu_sampled_at = now
         return round(self._smooth("gpu", 10 * sum(percents) / len(gpus), elapsed))

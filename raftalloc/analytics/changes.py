@@ -46,7 +46,8 @@ class UsageStream:
         agent_type: str | None
         before: Vector
         if type(event) is Granted:
-            agent_type, before = event.agent_type, ()
+            agent_type = event.agent_type
+            before = ()
         elif type(event) is Resized:
             agent_type, before = self.live.get(event.allocation_id, (None, ()))
         elif type(event) is Ended and event.allocation_id in self.live:

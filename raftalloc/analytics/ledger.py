@@ -187,7 +187,8 @@ class Ledger:
         self._post_supplier(supplier)
         if known.node_class != node_class:
             self._post_all_holders()
-        known.node_class, known.capacity = node_class, capacity
+        known.node_class = node_class
+        known.capacity = capacity
 
     def seed(self, allocation_id: int, allocation: OpeningAllocation) -> None:
         """Count an allocation that was granted before the first event."""
@@ -384,7 +385,8 @@ class Ledger:
 
     def _update_reserved(self, reservation_id: int) -> None:
         """Charge an open reservation for its undrawn resources, except those at risk."""
-        holder, booking = self._open_reservations[reservation_id], self._booked[reservation_id]
+        holder = self._open_reservations[reservation_id]
+        booking = self._booked[reservation_id]
         self._post_holder(holder)
         self._adjust_reserved(holder.parts, -1)
         holder.parts = {
@@ -404,11 +406,9 @@ class Ledger:
         capacity = dict(supplier.capacity)
         free_account = IDLE if supplier.is_ready else OUT_OF_SERVICE
         for kind in dict.fromkeys([*capacity, *supplier.used, *supplier.reserved]):
-            total, used, reserved = (
-                capacity.get(kind, 0),
-                supplier.used[kind],
-                supplier.reserved[kind],
-            )
+            total = capacity.get(kind, 0)
+            used = supplier.used[kind]
+            reserved = supplier.reserved[kind]
             self.capacity[kind] += total * span_ms
             self._supplier_totals[USED, kind] += used * span_ms
             self._supplier_totals[RESERVED, kind] += reserved * span_ms

@@ -10,7 +10,8 @@ from raftalloc.core.state.root import State
 
 def open_ledger(ledger: Ledger, state: State) -> None:
     """Seed the quota tree, fleet, reservations and live allocations. O(state size)."""
-    fleet, quotas = state.fleet, state.quotas
+    fleet = state.fleet
+    quotas = state.quotas
     for row in quotas.rows_in_order():
         parent = quotas.parents[row]
         ledger.payers.set_parent(quotas.names[row], quotas.names[parent] if parent >= 0 else "")
@@ -36,7 +37,8 @@ def open_ledger(ledger: Ledger, state: State) -> None:
 
 
 def _read_allocation(state: State, row: int) -> OpeningAllocation:
-    allocations, names = state.allocations, state.strings
+    allocations = state.allocations
+    names = state.strings
     parts = {
         state.kinds.names[kind]: (state.fleet.ids[supplier], amount)
         for kind, amount, supplier in allocations.parts(row)

@@ -29,7 +29,8 @@ class Series:
         assert end_ms >= self.end_ms
         while end_ms - self.origin_ms > self.step_ms * STEPS_MAX:
             self._downsample()
-        at_ms, columns = self.end_ms, self._columns
+        at_ms = self.end_ms
+        columns = self._columns
         while at_ms < end_ms:
             step, elapsed_ms = divmod(at_ms - self.origin_ms, self.step_ms)
             span_ms = min(end_ms - at_ms, self.step_ms - elapsed_ms)

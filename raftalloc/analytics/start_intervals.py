@@ -40,13 +40,15 @@ class StartIntervals(NamedTuple):
     ) -> StartIntervals | None:
         """Summarize the requests that waited and then started, or return None for too few."""
         order = np.lexsort((queued_ms, granted_ms))
-        queued, granted = queued_ms[order], granted_ms[order]
+        queued = queued_ms[order]
+        granted = granted_ms[order]
         intervals = granted - np.maximum(queued, np.append(0, granted[:-1]))
         # Simultaneous starts count once, so that one large array does not fill the sample.
         distinct = np.flatnonzero(intervals)[-INTERVALS_MAX:]
         if len(distinct) < INTERVALS_MIN:
             return None
-        intervals, waits = intervals[distinct[0] :], (granted - queued)[distinct[0] :]
+        intervals = intervals[distinct[0] :]
+        waits = (granted - queued)[distinct[0] :]
         return cls(
             samples=len(intervals),
             mean_ms=float(intervals.mean()),

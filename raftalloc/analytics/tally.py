@@ -87,7 +87,8 @@ class Tally:
                     length += 1
                     continue
                 self._record_grants(run, length)
-                run, length = event, 1
+                run = event
+                length = 1
             elif change is not None:
                 self.usage.add_demand(change.before, -1)
                 self.usage.add_demand(change.after)

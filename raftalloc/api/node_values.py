@@ -47,7 +47,8 @@ def from_layer(values: Mapping[str, str]) -> fleet_pb2.NodeValues:
 
 def to_merge_command(request: fleet_pb2.RegisterNodeRequest) -> MergeNode:
     """Convert a request that has `merge`, without validating it."""
-    merge, values = request.merge, to_layer(request)
+    merge = request.merge
+    values = to_layer(request)
     if request.static or merge.heartbeat:
         values[node_layers.STATIC] = "true" if request.static else "false"
     return MergeNode(

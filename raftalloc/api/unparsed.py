@@ -84,7 +84,8 @@ def _build_unparsed_type(descriptor: Descriptor, *only: str) -> Any:
                 type=_Field.Type.ValueType(original.type),
             )
             if original.is_repeated or original.message_type is not None:
-                field.type, field.label = _Field.TYPE_BYTES, _Field.LABEL_REPEATED
+                field.type = _Field.TYPE_BYTES
+                field.label = _Field.LABEL_REPEATED
             elif original.enum_type is not None:
                 field.type = _Field.TYPE_INT32
     pool = descriptor_pool.DescriptorPool()

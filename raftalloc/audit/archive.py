@@ -112,7 +112,8 @@ class Archive:
     def losses(self, segments: Sequence[Segment]) -> list[Loss]:
         """Return the restores in some files. Raises the same errors as `read`."""
         blocks = self.blocks([each for each in segments if each.spans_restore], reverse=False)
-        found, previous = [], 0
+        found = []
+        previous = 0
         for block in blocks:
             if block.index - previous >= JUMP_MIN and (loss := find_loss(block)):
                 found.append(loss)
@@ -152,7 +153,8 @@ class Archive:
 
     def blocks(self, segments: Sequence[Segment], *, reverse: bool) -> Iterator[entries.Block]:
         """Yield each block of files that may overlap once. Raises the same errors as `read`."""
-        step, last = -1 if reverse else 1, None
+        step = -1 if reverse else 1
+        last = None
         for segment in segments[::step]:
             for index, data in self.read(segment)[::step]:
                 if last is None or (index - last) * step > 0:

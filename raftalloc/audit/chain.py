@@ -25,7 +25,10 @@ class BrokenTrail(RaftallocError):
         self, problem: str, message: str, *, index: int = 0, sequence: int = -1, line: int = 0
     ) -> None:
         super().__init__(f"line {line}: {message}" if line else message)
-        self.problem, self.index, self.sequence, self.line = problem, index, sequence, line
+        self.problem = problem
+        self.index = index
+        self.sequence = sequence
+        self.line = line
 
 
 @dataclass(slots=True)
@@ -52,7 +55,8 @@ class ChainHead:
 
     def advance(self, block: entries.Block) -> None:
         """Move to a block that `check` accepted."""
-        self.index, self.chain = block.index, block.chain
+        self.index = block.index
+        self.chain = block.chain
 
 
 def _has_time_of_entry(block: entries.Block) -> bool:

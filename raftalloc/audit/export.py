@@ -77,7 +77,8 @@ class ChainedRecords:
 
 def chain_records(records: Sequence[AuditRecord], chain: bytes) -> ChainedRecords:
     """Encode records and extend the chain."""
-    lines, labels = [], []
+    lines = []
+    labels = []
     for record in records:
         content = record.to_json().encode()
         chain = next_chain(chain, content)

@@ -107,7 +107,8 @@ def block_records(
     if not wanted.may_match(block):
         return
     events = entries.decode_events_lazily(block.events)
-    previous, commands = previous_values(events), _Commands(block)
+    previous = previous_values(events)
+    commands = _Commands(block)
     if isinstance(events, EventColumns):
         selected = _select_columns(events, commands, wanted, start, reverse=reverse)
     else:
@@ -199,9 +200,11 @@ def _select_columns(
 ) -> Iterator[tuple[int, Event, int]]:
     """Yield (sequence, event, cause) for the candidates in a large block, decoding no others."""
     type_ids = np.frombuffer(events.rows.type_ids, np.uint8)
-    mask, rows = np.zeros(len(type_ids), np.bool_), np.zeros(len(type_ids), np.int64)
+    mask = np.zeros(len(type_ids), np.bool_)
+    rows = np.zeros(len(type_ids), np.int64)
     for type_id in wanted.type_ids.intersection(events.rows.columns):
-        of_type, columns = type_ids == type_id, events.rows.columns[type_id]
+        of_type = type_ids == type_id
+        columns = events.rows.columns[type_id]
         mask[of_type], rows[of_type] = _may_have_name(columns, wanted.name), range(columns.count)
     if catalog.ROUTINE not in wanted.kinds:
         has_previous = np.isin(np.arange(len(mask)), list(events.previous))
@@ -254,8 +257,10 @@ def _name(event: Event) -> str:
 
 def _change(event: Event, before: Event | None, actor: str) -> tuple[str, str, str]:
     """Return the summary, the new value and the previous value."""
-    treatment, value = TREATMENTS[type(event)], to_value(event)
-    hidden, previous = treatment.name_fields, None
+    treatment = TREATMENTS[type(event)]
+    value = to_value(event)
+    hidden = treatment.name_fields
+    previous = None
     if value.get("principal") == actor and treatment.kind != "access":
         hidden += ("principal",)
     if treatment.effect == DELETES:
@@ -271,7 +276,8 @@ def _change(event: Event, before: Event | None, actor: str) -> tuple[str, str, s
         value, previous = IMPLIED_CHANGES[type(event)](value)
     summary = _summarize(value, previous, hidden)
     if isinstance(event, CallRecorded):
-        summary, value["detail"] = redact(summary), redact(event.detail)
+        summary = redact(summary)
+        value["detail"] = redact(event.detail)
     return shorten(summary), _encode(value), "" if previous is None else _encode(previous)
 
 

@@ -44,7 +44,8 @@ class LostAccess:
 
 def read_lost_access(archive: Archive, cluster_id: str, after_index: int) -> LostAccess:
     """Read the files of every replica. An unusable archive must not prevent a restore."""
-    lost, by_index = LostAccess(), dict[int, list[AccessEvent]]()
+    lost = LostAccess()
+    by_index = dict[int, list[AccessEvent]]()
     try:
         files = [each for each in archive.all_files(cluster_id) if each[1].last > after_index]
     except OSError as error:

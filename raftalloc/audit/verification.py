@@ -152,7 +152,8 @@ class _Verifier:
         if export.short_digest(content) != digest or export.to_line(content, chain) != line:
             problem, message = self._diagnose(line, expected, slot)
             raise self._fault(problem, message.format(name), index, sequence)
-        self._chain, self._last = chain, name
+        self._chain = chain
+        self._last = name
 
     def _diagnose(
         self, line: bytes, expected: list[tuple[int, int, str]], slot: int

@@ -230,7 +230,8 @@ class LocalCluster:
 
     async def close(self) -> None:
         """Close the connections, leaving the replicas running."""
-        transports, self._transports = list(self._transports.values()), {}
+        transports = list(self._transports.values())
+        self._transports = {}
         for transport in transports:
             await transport.close()
 

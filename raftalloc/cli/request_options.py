@@ -304,7 +304,8 @@ def _set_gang_layout(terms: types_pb2.Terms, text: str, field: str, _soft: bool)
     name = find_keyword(f"GANG_LAYOUT_{layout}", types_pb2.Terms.GangLayout.keys())
     if name is None:
         raise InvalidRequest(field, f"{layout!r} is not a valid layout", _TERM_HINT)
-    terms.gang_layout, terms.gang_key = types_pb2.Terms.GangLayout.Value(name), key
+    terms.gang_layout = types_pb2.Terms.GangLayout.Value(name)
+    terms.gang_key = key
 
 
 _TERM_FLAGS: Final = ("exclusive", "await-release", "non-preempting")

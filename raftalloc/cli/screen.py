@@ -83,7 +83,8 @@ def on_quit_key(callback: Callable[[], object]) -> Iterator[None]:
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         yield
         return
-    descriptor, loop = sys.stdin.fileno(), asyncio.get_running_loop()
+    descriptor = sys.stdin.fileno()
+    loop = asyncio.get_running_loop()
 
     def read_keys() -> None:
         keys = os.read(descriptor, 64)

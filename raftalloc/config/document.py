@@ -51,7 +51,8 @@ class Document:
     @classmethod
     def read(cls, path: str | Path) -> Self:
         """Parse a file, which may be gzipped or have a byte order mark. Raises ConfigError."""
-        file, text = str(path), _read_text(Path(path))
+        file = str(path)
+        text = _read_text(Path(path))
         if _is_yaml(Path(path), text):
             from raftalloc.config.yaml_reader import parse_yaml
 
@@ -151,9 +152,11 @@ def _parse_toml(file: str, text: str) -> dict[str, Any]:
     except RecursionError:
         raise too_deep from None
     except ValueError as error:
-        problem, line = str(error), text.rstrip().count("\n") + 1
+        problem = str(error)
+        line = text.rstrip().count("\n") + 1
         if match := re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", problem):
-            problem, line = f"{match[1]} (column {match[3]})", int(match[2])
+            problem = f"{match[1]} (column {match[3]})"
+            line = int(match[2])
         remedy = 'fix the TOML syntax: text and amounts with units need quotes, as in "8Gi"'
         if problem.startswith(("Cannot", "Duplicate")):
             remedy = 'set each key once, and quote subtypes, as in "disk.nvme"'

@@ -143,7 +143,8 @@ def _check_replicas(source: Source, config: Config) -> None:
             problem = f"the name {name} is reserved for CA and client certificates"
             raise source.error(("replicas", name), problem, 'use another name, such as "n1"')
         for key in _ADDRESSES:
-            path, address = ("replicas", name, key), getattr(replica, key)
+            path = ("replicas", name, key)
+            address = getattr(replica, key)
             if address is None:
                 continue
             if fault := _check_exposure(config, key, address):
@@ -175,7 +176,8 @@ def _check_exposure(config: Config, key: str, address: Address) -> tuple[str, st
     host = address.host
     if is_loopback(host):
         return None
-    problem, remedy = f"{host} is not a loopback address", f'use "127.0.0.1:{address.port}"'
+    problem = f"{host} is not a loopback address"
+    remedy = f'use "127.0.0.1:{address.port}"'
     if key == "http" and config.http.beyond_loopback != "allow":
         return (
             f"{problem}, and the HTTP port has no TLS or authentication",

@@ -17,7 +17,8 @@ _BURST_DEFAULTS: Final = {"burst_period": "5m", "burst_priority": "critical"}
 
 def queue_options(source: Source, values: Mapping[str, Any]) -> dict[str, Any]:
     """Combine `queue` with the options that `policies` implies. Raises ConfigError on a conflict."""
-    queue, policies = dict(values.get("queue", {})), values.get("policies", {})
+    queue = dict(values.get("queue", {}))
+    policies = values.get("policies", {})
     for key, option, value in _implied_options(policies, queue):
         is_overridden = env_var_name("queue", option) in source.environment
         if queue.setdefault(option, value) != value and not is_overridden:
@@ -43,7 +44,8 @@ def _implied_options(
         chosen = queue.get(option, "none")  # `queue` may choose among the enabled modes.
         return option, "none" if not enabled else default if chosen == "none" else chosen
 
-    scheduling, throttling = policies.get("scheduling", {}), policies.get("throttling", {})
+    scheduling = policies.get("scheduling", {})
+    throttling = policies.get("throttling", {})
     if "algorithm" in scheduling:
         yield "scheduling.algorithm", "order", scheduling["algorithm"]
     for option, default in (("preemption", "lower_priority"), ("backfill", Queue().backfill)):

@@ -85,12 +85,15 @@ def check_parents(sections: Sequence[Section], existing: Mapping[str, str]) -> N
     parents = {ROOT: "", DEFAULT: ROOT, **existing}
     parents |= {section.name: section.settings.get("parent", "") for section in sections}
     for section in sections:
-        name, ancestor, level = section.name, parents[section.name], 0
+        name = section.name
+        ancestor = parents[section.name]
+        level = 0
         if ancestor and ancestor not in parents:
             remedy = f"define it, or {suggest(ancestor, parents.keys() - {name}):.200}"
             raise section.error("parent", f"parent quota {ancestor!r:.64} not found", remedy)
         while ancestor and ancestor != ROOT:
-            ancestor, level = parents.get(ancestor, ""), level + 1
+            ancestor = parents.get(ancestor, "")
+            level = level + 1
             if ancestor == name or level + 2 > DEPTH_MAX:
                 problem = f"the ancestors of {name} form a cycle or are nested too deeply"
                 remedy = f"use a parent that is not a descendant, within {DEPTH_MAX} levels"
@@ -99,7 +102,8 @@ def check_parents(sections: Sequence[Section], existing: Mapping[str, str]) -> N
 
 def _split_global(source: Source, table: dict[str, Any]) -> Iterator[Section]:
     """Split `limits.global` into settings for the `root` and `default` quotas."""
-    path, unknown = ("limits", "global"), table.pop("unknown_agent_types", None)
+    path = ("limits", "global")
+    unknown = table.pop("unknown_agent_types", None)
     if table:
         yield _section(source, ROOT, path, table)
     if unknown:

@@ -17,7 +17,8 @@ def error_at_line(file: str, text: str, line: int, problem: str, remedy: str) ->
     """Build an error that also names a pasted character on the line, which is the likely cause."""
     statement = "".join(text.split("\n")[line - 1 : line]).partition("#")[0]
     if statement.lstrip().startswith("```"):
-        problem, remedy = "is a Markdown code fence", "delete the line"
+        problem = "is a Markdown code fence"
+        remedy = "delete the line"
     for column, character in enumerate(statement, 1):
         if character in _CURLY_QUOTES or not (character.isprintable() or character == "\t"):
             name = unicodedata.name(character, "control character")

@@ -86,7 +86,9 @@ def _held_by_row(state: State) -> Sums:
 
 def _check_matrix(state: State) -> Iterator[str]:
     """Check the capacity matrix against active allocations and open reservations."""
-    matrix, used, held = state.fleet.matrix, _used_by_row(state), _held_by_row(state)
+    matrix = state.fleet.matrix
+    used = _used_by_row(state)
+    held = _held_by_row(state)
     for row, node_id in work.counted(enumerate(state.fleet.ids), _ROW_COST):
         score = 0
         for kind, name in enumerate(state.kinds.names):
@@ -118,10 +120,8 @@ def _check_devices(state: State) -> Iterator[str]:
     used: Sums = {}
     held: Sums = {}
     for row in work.counted(state.allocations.rows.values(), _ROW_COST):
-        node, units = (
-            state.allocations.get(row, "node"),
-            state.allocations.get(row, "device_amount"),
-        )
+        node = state.allocations.get(row, "node")
+        units = state.allocations.get(row, "device_amount")
         bits = state.allocations.get(row, "devices")
         for device in unpack_devices(bits):
             used[node, device] = used.get((node, device), 0) + units
@@ -194,7 +194,8 @@ def _check_quotas(state: State) -> Iterator[str]:
 
 def _check_lending(state: State) -> Iterator[str]:
     """Recompute the lending arrays from the leaves up and compare them."""
-    quotas, lending = state.quotas, state.quotas.lending
+    quotas = state.quotas
+    lending = state.quotas.lending
     if not lending.active:
         return
     children_of: dict[int, list[int]] = {}
@@ -205,7 +206,8 @@ def _check_lending(state: State) -> Iterator[str]:
         child_quota: dict[int, int] = {}
         load: dict[int, int] = {}
         for row in work.counted(deep_first, _ROW_COST):
-            parent, limit = quotas.parents[row], int(lending.lending[row, kind])
+            parent = quotas.parents[row]
+            limit = int(lending.lending[row, kind])
             quota = child_quota.pop(row, 0) + max(0, int(lending.nominal[row, kind]))
             private = max(0, quota - limit) if limit != NO_LIMIT else 0
             children = children_of.get(row, ())
@@ -228,9 +230,11 @@ def _check_agent_usage(state: State) -> Iterator[str]:
     if not state.quotas.agent_usage.active:
         return
     sums: dict[tuple[str, tuple[int, str], int], int] = {}
-    get, text = state.allocations.get, state.strings.text
+    get = state.allocations.get
+    text = state.strings.text
     for row in _charged_rows(state):
-        agent, quota = text(get(row, "agent")), (get(row, "quota"), text(get(row, "agent_type")))
+        agent = text(get(row, "agent"))
+        quota = (get(row, "quota"), text(get(row, "agent_type")))
         counted = (-1, 1), *((kind, amount) for kind, amount, _ in state.allocations.parts(row))
         for kind, amount in counted:
             sums[agent, quota, kind] = sums.get((agent, quota, kind), 0) + amount
@@ -251,7 +255,8 @@ def _check_agent_usage(state: State) -> Iterator[str]:
 
 def _check_budgets(state: State) -> Iterator[str]:
     """Check budget accounts, and that each budget victim uses an exhausted kind."""
-    quotas, budgets = state.quotas, state.budgets
+    quotas = state.quotas
+    budgets = state.budgets
     configured = {
         row: rules.budgets
         for row, rules in quotas.specs.items()
@@ -278,7 +283,8 @@ def _check_budgets(state: State) -> Iterator[str]:
             if stored != expected and any((*stored, *expected)):
                 yield f"budgets of {quotas.names[row]} {workflow}: loads {stored}, should be {expected}"
         for account in accounts:
-            name, now_ms = f"budget {account.budget.key} of {quotas.names[row]}", state.now_ms
+            name = f"budget {account.budget.key} of {quotas.names[row]}"
+            now_ms = state.now_ms
             if account.column >= 0 and account.rate != quotas.used.item(row, account.column):
                 yield f"{name}: rate {account.rate}, should be {quotas.used[row, account.column]}"
             totals = account.commitments
@@ -289,10 +295,8 @@ def _check_budgets(state: State) -> Iterator[str]:
             if account.threshold_at(now_ms) and not account.idle:
                 yield f"{name}: threshold {account.threshold_at(now_ms)}/1000 was reached but not reported"
     for row in work.counted(state.allocations.rows.values(), _ROW_COST):
-        allocation_id, preemptor = (
-            state.allocations.get(row, "id"),
-            state.allocations.get(row, "preemptor"),
-        )
+        allocation_id = state.allocations.get(row, "id")
+        preemptor = state.allocations.get(row, "preemptor")
         if state.recovery.paused_index:
             continue  # Victims are spared when scheduling resumes.
         if preemptor < 0 and not uses_exhausted(state, row, -1 - preemptor):
@@ -301,10 +305,12 @@ def _check_budgets(state: State) -> Iterator[str]:
 
 def _check_delegations(state: State) -> Iterator[str]:
     """Check that balance, prepayments and child delegations fit the delegated amount."""
-    table, now_ms = state.delegations, state.now_ms
+    table = state.delegations
+    now_ms = state.now_ms
     expected_prepaid: dict[tuple[str, str], int] = {}
     for row in _charged_rows(state):
-        token, ends_ms = get_budget_token(state, row), state.allocations.get(row, "ends_ms")
+        token = get_budget_token(state, row)
+        ends_ms = state.allocations.get(row, "ends_ms")
         for column, amount, _ in state.allocations.parts(row) if token and ends_ms else ():
             key = token, state.kinds.names[column]
             expected_prepaid[key] = expected_prepaid.get(key, 0) + amount * (ends_ms - now_ms)
@@ -340,7 +346,8 @@ def _check_allocations(state: State) -> Iterator[str]:
         tokens[token] = allocation_id
         if not 0 < allocation_id < state.next_id:
             yield f"allocation {allocation_id}: not below the next id {state.next_id}"
-        expires, ends = get(row, "expires_ms"), get(row, "ends_ms")
+        expires = get(row, "expires_ms")
+        ends = get(row, "ends_ms")
         if expires and ends and expires > ends:
             yield f"allocation {allocation_id}: lease expires after the end time"
         quota = get(row, "quota")
@@ -376,7 +383,8 @@ def _check_queue(state: State) -> Iterator[str]:
         if pending.queued.gang and pending.started:
             yield f"gang {request_id} is partially started"
     for bucket in work.counted(state.queue.buckets.by_key.values(), _ROW_COST):
-        first, slot = state.queue.requests.get(next(iter(bucket.requests), 0)), bucket.slot
+        first = state.queue.requests.get(next(iter(bucket.requests), 0))
+        slot = bucket.slot
         if first is None:
             continue
         table = state.queue.buckets
@@ -438,7 +446,8 @@ def _check_reservations(state: State) -> Iterator[str]:
 
 def _check_pools(state: State) -> Iterator[str]:
     """Check the pool of each moved or managed node."""
-    fleet, pools = state.fleet, state.pools
+    fleet = state.fleet
+    pools = state.pools
     managed = {node_id: node.pool for node_id, node in pools.managed.items()}
     for node_id, pool in work.counted((*pools.assigned.items(), *managed.items()), _ROW_COST):
         row = fleet.row(node_id)
@@ -492,7 +501,8 @@ def _check_migrations(state: State) -> Iterator[str]:
 
 def _check_drains_and_load(state: State) -> Iterator[str]:
     """Check drain retries, load reports and the derived excess load."""
-    fleet, expected = state.fleet, Counter[tuple[int, int]]()
+    fleet = state.fleet
+    expected = Counter[tuple[int, int]]()
     for row, attempt in fleet.drains.items():
         if (
             fleet.ids[row] != attempt.node_id

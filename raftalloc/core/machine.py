@@ -120,7 +120,9 @@ class ApplyResult:
 def apply(state: State, entry: Entry, index: int) -> ApplyResult:
     """Decide and apply one log entry, updating `state` in place."""
     begin_entry(state, index, entry.at_ms)
-    log, batch, row = ResultCollector(), runner.build_batch(entry.envelopes), 0
+    log = ResultCollector()
+    batch = runner.build_batch(entry.envelopes)
+    row = 0
     expire = partial(expiry.expire_due, state, log)
     begins_pause = len(entry.envelopes) > 0 and _is_command(entry.envelopes, 0, PauseScheduling)
     if state.throttle.providers and not (
@@ -230,7 +232,8 @@ def _allocate_members(
     paths, doubling the slow chunk when the fast path makes little progress. A gang takes one path
     as a whole.
     """
-    command, origin = envelope.command, envelope.origin
+    command = envelope.command
+    origin = envelope.origin
     assert isinstance(command, Allocate), "only Allocate has members"
     if command.gang:
         started = command.count if runner.start_gang(state, envelope, row, log) else 0

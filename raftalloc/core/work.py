@@ -66,12 +66,14 @@ class Runner:
     def _switch(self, function: Callable[[], object] | None) -> Any:
         worker = self._worker
         assert worker is not None, "nothing was started"
-        worker.parent, worker.budget = getcurrent(), self.budget
+        worker.parent = getcurrent()
+        worker.budget = self.budget
         self.is_running = True
         try:
             results = worker.switch(function)
         finally:
-            self.budget, self.is_running = worker.budget, False
+            self.budget = worker.budget
+            self.is_running = False
         if results is PAUSED:
             return PAUSED
         worker.gr_context = None

@@ -88,7 +88,8 @@ class ClusterBackend:
     ) -> None:
         FORK_GUARD.check()
         self._endpoints = endpoints
-        self._tls, self._token = tls, token
+        self._tls = tls
+        self._token = token
         self.thread = LoopThread()
 
     def create_client(self, timeout: float) -> Client:

@@ -166,7 +166,8 @@ class ManagerBase:
     def _detach(self) -> Connection | None:
         """Mark the manager closed, and return the connection if this process must close it."""
         with self._lock:
-            connection, self._connection = self._connection, None
+            connection = self._connection
+            self._connection = None
             self._is_closed = True
         atexit.unregister(self._close_blocking)
         return None if connection is None or connection.thread.is_inherited else connection

@@ -76,7 +76,8 @@ class Connection:
 
     async def stop_agent(self) -> None:
         """Stop the node agent. Run this on `thread`."""
-        agent, self._agent = self._agent, None
+        agent = self._agent
+        self._agent = None
         if agent is not None:
             await agent.stop()
 

@@ -133,7 +133,8 @@ class UsageMixin(ManagerBase):
             to_ms=to_ms,
             page_size=min(limit, HISTORY_MAX),
         )
-        records, complete_from_ms = AllocationHistory(), from_ms
+        records = AllocationHistory()
+        complete_from_ms = from_ms
         async for page in self.client.events.history_pages(request, timeout=timeout):
             records.until = records.until or to_datetime(page.to_ms)
             complete_from_ms = max(complete_from_ms, page.complete_from_ms)
@@ -168,7 +169,8 @@ class UsageMixin(ManagerBase):
         )
         response, truncated = await self.client.events.timeline_latest(request, limit)
         events = Timeline(map(TimelineEvent.of, reversed(response.events)))
-        events.complete_from, events.truncated = to_datetime(response.complete_from_ms), truncated
+        events.complete_from = to_datetime(response.complete_from_ms)
+        events.truncated = truncated
         return events
 
     async def _resolve_range_ms(

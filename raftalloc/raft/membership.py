@@ -205,5 +205,6 @@ class Peer(str):
     def __new__(cls, replica_id: str, address: tuple[str, int] = ("", 0)) -> Self:
         """Create a peer with the given Raft (host, port)."""
         peer = super().__new__(cls, replica_id)
-        peer.id, peer.address = replica_id, address
+        peer.id = replica_id
+        peer.address = address
         return peer

@@ -154,7 +154,8 @@ def inspect_log(
         recovered = read_log(SystemLogDisk(), directory, None, visit, keyring=keyring)
     if recovered is None:
         raise DataDirectoryError(f"{directory}: no Raft log found")
-    contents, header = recovered.contents, recovered.segments[-1].header
+    contents = recovered.contents
+    header = recovered.segments[-1].header
     return LogSummary(
         directory=directory,
         cluster_id=header.cluster_id,

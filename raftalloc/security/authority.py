@@ -190,7 +190,8 @@ class CertificateAuthority:
 
     def _load_issuer(self) -> CertificateAndKey:
         """Read the CA key and its certificate. Raises `ConfigError` if peers would reject them."""
-        ca_path, key_path = str(self.ca_path), self.directory / "ca-key.pem"
+        ca_path = str(self.ca_path)
+        key_path = self.directory / "ca-key.pem"
         bundle = _read(self.ca_path)
         parse_certificates(bundle, ca_path)
         ca = select_issuer(CertificateAndKey(bundle, _read(key_path)), ca_path, str(key_path))

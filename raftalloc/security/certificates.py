@@ -130,7 +130,8 @@ def create_server_leaf(
     ca: CertificateAndKey, hosts: Sequence[str], *, now_s: int, days: int
 ) -> CertificateAndKey:
     """Issue the certificate of an HTTPS server. It has no identity, so no replica accepts it."""
-    names, key_usages = list(map(_host_name, hosts)), [ExtendedKeyUsageOID.SERVER_AUTH]
+    names = list(map(_host_name, hosts))
+    key_usages = [ExtendedKeyUsageOID.SERVER_AUTH]
     return _sign_leaf(ca, hosts[0][:_COMMON_NAME_MAX], names, key_usages, now_s=now_s, days=days)
 
 
@@ -144,7 +145,8 @@ def _sign_leaf(
     days: int,
 ) -> CertificateAndKey:
     issuers = x509.load_pem_x509_certificates(ca.certificate)
-    issuer, issuer_key = issuers[0], _load_signing_key(ca.key, "the CA key")
+    issuer = issuers[0]
+    issuer_key = _load_signing_key(ca.key, "the CA key")
     key = ec.generate_private_key(ec.SECP256R1())
     not_after = min(_to_datetime(now_s) + datetime.timedelta(days=days), issuer.not_valid_after_utc)
     builder = (
@@ -307,7 +309,8 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 def _extract_info(certificate: x509.Certificate) -> CertificateInfo:
     uris: list[str] = []
     hosts: list[str] = []
-    is_ca, can_sign = False, True
+    is_ca = False
+    can_sign = True
     purposes = list(_PURPOSE_NAMES.values())
     for extension in certificate.extensions:
         match extension.value:

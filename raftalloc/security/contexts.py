@@ -121,7 +121,8 @@ class ContextPair:
 
     def try_handshake(self) -> str:
         """Connect the two contexts in memory, and return OpenSSL's objection or ""."""
-        sender, receiver = self.new_channel(server=False), self.new_channel(server=True)
+        sender = self.new_channel(server=False)
+        receiver = self.new_channel(server=True)
         try:
             flight = sender.start_handshake()
             for _ in range(_HANDSHAKE_FLIGHTS):

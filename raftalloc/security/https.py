@@ -24,7 +24,8 @@ class HttpsCertificate:
 
     def __init__(self, certificate: Path, key: Path) -> None:
         """Load a PEM certificate chain and its unencrypted key. Raises `ConfigError`."""
-        self._certificate, self._key = certificate, key
+        self._certificate = certificate
+        self._key = key
         self._client_cas = ""
         self._signature = self._stat_files()
         self._context, self.info = self._load(self._client_cas)
@@ -56,7 +57,8 @@ class HttpsCertificate:
             return ()
 
     def _load(self, client_cas: str) -> tuple[ssl.SSLContext, CertificateInfo]:
-        certificate, key = self._certificate, self._key
+        certificate = self._certificate
+        key = self._key
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         try:
             info = parse_certificates(certificate.read_bytes(), str(certificate))[0]

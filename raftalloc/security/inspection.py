@@ -37,7 +37,9 @@ class ReplicaCredentials(TlsContexts):
 
         Raises `ConfigError` if clients or peers would reject them.
         """
-        self._identity, self._host, self._now_s = identity, host, now_s
+        self._identity = identity
+        self._host = host
+        self._now_s = now_s
         super().__init__(files)
 
     def expiry_warning(self) -> str:
@@ -67,7 +69,8 @@ class ReplicaCredentials(TlsContexts):
         return {**self.expiry_s, "replica": min(self.expiry_s["replica"], expires_ms // 1000)}
 
     def _adopt(self, pem: Pem) -> None:
-        files, now_s = self.files, self._now_s()
+        files = self.files
+        now_s = self._now_s()
         leaf, *intermediates = parse_certificates(pem.certificate, files.certificate)
         trusted = parse_certificates(pem.ca, files.ca)
         issuers = find_issuers(pem.certificate, pem.ca)

@@ -81,7 +81,8 @@ def _capture(words: list[str]) -> tuple[int, bytes]:
     silent = subprocess.DEVNULL
     with subprocess.Popen(words, stdin=silent, stdout=subprocess.PIPE, stderr=silent) as process:
         assert process.stdout is not None
-        deadline, output = _now() + COMMAND_SECONDS_MAX, b""
+        deadline = _now() + COMMAND_SECONDS_MAX
+        output = b""
         poller = select.poll()
         poller.register(process.stdout, select.POLLIN)
         try:

@@ -80,7 +80,8 @@ class Key:
         return header + self._cipher(header).encrypt(header[_SALT_END:], plain, context)
 
     def open(self, sealed: bytes, context: bytes) -> bytes:
-        header, body = sealed[:_HEADER_BYTES], memoryview(sealed)[_HEADER_BYTES:]
+        header = sealed[:_HEADER_BYTES]
+        body = memoryview(sealed)[_HEADER_BYTES:]
         return self._cipher(header).decrypt(header[_SALT_END:], body, context)
 
     def blind(self, name: bytes) -> bytes:

@@ -153,7 +153,8 @@ async def _write_backup(
     writer: BackupWriter,
     failures: dict[int, str],
 ) -> BackupResult:
-    ports, cluster_id = system_ports(), identity.cluster_id
+    ports = system_ports()
+    cluster_id = identity.cluster_id
     keyring = keys.select(identity.key_id)
     async with AsyncExitStack() as stack:
         directory = open_directory(
@@ -182,14 +183,16 @@ async def _write_backup(
         warnings = [*failures.values(), *await _apply_log(engine, directory, failures)]
         _write_state(writer, engine, cluster_id)
         warnings += _write_rollups(writer, path, keys)
-        blocks, position = 0, await find_intact_start(engine.history.read, engine.index)
+        blocks = 0
+        position = await find_intact_start(engine.history.read, engine.index)
         warnings += describe_salvage(position)
         while position <= engine.index and (
             page := await engine.history.read(position, PAGE_BLOCKS)
         ):
             page_blocks = [(index, data) for index, data in page if index <= engine.index]
             writer.write_blocks(page_blocks)
-            blocks, position = blocks + len(page_blocks), page[-1][0] + 1
+            blocks = blocks + len(page_blocks)
+            position = page[-1][0] + 1
         return BackupResult(cluster_id, engine.index, blocks, tuple(warnings))
 
 

@@ -171,7 +171,8 @@ def rehearse(
         identity = Identity(backup.head.cluster_id, "rehearsal")
         (member,) = membership.from_addresses({identity.replica_id: ("", 0)})
         member = replace(member, incarnation=SystemRng().token(membership.INCARNATION_BYTES))
-        path, keyring = Path(scratch) / "replica", keys.select(backup_key_id(backup.path))
+        path = Path(scratch) / "replica"
+        keyring = keys.select(backup_key_id(backup.path))
         _fill_directory(backup, start, path, identity, members=(member,), keyring=keyring)
         if problem := asyncio.run(check_restored(str(path), identity, keyring, start.state)):
             raise DataDirectoryError(f"{source} does not restore: {problem}; take another backup")
@@ -179,7 +180,8 @@ def rehearse(
 
 
 def _open_source(source: Path, keys: Keyring, make_scratch: Callable[[], Path]) -> _VerifiedBackup:
-    path, warnings = source, tuple[str, ...]()
+    path = source
+    warnings = tuple[str, ...]()
     if source.is_dir():
         key = select_key(str(source), identify(source), keys)
         path = make_scratch() / "backup"
@@ -245,13 +247,15 @@ def _publish(staging: Path) -> None:
 
 
 def _start_log(backup: _VerifiedBackup, clock: Clock, config: Config | None) -> _Start:
-    head, state = backup.head, entries.decode_state(backup.state)
+    head = backup.head
+    state = entries.decode_state(backup.state)
     lost = LostAccess()
     if config and config.storage.archive_dir:
         archive = Archive(config.storage.archive_dir, backup.keyring)
         lost = read_lost_access(archive, head.cluster_id, head.index)
     changes = dict(plan_repeats(lost.events, state.access))
-    revocations, warnings = [each for each in changes.values() if each], lost.problems
+    revocations = [each for each in changes.values() if each]
+    warnings = lost.problems
     if is_clock_behind(highest_number(state), clock.wall_ms()):
         warnings.append(
             "this machine's clock is behind that of an earlier restore, so IDs and fencing tokens "
@@ -283,7 +287,9 @@ def _verify_backup(path: Path, keyring: Keyring) -> _VerifiedBackup:
     """Verify the whole backup, keeping only the snapshot in memory."""
     head: BackupHeader | None = None
     parts: list[bytes] = []
-    chain, count, first = b"", 0, 0
+    chain = b""
+    count = 0
+    first = 0
     for kind, content in read_backup(path, keyring):
         if kind == "head":
             head = parse_header(content)
@@ -292,7 +298,8 @@ def _verify_backup(path: Path, keyring: Keyring) -> _VerifiedBackup:
         elif kind == "blocks":
             for index, data in content:
                 chain = _verify_chain(path, chain, index, data)
-                first, count = first or index, count + 1
+                first = first or index
+                count = count + 1
     state = b"".join(parts)
     if head is None or len(state) != head.state_bytes:
         raise DataDirectoryError(f"{path}: the snapshot is incomplete; use another backup")
@@ -332,7 +339,8 @@ def _fill_directory(
     members: Configuration,
     keyring: Keyring,
 ) -> None:
-    cluster_id, replica_id = identity.cluster_id, identity.replica_id
+    cluster_id = identity.cluster_id
+    replica_id = identity.replica_id
     opened = open_directory(
         SystemDisk(), str(path), cluster_id=cluster_id, replica_id=replica_id, keyring=keyring
     )
@@ -361,7 +369,8 @@ def _create_log(
 async def _fill_event_store(
     backup: _VerifiedBackup, start: _Start, directory: DataDirectory
 ) -> None:
-    cluster_id, block = directory.cluster_id, start.block
+    cluster_id = directory.cluster_id
+    block = start.block
     store = RocksStore(
         SystemDisk(), directory.events_path, keyring=directory.keyring, cluster_id=cluster_id
     )

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 async def check_restored(path: str, identity: Identity, keyring: Keyring, expected: bytes) -> str:
     """Return the reason that a directory does not yield the encoded state `expected`, or ""."""
-    disk, cluster_id = SystemDisk(), identity.cluster_id
+    disk = SystemDisk()
+    cluster_id = identity.cluster_id
     directory = open_directory(
         disk, path, cluster_id=cluster_id, replica_id=identity.replica_id, keyring=keyring
     )

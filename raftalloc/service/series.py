@@ -56,7 +56,8 @@ def extension(
     state: State, template: Template, now_ms: int, later_max: int = KNOWN_MAX
 ) -> ExtendSeries | None:
     """Return the command that tops up one series, or None if it is up to date."""
-    event, next_ms = template.event, _next_start_ms(template, now_ms)
+    event = template.event
+    next_ms = _next_start_ms(template, now_ms)
     until_ms = max(now_ms + HORIZON_MS, next_ms if template.through_ms <= now_ms else 0)
     if not 0 < next_ms <= until_ms:
         return None
@@ -76,7 +77,8 @@ def extension(
 
 def _new_schedule(template: Template, starts: tuple[int, ...], later_max: int) -> tuple[int, ...]:
     """Return those of `starts`, and of the ones after them, that a series does not know yet."""
-    event, known_ms = template.event, max(template.schedule, default=0)
+    event = template.event
+    known_ms = max(template.schedule, default=0)
     room = KNOWN_MAX - sum(each > starts[-1] for each in template.schedule)
     room = min(max(room, 0), later_max)
     later = islice(cron.starts_after(event.cron, event.timezone, max(known_ms, starts[-1])), room)

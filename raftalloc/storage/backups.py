@@ -103,7 +103,8 @@ class BackupWriter:
         trace: TracebackType | None,
     ) -> None:
         """Sync and publish the backup on success. Always remove the temporary file."""
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         assert file is not None
         try:
             with file:

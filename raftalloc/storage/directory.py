@@ -140,7 +140,8 @@ def _lock_and_initialize(
 
 def commit_active_key(disk: Disk, directory: DataDirectory) -> None:
     """Record that the directory's data is under the active key. Raises `OSError`."""
-    path, keyring = directory.path, directory.keyring
+    path = directory.path
+    keyring = directory.keyring
     disk.remove_tree(f"{path}/{STOPPED}.tmp")
     if disk.read(f"{path}/{STOPPED}") is not None:
         mark_stopped(disk, path, index=read_stopped_index(disk, path), reason="", keyring=keyring)

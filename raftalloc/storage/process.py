@@ -242,8 +242,10 @@ class ProcessStore:
         self._batch_started.clear()
         if not self._batch:
             return
-        blocks, size = self._batch, self._batch_bytes
-        self._batch, self._batch_bytes = [], 0
+        blocks = self._batch
+        size = self._batch_bytes
+        self._batch = []
+        self._batch_bytes = 0
         call_id = self._next_id()
         self._inflight_batches[call_id] = (len(blocks), size)
         await self._send(call_id, "append_all", (blocks,))
@@ -286,7 +288,8 @@ class ProcessStore:
         """Mark the store as permanently failed and wake all waiters."""
         self._failure = self._failure or error
         self._batch_acked.set()
-        calls, self._calls = self._calls, {}
+        calls = self._calls
+        self._calls = {}
         for future in calls.values():
             if not future.done():
                 future.set_exception(error)

@@ -235,7 +235,8 @@ class RocksStore:
                 break
             for key in self._open_block(db_key, value)[1]:
                 batch.delete(self._secondary_prefix(key) + encoded_index)
-            count, last_key = count + 1, db_key
+            count = count + 1
+            last_key = db_key
         if count:
             # Unlike single deletions, a range makes RocksDB compact the files that it covers.
             batch.delete_range(_BLOCK_PREFIX, last_key + b"\0")
@@ -313,7 +314,8 @@ class RocksStore:
                 if size >= _COPY_PAGE_BYTES:
                     await target.append_all(page)
                     yield page[-1][0]
-                    page, size = [], 0
+                    page = []
+                    size = 0
             await target.set_note(await self.note(), page)
             for index in reversed(self._snapshots.indices()):
                 if snapshot := self._snapshots.load_at(index):
@@ -327,7 +329,8 @@ class RocksStore:
     @_translating
     async def close(self) -> None:
         """Sync and close the database. Idempotent."""
-        db, self._db = self._db, None
+        db = self._db
+        self._db = None
         if db is not None:
             try:
                 if not self._read_only:
@@ -350,7 +353,8 @@ class RocksStore:
                 db.put(_KEY_CHECK_KEY, self._seal(_KEY_CHECK_KEY, b""))
                 db.flush_wal(sync=True)
             return
-        found, active = sealing_key_id(check or b""), self._keyring.active_id
+        found = sealing_key_id(check or b"")
+        active = self._keyring.active_id
         if check is None or found != active:
             raise DataDirectoryError(
                 f"{self._path}: the event store's key is {found or 'none'}, not {active or 'none'}; "

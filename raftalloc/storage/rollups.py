@@ -268,7 +268,8 @@ def rekey_rollups(data_directory: str, keyring: Keyring) -> None:
         target = _file_name(directory, keyring.active_id)
         if not target.exists():
             old_id = min(old_ids)
-            old_file, old_keys = _file_name(directory, old_id), keyring.select(old_id)
+            old_file = _file_name(directory, old_id)
+            old_keys = keyring.select(old_id)
             try:
                 _copy(old_file, old_keys, target, keyring)
             except DataDirectoryError as error:

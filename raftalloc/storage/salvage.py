@@ -21,7 +21,10 @@ async def find_intact_start(
     read: Callable[[int, int], Awaitable[Sequence[tuple[int, bytes]]]], last_index: int
 ) -> int:
     """Return an index from which `read(index, limit)` yields every block, or 0 without damage."""
-    start, position, limit, stride = 0, 0, PAGE_BLOCKS, 1
+    start = 0
+    position = 0
+    limit = PAGE_BLOCKS
+    stride = 1
     while position <= last_index:
         try:
             page = await read(position, limit)
@@ -33,7 +36,9 @@ async def find_intact_start(
             continue
         if not page:
             break
-        position, limit, stride = page[-1][0] + 1, min(2 * limit, PAGE_BLOCKS), 1
+        position = page[-1][0] + 1
+        limit = min(2 * limit, PAGE_BLOCKS)
+        stride = 1
     return start
 
 
@@ -45,7 +50,8 @@ def describe_salvage(start: int) -> list[str]:
 
 async def check_event_store(directory: str, keys: Keyring) -> None:
     """Read a stopped replica's events and snapshots, if it has any. Raises `DataDirectoryError`."""
-    disk, path = SystemDisk(), f"{directory}/events"
+    disk = SystemDisk()
+    path = f"{directory}/events"
     identity = read_identity(disk, directory)
     if identity is None or not disk.list(f"{path}/db") or is_being_rewritten(disk, directory):
         return

@@ -162,7 +162,8 @@ class SnapshotStore:
             self._keyring.select(sealing_key_id(manifest))
             return stored, manifest
         opened = self._keyring.open(manifest, _manifest_context(index, len(stored)))
-        step, state = _PIECE_BYTES + OVERHEAD_BYTES, io.BytesIO()
+        step = _PIECE_BYTES + OVERHEAD_BYTES
+        state = io.BytesIO()
         for start in range(0, len(stored), step):
             piece = stored[start : start + step]
             state.write(self._keyring.open(piece, _piece_context(start, manifest)))

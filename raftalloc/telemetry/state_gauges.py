@@ -65,7 +65,8 @@ class Scrape:
         buckets = queue.buckets
         groups = buckets.agent_type[fields.slot] * (CRITICAL + 1) + buckets.priority[fields.slot]
         counts = np.bincount(groups)
-        oldest_ms, example = np.full(len(counts), self.now_ms), np.zeros(len(counts), np.int64)
+        oldest_ms = np.full(len(counts), self.now_ms)
+        example = np.zeros(len(counts), np.int64)
         np.minimum.at(oldest_ms, groups, fields.queued_ms)
         example[groups] = fields.request_id
         found = []
@@ -105,11 +106,13 @@ def _quota_rows(scrape: Scrape) -> Iterator[Row]:
 
 
 def _quota_kind_rows(scrape: Scrape) -> Iterator[Row]:
-    tree, kinds = scrape.state.quotas, scrape.state.kinds.names
+    tree = scrape.state.quotas
+    kinds = scrape.state.kinds.names
     lending = tree.lending
     for row in _configured_quotas(scrape.state):
         for column, kind in work.counted(enumerate(kinds), 2):
-            used, limit = tree.charged(row, column), tree.limit.item(row, column)
+            used = tree.charged(row, column)
+            limit = tree.limit.item(row, column)
             nominal = lending.quota.item(row, column)
             limit = min(limit, nominal + lending.borrowing.item(row, column))
             if used or nominal or limit < NO_LIMIT:

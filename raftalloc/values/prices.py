@@ -22,7 +22,8 @@ _CURRENCY_SIGNS: Final = "$€£¥"
 def parse_price(value: object, *, field: str) -> int:
     """Return the price of a unit-hour, to the nearest 10^-12 of the currency unit."""
     remedy = f'use 0 to {PRICE_MAX} per hour, such as 0.04 or "0.96/day"'
-    number, period_ms = value, HOUR_MS
+    number = value
+    period_ms = HOUR_MS
     if isinstance(value, str):
         amount, *period = PER.split(tidy(value), maxsplit=1)
         number = amount.strip(f" {_CURRENCY_SIGNS}")

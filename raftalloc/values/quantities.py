@@ -71,7 +71,8 @@ def parse_resources(
         )
     if not resources:
         raise InvalidRequest(field, "is empty", 'specify at least one resource, such as {"cpu": 4}')
-    amounts, parsed = by_kind(resources, field), {}
+    amounts = by_kind(resources, field)
+    parsed = {}
     for kind, amount in amounts.items():
         units = parse_amount(kind, amount, field=f"{field}.{kind}", allow_zero=True)
         if units or allow_zero:
@@ -110,7 +111,8 @@ def is_rate(kind: str, amount: object) -> bool:
 
 def _convert_rate(kind: str, text: object, field: str) -> Fraction:
     """Convert a rate to the kind's own unit. Round down, so that n times x/hour fit n*x/hour."""
-    rate, scale = parse_rate(text, field=field), unit_scale(kind)
+    rate = parse_rate(text, field=field)
+    scale = unit_scale(kind)
     units = rate.count * scale * rate_period_ms(kind) // rate.period_ms
     if not units:
         remedy = f"use at least {format_quantity(kind, 1)} {display_unit(kind)}"

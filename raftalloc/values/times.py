@@ -162,9 +162,11 @@ def _parse_relative(text: str, field: str, now_ms: int, past: bool) -> int:
     if text.lower() in _DAYS_FROM_TODAY:
         return max(0, now_ms // DAY_MS + _DAYS_FROM_TODAY[text.lower()]) * DAY_MS
     if match := re.fullmatch(r"(?:now ?)?-(.+)|(.+) ago", text, re.IGNORECASE):
-        text, past = match[1] or match[2], True
+        text = match[1] or match[2]
+        past = True
     elif match := re.fullmatch(r"(?:(?:now ?)?\+|in )(.+)", text, re.IGNORECASE):
-        text, past = match[1], False
+        text = match[1]
+        past = False
     elif ":" in text or "-" in text or (text.isdecimal() and not past):
         raise ValueError("a time of day or a partial date must not be read as a duration")
     try:

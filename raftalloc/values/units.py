@@ -37,7 +37,8 @@ _EXAMPLES: Final = {
 
 def unit_size(kind: str, unit: str) -> Fraction | int | None:
     """Return the size of `unit` in the kind's whole units, or None if it does not apply."""
-    base, lowered = base_kind(kind), unit.lower()
+    base = base_kind(kind)
+    lowered = unit.lower()
     if not unit or lowered in _NAMES.get(base, ()):
         return 1
     if base in ("cpu", "gpu"):

@@ -37,7 +37,8 @@ def _zones() -> dict[str, str]:
 
 def month_bounds(text: str, zone: str, now_ms: int) -> tuple[int, int]:
     """Return the start and end of `2026-11`, `this` or `last`. Raises InvalidRequest."""
-    today, name = _date(now_ms, zone), tidy(text).lower()
+    today = _date(now_ms, zone)
+    name = tidy(text).lower()
     current = today.year * 12 + today.month - 1
     if name in _MONTHS_AGO:
         number = current - _MONTHS_AGO[name]

@@ -25,7 +25,8 @@ _AMOUNTS: Final = ("allocated", "reserved", "api", "total", "estimated")
 
 async def read_cost(client: Client, arguments: Arguments) -> analytics_pb2.CostResponse:
     """Return the report. The dates `from` and `to` are inclusive, and in the billing time zone."""
-    first, last = take_text(arguments, "from"), take_text(arguments, "to")
+    first = take_text(arguments, "from")
+    last = take_text(arguments, "to")
     if "last_ms" in arguments:
         arguments = resolve_start(arguments, "from_ms")
     request = parse_message(arguments, analytics_pb2.CostRequest)

@@ -33,7 +33,8 @@ async def summarize_nodes(client: Client, arguments: Arguments) -> dict[str, Any
     `totals` has the amounts of each pool and kind, and `gpus` the devices of each pool and model.
     """
     request = parse_message(arguments, fleet_pb2.ListNodesRequest)
-    request.in_columns, request.page_size = True, PAGE_SIZE
+    request.in_columns = True
+    request.page_size = PAGE_SIZE
     summary: dict[str, list[Any]] = {"id": [], "pool": [], "state": [], "allocations": []}
     loads: dict[str, list[int]] = {}
     reserved: set[str] = set()
@@ -41,7 +42,8 @@ async def summarize_nodes(client: Client, arguments: Arguments) -> dict[str, Any
     gpus: list[fleet_pb2.GpuTotal] = []
     while True:
         response = await client.fleet.list_nodes(request)
-        columns, first = response.columns, len(summary["id"])
+        columns = response.columns
+        first = len(summary["id"])
         rows = [row for row, is_provider in enumerate(columns.provider) if not is_provider]
         for name, values in (
             ("id", list(columns.node_id)),
@@ -72,7 +74,8 @@ async def summarize_nodes(client: Client, arguments: Arguments) -> dict[str, Any
             }
         request.page_after = response.next_page_after
         if request.at_time_ms:  # Pin later pages to the same log index.
-            request.at_index, request.at_time_ms = response.index, 0
+            request.at_index = response.index
+            request.at_time_ms = 0
 
 
 def _add_totals(totals: Totals, kind: str, nodes: Iterable[tuple[Any, ...]]) -> None:

@@ -48,7 +48,8 @@ async def read_audit(client: Client, arguments: Arguments) -> audit_pb2.AuditRea
             if not (request.filter.excluded_events and each.action == "ExtendSeries")
         )
         result.warnings.extend([each for each in page.warnings if each not in result.warnings])
-        result.cursor, result.has_more = page.cursor, page.has_more
+        result.cursor = page.cursor
+        result.has_more = page.has_more
         if not page.has_more or len(result.records) >= AUDIT_ROWS:
             break
         request.cursor = page.cursor

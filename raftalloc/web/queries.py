@@ -131,7 +131,8 @@ async def run(account: Account, name: str, arguments: Arguments) -> Cached:
         except Overloaded:
             raise
         except Unavailable:
-            data, stale = await query.handler(account.stale_client, dict(arguments)), True
+            data = await query.handler(account.stale_client, dict(arguments))
+            stale = True
         return encode({"data": data, "stale": stale}), stale
 
     key = (name, json.dumps(arguments, sort_keys=True))

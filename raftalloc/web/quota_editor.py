@@ -36,7 +36,8 @@ async def describe_quota(client: Client, arguments: Arguments) -> dict[str, obje
     request = parse_message(arguments, quotas_pb2.GetQuotaUsageRequest)
     usage = (await client.quotas.get_quota_usage(request)).quota
     node = node_from_usage(usage, usage.agent_type)
-    allowance, caps = node.allowance, find_caps(node)
+    allowance = node.allowance
+    caps = find_caps(node)
     form = {
         "parent": usage.parent,
         "weight": f"{usage.weight / 1000:.15g}",
@@ -68,7 +69,8 @@ def _find_excess(node: quotas_pb2.QuotaNode, usage: quotas_pb2.QuotaUsage) -> It
     """Describe each bound of `node` that is below the current usage."""
     rules = node.allowance
     for each in usage.kinds:
-        kind, bounds = each.kind, {}
+        kind = each.kind
+        bounds = {}
         if kind in node.limits:
             bounds["limit"] = node.limits[kind]
         if kind in rules.borrowing_limits:
@@ -82,7 +84,8 @@ def _find_excess(node: quotas_pb2.QuotaNode, usage: quotas_pb2.QuotaUsage) -> It
     if rules.HasField("allocations_max") and usage.allocations_count > rules.allocations_max:
         yield f"allocations: {usage.allocations_count} live, above the new limit of {rules.allocations_max}"
     for budget, account in product(rules.budgets, usage.budgets):
-        kind, amount = budget.kind, budget.amount_unit_s
+        kind = budget.kind
+        amount = budget.amount_unit_s
         is_same = (kind, budget.period) == (account.budget.kind, account.budget.period)
         if is_same and account.spent_unit_s > amount:
             spent, allowed = (format_unit_seconds(kind, n) for n in (account.spent_unit_s, amount))
@@ -98,7 +101,8 @@ async def apply_edit(client: Client, arguments: Arguments) -> quotas_pb2.ApplyQu
 async def _prepare(
     client: Client, arguments: Arguments
 ) -> tuple[quotas_pb2.ApplyQuotasRequest, quotas_pb2.QuotaUsage]:
-    name, settings = take_text(arguments, "name"), _parse_form(take_texts(arguments, "changes"))
+    name = take_text(arguments, "name")
+    settings = _parse_form(take_texts(arguments, "changes"))
     version = parse_message(arguments, quotas_pb2.QuotaNode).version
     node, before = await prepare_merge(client.quotas, name, settings)
     if before.version != version:

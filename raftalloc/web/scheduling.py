@@ -35,7 +35,8 @@ async def list_pending(client: Client, arguments: Arguments) -> queue_pb2.ListQu
     result = queue_pb2.ListQueueResponse()
     for _ in range(SEARCH_PAGES_MAX):
         page = await client.queue.list_queue(request)
-        result.index, result.assumptions[:] = page.index, page.assumptions
+        result.index = page.index
+        result.assumptions[:] = page.assumptions
         result.next_page_after = request.page_after = page.next_page_after
         for row in page.rows:
             if _matches(row.request, search):
@@ -106,10 +107,12 @@ async def try_request(client: Client, arguments: Arguments) -> allocator_pb2.Exp
         raise InvalidRequest("count", f"{count!r:.40} is not a whole number", "use 1 to 10000")
     constraints = take_text(arguments, "constraints").strip()
     models = take_text(arguments, "gpu_models").split(",")
-    agent_type, pool = take_text(arguments, "agent_type"), take_text(arguments, "pool")
+    agent_type = take_text(arguments, "agent_type")
+    pool = take_text(arguments, "pool")
     if not agent_type:
         defaults = await find_try_defaults(client, {})
-        agent_type, pool = defaults["agent_type"], pool or defaults["pool"]
+        agent_type = defaults["agent_type"]
+        pool = pool or defaults["pool"]
     request = ResourceRequest(
         agent_id=take_text(arguments, "agent_id") or "web-ui",
         agent_type=agent_type,

@@ -34,7 +34,8 @@ async def summarize_use(client: Client, arguments: Arguments) -> dict[str, objec
     by = take_text(arguments, "by")
     filters = {name: take_text(arguments, name) for name in ("provider", "workflow")}
     request = parse_message(resolve_start(arguments, "from_ms"), RollupsRequest)
-    request.measures[:], request.group_by[:] = BILL_MEASURES, [by, KIND]
+    request.measures[:] = BILL_MEASURES
+    request.group_by[:] = [by, KIND]
     for name, value in filters.items():
         if value:
             request.filters.add(dimension=name, values=[value])
@@ -76,7 +77,8 @@ async def _read_series(
     client: Client, request: RollupsRequest, names: list[str]
 ) -> dict[str, object]:
     """Return the counts per step of the first names, and of the rest combined."""
-    by, step_ms = request.group_by[0], request.step_ms
+    by = request.group_by[0]
+    step_ms = request.step_ms
     largest = [name for name in names if name != OTHERS][:SERIES_MAX]
     overall = RollupsRequest()
     overall.CopyFrom(request)

@@ -51,7 +51,8 @@ class Work:
 async def list_workflows(client: Client, arguments: Arguments) -> dict[str, object]:
     """Return the totals of each workflow that held, awaited or called anything in the period."""
     request = parse_message(resolve_start(arguments, "from_ms"), rollups_pb2.RollupsRequest)
-    request.measures[:], request.group_by[:] = _MEASURES, ["workflow"]
+    request.measures[:] = _MEASURES
+    request.group_by[:] = ["workflow"]
     response = await client.usage.rollups(request)
     rows = [
         {"name": row.group[0], **dict(zip(_MEASURES, map(int, row.values), strict=True))}
@@ -107,7 +108,8 @@ async def _read_timeline(
     for _ in range(TIMELINE_CALLS_MAX):
         page = await client.events.timeline(request)
         result.events.extend(page.events)
-        result.complete_from_ms, request.page_before = page.complete_from_ms, page.next_page_before
+        result.complete_from_ms = page.complete_from_ms
+        request.page_before = page.next_page_before
         if not page.next_page_before or page.complete_from_ms < from_ms:
             break
     return result
@@ -138,7 +140,8 @@ def _allocations(
             work.notice_ms = work.notice_ms or event.at_ms
             work.detail = f"preempted for {detail['preemptor']}" * (detail["preemptor"] > 0)
         elif event.type in ("Spared", "Stayed"):
-            work.notice_ms, work.detail = 0, ""
+            work.notice_ms = 0
+            work.detail = ""
         elif event.type == "Migrating":
             work.detail = f"replaced by {detail['replacement']}"
         elif event.type == "Terminated" and work.state == "TERMINATED":

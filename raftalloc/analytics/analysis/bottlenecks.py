@@ -34,7 +34,8 @@ def analyze(
         by_cause[each.cause].append(each)
         wait_ms[each.form.recorded] -= each.wait_ms
         rejections[each.form.recorded] -= each.rejections
-    wait_ms, rejections = +wait_ms, +rejections
+    wait_ms = +wait_ms
+    rejections = +rejections
     for key, rows in by_cause.items():
         wait_ms[key] += sum(each.wait_ms for each in rows)
         rejections[key] += sum(each.rejections for each in rows)
@@ -44,7 +45,8 @@ def analyze(
     weight_ms = max(REJECTION_MS_MIN, mean_ms)
     impacts = {key: wait_ms[key] + weight_ms * rejections[key] for key in wait_ms + rejections}
     ranked = sorted(impacts, key=lambda key: (-impacts[key], key))[: request.limit or DEFAULT_LIMIT]
-    remedies, impact = Remedies(model, ranked, weight_ms), sum(impacts.values())
+    remedies = Remedies(model, ranked, weight_ms)
+    impact = sum(impacts.values())
     found = []
     for key in ranked:
         reader.check_deadline()

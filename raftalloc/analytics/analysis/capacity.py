@@ -117,9 +117,11 @@ class CapacityModel:
 
     def present_shortages(self) -> Iterator[Verdict]:
         """Yield the causes of the pending requests, and of recent rejections that would recur."""
-        reader, view = self.history.reader, self.history.view
+        reader = self.history.reader
+        view = self.history.view
         for group in self.tracker.shortages.groups.values():
-            path, labels = group.form.path, group.labels
+            path = group.form.path
+            labels = group.labels
             is_selected = self._concerns_pool(labels[POOL], labels[SHORT_POOL])
             if (
                 is_selected
@@ -158,7 +160,8 @@ class CapacityModel:
 
     def hourly_demand(self, wanted: Iterable[Series]) -> dict[Series, Floats]:
         """Return the peak demand on the fleet in each complete hour since it began."""
-        history, series = self._all_pools, list(wanted)
+        history = self._all_pools
+        series = list(wanted)
         known_ms = history.until_ms - self.since_ms
         if history.start_ms < self.since_ms and known_ms < (HISTORY_MIN + 1) * HOUR_MS:
             history.warn(
@@ -174,7 +177,8 @@ class CapacityModel:
         self, account: str, wanted: Sequence[Series]
     ) -> tuple[int, dict[Series, Floats]]:
         """Return the first hour's start, and the peaks. Those of a cut hour can be too low."""
-        history, until_ms = self.history, self.history.until_ms
+        history = self.history
+        until_ms = self.history.until_ms
         # A period that ends now includes this instant's facts, which may open the next hour.
         until_ms -= until_ms == history.now_ms > history.start_ms and not until_ms % HOUR_MS
         steps = History(history.reader, View(), history.start_ms, until_ms).steps(

@@ -55,7 +55,9 @@ class _Pricing:
     """Converts usage to currency units at one time's prices, and collects the usage without one."""
 
     def __init__(self, table: PriceTable, unpriced: Unpriced) -> None:
-        self._table, self._rates, self.unpriced = table, table.resources, unpriced
+        self._table = table
+        self._rates = table.resources
+        self.unpriced = unpriced
 
     def resource(self, kind: str, node_class: str, unit_ms: int) -> float:
         return self._rates.scaled_cost(kind, node_class, unit_ms) / (SCALED_PER_MICRO * _MILLION)
@@ -167,7 +169,8 @@ def _price_fleet(
 ) -> dict[str, dict[str, float]]:
     """Return the cost of `_FLEET_MEASURES` by kind, and warn of prices that do not fit the fleet."""
     costs: dict[str, dict[str, float]] = {name: defaultdict(float) for name in _FLEET_MEASURES}
-    matched, unpriced = set(), set()
+    matched = set()
+    unpriced = set()
     for part, pricing in parts:
         for (kind, label), values in part.totals(_FLEET_MEASURES, (KIND, PRICE_CLASS)).items():
             for name, unit_ms in zip(_FLEET_MEASURES, values, strict=True):
@@ -202,7 +205,8 @@ def _price_groups(
 ) -> dict[str, analytics_pb2.GroupCost]:
     """Return each group's cost, and add to each model's bill. By kind, API use goes under its provider."""
     groups: dict[str, analytics_pb2.GroupCost] = defaultdict(analytics_pb2.GroupCost)
-    by, only = request.by, {WORKFLOW: (request.workflow,)} if request.workflow else {}
+    by = request.by
+    only = {WORKFLOW: (request.workflow,)} if request.workflow else {}
     owner = () if by in (KIND, MODEL) else (by,)
     usage = history.totals(("allocated", "reserved"), (*owner, KIND, PRICE_CLASS), **only)
     for key, (allocated, reserved) in usage.items():

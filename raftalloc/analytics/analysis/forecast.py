@@ -81,7 +81,8 @@ def analyze(
 ) -> analytics_pb2.ForecastResponse:
     """Forecast against the fleet in service, or against the `limits` of the view's quota."""
     model = CapacityModel.for_forecast(reader, view)
-    history, pool = model.history, view.pool or ANY
+    history = model.history
+    pool = view.pool or ANY
     start_ms = reader.now_ms // HOUR_MS * HOUR_MS
     hours = -(-(request.horizon_ms or DEFAULT_HORIZON_MS) // HOUR_MS)
     shortages = _find_shortages(model)
@@ -92,7 +93,8 @@ def analyze(
         parts = _select_parts(model, capacities, shortages, request.kind)
         demand = model.hourly_demand([*parts, *(each for each in capacities if each.pool == pool)])
     else:
-        capacities, parts = {Series(kind, pool): limit for kind, limit in limits.items()}, []
+        capacities = {Series(kind, pool): limit for kind, limit in limits.items()}
+        parts = []
         demand = {Series(kind, pool): each for kind, each in model.hourly_tenant_demand().items()}
 
     def project(series: Series) -> analytics_pb2.KindForecast:
@@ -206,7 +208,8 @@ def _add_horizon_error(
     def ahead(count: int) -> str:
         return f"{count}h ahead" if count % 24 else f"{count // 24}d ahead"
 
-    tested, sentences = forecaster.backtest_horizon(hours), []
+    tested = forecaster.backtest_horizon(hours)
+    sentences = []
     if tested is None or tested.hours < hours:
         sentences.append(f"The history is too short to measure the error {ahead(hours)}.")
     if tested is not None:
@@ -244,8 +247,10 @@ def _forecast_budgets(
             used = hourly_means(subtree, ("allocated",), budget.kind).get(budget.kind, used)
         if has_forecast := len(used) >= HISTORY_MIN:
             forecast = Forecaster(used).forecast(count)
-            mean, upper = forecast.mean, forecast.upper
-        mean, upper = mean + budget.call_rate, upper + budget.call_rate
+            mean = forecast.mean
+            upper = forecast.upper
+        mean = mean + budget.call_rate
+        upper = upper + budget.call_rate
         yield analytics_pb2.BudgetForecast(
             quota=budget.quota,
             kind=budget.kind,
@@ -272,7 +277,8 @@ def exhaustion_ms(budget: BudgetBalance, rates: Floats, now_ms: int) -> int:
         return now_ms
     times = np.maximum((now_ms // HOUR_MS + np.arange(len(rates) + 1)) * HOUR_MS, now_ms)
     spent = budget.total - budget.left + np.concatenate([[0], np.cumsum(rates * np.diff(times))])
-    ends, refunds = np.array([budget.ends_ms]), np.zeros(1)
+    ends = np.array([budget.ends_ms])
+    refunds = np.zeros(1)
     if budget.period == ROLLING:
         # The end of each step refunds the spending of the oldest step in the window.
         count = min(_ROLLING_STEPS_MAX, max(0, (times[-1] - budget.ends_ms) // budget.step_ms) + 2)

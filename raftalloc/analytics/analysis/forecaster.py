@@ -101,7 +101,8 @@ class Forecaster:
         below, above = self._margins(self._outcomes - self._first_days, _DAY_LEADS, count)
         if hours > DAY:
             width = np.maximum(self._distant_margins(hours), (above - below)[-1] / 2)[DAY:]
-            below, above = np.concatenate([below, -width]), np.concatenate([above, width])
+            below = np.concatenate([below, -width])
+            above = np.concatenate([above, width])
         return Forecast(mean, np.maximum(mean + below[:hours], 0), mean + above[:hours])
 
     def backtest_horizon(self, hours: int) -> HorizonBacktest | None:
@@ -120,7 +121,8 @@ class Forecaster:
     def backtest(self) -> Backtest | None:
         """Return the accuracy, or None if the series is too short or repeats itself exactly."""
         values = self._values
-        errors, outcomes = self._outcomes - self._first_days, self._outcomes
+        errors = self._outcomes - self._first_days
+        outcomes = self._outcomes
         changes = np.cumsum(np.abs(values[DAY:] - values[:-DAY]))
         tolerance = 1e-9 * values.max()
         rows = []
@@ -128,7 +130,8 @@ class Forecaster:
             scale = changes[origin - DAY - 1] / (origin - DAY)
             if scale <= tolerance:
                 continue
-            error, actual = errors[origin], outcomes[origin]
+            error = errors[origin]
+            actual = outcomes[origin]
             below, above = self._margins(errors, _DAY_LEADS, origin)
             is_inside = (error >= below - tolerance) & (error <= above + tolerance)
             naive = np.abs(actual - values[origin - DAY : origin]).mean()
@@ -158,7 +161,8 @@ class Forecaster:
 
     def _distant_margins(self, hours: int) -> Floats:
         """Return half the interval's width for each lead, from the errors of earlier projections."""
-        values, count = self._values, len(self._values)
+        values = self._values
+        count = len(self._values)
         origins = self._daily_origins(min(2 * WEEK, max(DAY, count - WEEK)), count - DAY)
         days = max(1, len(origins) - _DISTANT_ORIGINS_MIN + 1)
         actual = _take(values, np.array(origins)[:, None] + np.arange(days * DAY))
@@ -173,10 +177,12 @@ class Forecaster:
 
     def _profiles(self, origins: Ints, leads: Ints) -> Iterator[Floats]:
         """Yield each profile as `(origins, leads)`. It is NaN before the first day has passed."""
-        values, slopes = self._values, self._slopes[origins][:, None, None]
+        values = self._values
+        slopes = self._slopes[origins][:, None, None]
         days, day_ages = _same_hours(values, origins, leads, DAY, 7)
         weeks, week_ages = _same_hours(values, origins, leads, WEEK, 4)
-        daily, trending = _mean(days), _mean(days + slopes * day_ages)
+        daily = _mean(days)
+        trending = _mean(days + slopes * day_ages)
 
         def weekly(profile: Floats, fallback: Floats) -> Floats:
             return np.where(np.isnan(profile), fallback, profile)
@@ -225,8 +231,10 @@ class Forecaster:
         known = np.maximum(past, 0)
         scaled = errors[known, np.arange(len(leads))] / self._volatility[known]
         ordered = np.sort(np.where(past >= DAY, scaled, np.nan).T)
-        tail, scale = (1 - COVERAGE) / 2, self._volatility[origin]
-        below, above = _quantile(ordered, tail), _quantile(ordered, 1 - tail)
+        tail = (1 - COVERAGE) / 2
+        scale = self._volatility[origin]
+        below = _quantile(ordered, tail)
+        above = _quantile(ordered, 1 - tail)
         return np.minimum(below, 0) * scale, np.maximum(above, 0) * scale
 
 
@@ -301,7 +309,8 @@ def _score(errors: Floats, leads: Ints) -> Floats:
     is_scored = (origins >= DAY) & ~np.isnan(errors)
     totals = np.zeros((len(errors) + 1, len(leads)))
     np.cumsum(np.where(is_scored, errors, 0), axis=0, out=totals[1:])
-    ends, columns = np.maximum(origins - leads + 1, 0), np.arange(len(leads))
+    ends = np.maximum(origins - leads + 1, 0)
+    columns = np.arange(len(leads))
     scores = np.zeros(errors.shape)
     for window in _SCORE_WINDOWS:
         starts = np.maximum(ends - window, 0)

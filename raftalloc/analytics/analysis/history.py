@@ -172,7 +172,8 @@ class History:
 
     def _between(self, from_ms: int, end_ms: int) -> History:
         part = copy(self)  # It shares the warnings.
-        part._bounds, part._end_ms = replace(self._bounds, from_ms=from_ms), end_ms
+        part._bounds = replace(self._bounds, from_ms=from_ms)
+        part._end_ms = end_ms
         part.until_ms = end_ms or self.now_ms
         part.start_ms = min(max(from_ms, self._bounds.first_ms or part.until_ms), part.until_ms)
         return part

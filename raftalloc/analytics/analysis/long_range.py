@@ -93,7 +93,8 @@ def _fit_trend(means: Floats) -> _Fit:
 
 def _candidate_models(means: Floats) -> Iterator[tuple[float, Floats, Floats]]:
     """Yield (score, terms, the shift's sign on each day). The slope's term is first, a shift's last."""
-    count, days = len(means), np.arange(len(means))
+    count = len(means)
+    days = np.arange(len(means))
     earlier = (days[:, None] < days[2:-1]).astype(np.float64)
     floor = (1e-6 * means.max()) ** 2
 
@@ -107,7 +108,8 @@ def _candidate_models(means: Floats) -> Iterator[tuple[float, Floats, Floats]]:
         for weights in (np.ones(count), levels / levels[-7:].mean()):
             terms = np.column_stack([days * weights, season])
             to_residuals = np.eye(count) - terms @ np.linalg.pinv(terms)
-            residuals, size = to_residuals @ means, terms.shape[1]
+            residuals = to_residuals @ means
+            size = terms.shape[1]
             yield score(residuals @ residuals, size), terms, np.zeros(count)
             if count > size + _SHIFT_TERMS:
                 shifts = earlier * weights[:, None]

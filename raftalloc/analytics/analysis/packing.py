@@ -59,7 +59,8 @@ class Packing:
     """
 
     def __init__(self, history: History, traits: Mapping[Value, float]) -> None:
-        self._history, self._traits = history, traits
+        self._history = history
+        self._traits = traits
         inventory = self._inventory = history.reader.fold.capacity.inventory
         self._kinds = [kind for kind in inventory.kinds if kind_scope(kind) == NODE]
         self._exists = inventory.fleet.is_node & ~inventory.is_template
@@ -151,7 +152,8 @@ class Packing:
         """Return the weights of a new cluster in which the other nodes register in the same order."""
         rows = np.flatnonzero(self._exists & ~is_removed)
         rows = rows[np.argsort(self._inventory.fleet.serial[rows])]
-        weights, later = np.zeros_like(self._weights), _weigh(self._capacity[rows].cumsum(axis=0))
+        weights = np.zeros_like(self._weights)
+        later = _weigh(self._capacity[rows].cumsum(axis=0))
         while (is_stale := _is_stale(weights, later)).any():
             later = later[is_stale.argmax() :]
             weights = later[0]
@@ -171,8 +173,10 @@ class Packing:
     @cached_property
     def grants(self) -> list[Grant] | None:
         """The allocations, oldest first, or None unless the history is short and complete."""
-        reader, from_ms = self._history.reader, self._history.start_ms
-        writer, until_ms = reader.fold.writer, reader.now_ms + 1
+        reader = self._history.reader
+        from_ms = self._history.start_ms
+        writer = reader.fold.writer
+        until_ms = reader.now_ms + 1
         limit = min(GRANTS_MAX, COMPARISONS_MAX // max(1, int(self._exists.sum())))
         (count,) = self._history.totals(("grants",), ()).get((), (0,))
         if count > limit or reader.complete_from_ms(from_ms, until_ms, ENDED) > from_ms:
@@ -195,8 +199,10 @@ class Packing:
     @cached_property
     def _comparisons(self) -> _Comparisons:
         """The comparisons that weights decide: each of the two nodes has more of some kind."""
-        inventory, free = self._inventory, self._capacity.copy()
-        rivals, differences = [np.zeros(0, np.int64)], [free[:0]]
+        inventory = self._inventory
+        free = self._capacity.copy()
+        rivals = [np.zeros(0, np.int64)]
+        differences = [free[:0]]
         running: list[tuple[int, int, int, Array]] = []
         for number, grant in enumerate(self.grants or ()):
             if (row := inventory.fleet.row(grant.node_id)) < 0:
@@ -204,7 +210,8 @@ class Packing:
             while running and running[0][0] <= grant.granted_ms:
                 _, _, freed, amounts = heapq.heappop(running)
                 free[freed] += amounts
-            demand, more = self._to_array(grant.demand), free - free[row]
+            demand = self._to_array(grant.demand)
+            more = free - free[row]
             is_rival = self._reach[inventory.segment_of[row]][inventory.segment_of]
             is_rival &= inventory.fleet.is_ready & (free >= demand).all(axis=1)
             is_rival &= (more > 0).any(axis=1) & (more < 0).any(axis=1)

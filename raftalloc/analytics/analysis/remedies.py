@@ -40,7 +40,9 @@ class Remedies:
 
     def __init__(self, model: CapacityModel, ranked: Sequence[str], weight_ms: float) -> None:
         self._ranked = ranked
-        self._model, self._inventory, self._weight_ms = model, model.inventory, weight_ms
+        self._model = model
+        self._inventory = model.inventory
+        self._weight_ms = weight_ms
         self._step_ms = model.history.round_step_ms(_STEPS)
 
     def suggest(self, cause: Blocker, blocked: Sequence[Blocked]) -> Bottleneck:
@@ -89,7 +91,8 @@ class Remedies:
 
     def _add_amount(self, cause: Blocker, rows: Sequence[Blocked], members: float) -> Bottleneck:
         """Add enough for the largest request. Beyond that, at most double the highest usage."""
-        kind, usage = cause.kind, self._usage
+        kind = cause.kind
+        usage = self._usage
         sizes = [each.need.amount(kind) for each in rows]
         unmet = members * np.average(sizes, weights=list(map(self._delay, rows)))
         used = (usage.groups[kind,][0] / usage.lengths_ms).max() if (kind,) in usage.groups else 0
@@ -111,7 +114,8 @@ class Remedies:
 
     def _raise_limit(self, cause: Blocker, rows: Sequence[Blocked], members: float) -> Bottleneck:
         """Also relieve the fleet if it would mostly have blocked the same requests."""
-        found, delays = self._add_amount(cause, rows, members), Counter[str]()
+        found = self._add_amount(cause, rows, members)
+        delays = Counter[str]()
         for each in rows:
             delays[each.fleet] += round(self._delay(each))
         if delays.pop("", 0) < delays.total():
@@ -120,11 +124,13 @@ class Remedies:
             admitted = found.increase * unit_scale(cause.kind) / rows[0].need.amount(cause.kind)
             also = self._relieve_fleet(Blocker.decode(key), rows, min(members, admitted))
             found.suggestion += f" and, as the fleet was short too, {also.suggestion}"
-            found.add_nodes, found.like_node = also.add_nodes, also.like_node
+            found.add_nodes = also.add_nodes
+            found.like_node = also.like_node
         return found
 
     def _relieve_fleet(self, cause: Blocker, rows: Sequence[Blocked], members: float) -> Bottleneck:
-        inventory, sees_nodes = self._inventory, self._model.sees_nodes
+        inventory = self._inventory
+        sees_nodes = self._model.sees_nodes
         if cause.type in causes.LACKING:
             if sees_nodes and kind_scope(cause.kind) == NODE:
                 return self._add_nodes(cause, rows, members)
@@ -173,10 +179,12 @@ class Remedies:
         return self._describe_addition(cause, row, count)
 
     def _describe_addition(self, cause: Blocker, row: int, count: int) -> Bottleneck:
-        inventory, kind = self._inventory, cause.kind
+        inventory = self._inventory
+        kind = cause.kind
         node, (pool, model) = inventory.node(row), inventory.segment(row)
         increase = count * dict(node.capacity)[kind] / unit_scale(kind)
-        nodes, amount = count_of(count, "node"), describe_amount(kind, increase, model)
+        nodes = count_of(count, "node")
+        amount = describe_amount(kind, increase, model)
         if inventory.is_elastic(pool):
             text = f"raise the maximum size of pool {pool} by {nodes} ({amount})"
         else:

@@ -132,8 +132,12 @@ class _Search:
     """Removes nodes one at a time from a fleet, on the evidence of a period that ends now."""
 
     def __init__(self, model: CapacityModel) -> None:
-        history, tracker, inventory = model.history, model.tracker, model.inventory
-        self._model, self._inventory, self._fleet = model, inventory, inventory.fleet
+        history = model.history
+        tracker = model.tracker
+        inventory = model.inventory
+        self._model = model
+        self._inventory = inventory
+        self._fleet = inventory.fleet
         self._from_ms = from_ms = max(history.start_ms, history.kept_from_ms)
         skipped = history.reader.skipped(from_ms, history.now_ms)
         self.evidence_ms = history.now_ms - from_ms
@@ -164,7 +168,8 @@ class _Search:
 
     def run(self, costs: Mapping[str, float]) -> Iterator[tuple[Segment, list[str]]]:
         """Yield the spare nodes among those that have a cost."""
-        inventory, ids = self._inventory, self._fleet.ids
+        inventory = self._inventory
+        ids = self._fleet.ids
         is_wanted = self._find_wanted()
         # An unused node that is kept for blocked work is no room for other work.
         self._is_room &= self._is_used | ~is_wanted
@@ -251,7 +256,8 @@ class _Search:
         by_shape: dict[object, list[int]] = defaultdict(list)
         for row in spare:
             by_shape[self._inventory.departure(row)[:2]].append(row)
-        removed, size = [], -1
+        removed = []
+        size = -1
         # One shape's removal can restore the ratio between kinds, and so allow more of another.
         while size < len(removed):
             size = len(removed)
@@ -265,7 +271,8 @@ class _Search:
     def _find_endangered(self, removed: Sequence[int]) -> Iterator[Segment]:
         """Yield the segments whose work a removal may repack, and that could then be delayed."""
         self._model.history.reader.check_deadline()
-        packing, is_removed = self._packing, np.zeros_like(self._stays)
+        packing = self._packing
+        is_removed = np.zeros_like(self._stays)
         is_removed[list(removed)] = True
         zones = set(packing.changed_zones(is_removed))
         zones.update(packing.zone_of[is_removed & self._is_used].tolist())
@@ -291,7 +298,8 @@ class _Search:
 
     def _find_wanted(self) -> Array:
         """Select the nodes that a shortage concerns, and enough for the work that a rule blocked."""
-        inventory, is_wanted = self._inventory, np.zeros_like(self._stays)
+        inventory = self._inventory
+        is_wanted = np.zeros_like(self._stays)
         past = sorted(self._blocked, key=lambda each: (-each.wait_ms, -each.rejections))
         increases = self._find_increases(past)
         blocked = [(each.form, each.fleet, each.cause) for each in past if each.form.need]
@@ -300,7 +308,8 @@ class _Search:
         short = set()
         held_back: dict[tuple[Need, tuple[str, ...], str], str] = {}
         for form, fleet, rule in blocked:
-            need, cause = Need.decode(form.need), Blocker.decode(fleet or form.recorded)
+            need = Need.decode(form.need)
+            cause = Blocker.decode(fleet or form.recorded)
             kinds = [
                 kind for kind, _ in need.demand if quantities.kind_scope(kind) == quantities.NODE
             ]
@@ -316,7 +325,8 @@ class _Search:
         for (need, path, rule), kind in held_back.items():
             self._model.history.reader.check_deadline()
             nodes = Candidates(inventory, need, kind, inventory.open_to(path) & self._stays)
-            rows, amount = nodes.rows, need.amount(Blocker.decode(rule).kind)
+            rows = nodes.rows
+            amount = need.amount(Blocker.decode(rule).kind)
             admitted = increases.get(rule, 0) // amount if amount else 0
             # Once the rule is lifted, the request needs room beside the work that did run.
             order = np.lexsort((~is_wanted[rows], self._is_used[rows]))
@@ -344,7 +354,8 @@ class _Search:
 
     @cached_property
     def _share_order(self) -> ShareOrder:
-        tracker, grants = self._model.tracker, self._packing.grants or ()
+        tracker = self._model.tracker
+        grants = self._packing.grants or ()
         wait_ms = Counter[tuple[str, ...]]()
         for each in self._blocked:
             wait_ms[each.form.path] += each.wait_ms
@@ -355,7 +366,8 @@ class _Search:
     @cached_property
     def _contended(self) -> set[int]:
         """The zones that were full or had backfill, whose order follows placement even under a quota."""
-        inventory, is_contended = self._inventory, np.zeros_like(self._stays)
+        inventory = self._inventory
+        is_contended = np.zeros_like(self._stays)
         forms = {
             each.form
             for each in self._blocked
@@ -377,7 +389,8 @@ class _Search:
 
     def _find_stand_ins(self) -> Array:
         """Select unused nodes to take the place of those that ran work and are out of service or gone."""
-        inventory, fleet = self._inventory, self._fleet
+        inventory = self._inventory
+        fleet = self._fleet
         lost = [each for each in inventory.departed.values() if each.used_ms >= self._from_ms]
         lost += map(
             inventory.departure,
@@ -425,7 +438,8 @@ class _Search:
 
     def _find_fitting(self, segment: Segment, allowed: Array) -> tuple[Array, Array]:
         """Return a segment's nodes that fit its largest request, and their capacity beyond it."""
-        inventory, sizes = self._inventory, self._sizes[segment]
+        inventory = self._inventory
+        sizes = self._sizes[segment]
         allowed = allowed & (inventory.segment_of == inventory.segments.get(segment, -1))
         allowed &= self._fleet.count_untolerated_taints(()) == 0
         rows = np.flatnonzero(allowed & all(kind in inventory.kinds for kind in sizes))

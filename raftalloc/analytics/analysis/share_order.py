@@ -34,7 +34,8 @@ class ShareOrder:
     def __init__(
         self, tracker: CapacityTracker, grants: Sequence[Grant], unserved: Iterable[Path]
     ) -> None:
-        self._tracker, inventory = tracker, tracker.inventory
+        self._tracker = tracker
+        inventory = tracker.inventory
         kinds = len(inventory.kinds)
         self._capacity = (
             inventory.fleet.matrix.capacity[:, :kinds] * ~inventory.is_template[:, None]
@@ -52,7 +53,8 @@ class ShareOrder:
 
     def _find_pairs(self, grants: Sequence[Grant], waiting: Counter[Path]) -> Iterator[list[Array]]:
         """Yield the weighted usage of each two quotas, whenever they were ranked."""
-        kinds, quotas = self._tracker.inventory.kinds, self._tracker.limits.quotas
+        kinds = self._tracker.inventory.kinds
+        quotas = self._tracker.limits.quotas
         usage: dict[str, Array] = defaultdict(lambda: np.zeros(len(kinds)))
         steps = [(each.granted_ms, _START, each) for each in grants]
         steps += [(max(each.ended_ms, each.granted_ms + 1), _END, each) for each in grants]

@@ -64,7 +64,8 @@ def _suggest(history: History) -> Iterator[analytics_pb2.SizeSuggestion]:
     held_ms = _held_ms(history, tuple({agent_type for agent_type, _, _ in reported}))
     # Advice is for future jobs, so the reports after the period count too.
     later = history.since(history.period().from_ms)
-    needs, uses = _histograms(later, "size_ms"), _histograms(later, "size_used")
+    needs = _histograms(later, "size_ms")
+    uses = _histograms(later, "size_used")
     recent = _histograms(history.since(max(0, history.now_ms - PEAK_HISTORY_MS)), "size_ms")
     for key, (total_ms,) in reported.items():
         agent_type, kind, size = key
@@ -73,7 +74,8 @@ def _suggest(history: History) -> Iterator[analytics_pb2.SizeSuggestion]:
         if size == OTHERS:
             history.warn("there were too many different sizes, so some have no suggestion")
             continue
-        scale, reported_ms = unit_scale(kind), min(total_ms, held_ms[key] or total_ms)
+        scale = unit_scale(kind)
+        reported_ms = min(total_ms, held_ms[key] or total_ms)
         peak = max(needs[key] | uses[key] | ({} if kind == _CPU else recent[key]))
         row = analytics_pb2.SizeSuggestion(
             agent_type=agent_type,

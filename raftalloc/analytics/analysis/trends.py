@@ -79,7 +79,9 @@ def _level_trends(
     for metric, unit_ms in zip(metrics, totals, strict=True):
         if metric == "allocated" or unit_ms.any():
             trend = _build_trend(steps, unit_ms / unit_scale(kind), steps.lengths_ms)
-            trend.metric, trend.kind, trend.group = metric, kind, group
+            trend.metric = metric
+            trend.kind = kind
+            trend.group = group
             trend.unit = display_unit(kind)
             yield trend
 
@@ -121,13 +123,16 @@ def _outcome_trends(history: History, step_ms: int) -> Iterator[analytics_pb2.Tr
     counts = {"grants": grants, "rejections": rejections, "preemptions": preemptions}
     for metric, values in counts.items():
         trend = _build_trend(steps, values, np.ones(len(values)))
-        trend.metric, trend.unit = metric, "per step"
+        trend.metric = metric
+        trend.unit = "per step"
         yield trend
     trend = _build_trend(steps, waited_ms / 1000, grants)
-    trend.metric, trend.unit = "mean_wait", "s"
+    trend.metric = "mean_wait"
+    trend.unit = "s"
     yield trend
     trend = _build_trend(steps, longest_waits_ms(history, step_ms) / 1000, np.ones(len(grants)))
-    trend.metric, trend.unit = "longest_wait", "s"
+    trend.metric = "longest_wait"
+    trend.unit = "s"
     yield trend
 
 
@@ -144,7 +149,8 @@ def _api_trends(history: History, step_ms: int) -> Iterator[analytics_pb2.Trend]
             values[int(step)] = sum(bill.counts[each] for each in dimensions)
         if values.any():
             trend = _build_trend(steps, values, np.ones(len(values)))
-            trend.metric, trend.unit = metric, "per step"
+            trend.metric = metric
+            trend.unit = "per step"
             yield trend
 
 
@@ -171,7 +177,8 @@ def _change_per_day(values: Floats, step_ms: int) -> float | None:
         return float(changes.mean() * DAY_MS / cycle_ms)
     # Within one week, the median of three or more daily changes leaves out both ends of the weekend.
     known = np.flatnonzero(~np.isnan(values))
-    days, per_day = len(known) * step_ms // DAY_MS, DAY_MS // step_ms
+    days = len(known) * step_ms // DAY_MS
+    per_day = DAY_MS // step_ms
     if DAY_MS % step_ms or days < 4 or (np.diff(known) > 1).any():
         return None
     by_day = values[known[-days * per_day :]].reshape(days, per_day)

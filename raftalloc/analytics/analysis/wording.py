@@ -92,7 +92,8 @@ def _words(cause: Blocker) -> dict[str, str]:
 
 def describe_amount(kind: str, amount: float, gpu_model: str = "") -> str:
     """Format an amount as `2 A100 GPUs`, `1 core` or `8 GB of memory`."""
-    unit, number = display_unit(kind), f"{amount:.2f}".rstrip("0").rstrip(".")
+    unit = display_unit(kind)
+    number = f"{amount:.2f}".rstrip("0").rstrip(".")
     if unit in ("cores", "GPUs") and "." not in kind:
         model = f"{gpu_model} " if gpu_model and kind == GPU else ""
         return f"{number} {model}{unit[:-1] if amount == 1 else unit}"

@@ -75,7 +75,8 @@ def _count_use(at_ms: int, event: UseReported, labels: Labels, facts: Facts) -> 
     for (kind, requested), (_, used), (_, peak) in zip(
         event.requested, event.used, event.peak, strict=True
     ):
-        size, window_ms = labels.admissions[SIZE].admit(str(requested)), event.window_ms
+        size = labels.admissions[SIZE].admit(str(requested))
+        window_ms = event.window_ms
         part = {**owner, **supply_labels(site, kind), SIZE: size, BUCKET: str(bucket_bound(peak))}
         facts.add(at_ms, measures.REPORTED_MS, part, window_ms)
         count_span(facts, at_ms, measures.REPORTED_REQUESTED, part, requested, window_ms)

@@ -107,7 +107,8 @@ class Allocations:
 
     def insert(self, grants: Columns, at_ms: Array | int) -> None:
         """Label new allocations, in place, and charge them from `at_ms` on."""
-        names, admissions = self._names, self._labels.admissions
+        names = self._names
+        admissions = self._labels.admissions
         drawn_from = grants["reservation_id"]
         grants["payer"] = grants["agent_type"]
         if drawn_from.any():
@@ -129,7 +130,8 @@ class Allocations:
     def renew(self, events: BatchDecoder) -> None:
         """Track end times, and charge again for an allocation that outlived an outage after all."""
         is_known, rows = self._find(events.numbers("allocation_id"))
-        ends, times = events.numbers("ends_ms")[is_known], events.times[is_known]
+        ends = events.numbers("ends_ms")[is_known]
+        times = events.times[is_known]
         _, last = np.unique(rows[::-1], return_index=True)
         self._live["ends_ms"][rows[::-1][last]] = ends[::-1][last]
         resumed = np.flatnonzero(~self._live[_IS_CHARGED][rows] & ((ends == 0) | (ends > times)))
@@ -270,7 +272,8 @@ class Allocations:
 
     def _label(self, rows: Columns) -> None:
         """Set the columns that follow from the payer, the demand and the sites."""
-        names, decoded = self._names, self._names.decoded
+        names = self._names
+        decoded = self._names.decoded
         rows[PATH] = names.convert(rows["payer"], self._labels.payers.path)
         samples, groups = factorize((rows["node_id"],), len(rows[PATH]))
         nodes = map(decoded.__getitem__, rows["node_id"][samples].tolist())

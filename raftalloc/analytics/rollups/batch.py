@@ -85,7 +85,8 @@ class BatchDecoder:
     def string_lists(self, field: str) -> Array:
         """Decode a field of type `tuple[str, ...]`."""
         lengths, counts, (items,) = self._list_streams(field)
-        codes, decoded = self._encode(items, counts), self._names.decoded
+        codes = self._encode(items, counts)
+        decoded = self._names.decoded
         groups, rows = _distinct_lists(lengths, (codes,))
         values = [tuple([decoded[code] for code in row]) for (row,) in rows]
         encoded: Array = self._names.encode(values)[groups]
@@ -139,7 +140,8 @@ def _distinct_lists(
     lengths: Array, streams: Sequence[Array]
 ) -> tuple[Array, list[tuple[list[int], ...]]]:
     """Group equal lists. Return each list's group, and each group's items in every stream."""
-    starts, width = lengths.cumsum() - lengths, int(lengths.max())
+    starts = lengths.cumsum() - lengths
+    width = int(lengths.max())
     last = starts + np.maximum(lengths - 1, 0)
     # A short list repeats its last item, and its length tells it from a longer one.
     items = [np.minimum(starts + position, last) for position in range(width)]

@@ -54,7 +54,8 @@ class Demand:
         self, labels: Labels, on_change: Callable[[int, int, int, int, Facts], None]
     ) -> None:
         """`on_change` receives the time, the request, the members added and those then pending."""
-        self._labels, self._on_change = labels, on_change
+        self._labels = labels
+        self._on_change = on_change
         self.requests: dict[int, _Request] = {}
         self._forms: dict[_Form, _Form] = {}
 
@@ -88,7 +89,8 @@ class Demand:
         if not self.requests:
             return
         rows = np.flatnonzero(np.isin(request_ids, np.fromiter(self.requests, np.int64)))
-        times, request_ids = times[rows], request_ids[rows]
+        times = times[rows]
+        request_ids = request_ids[rows]
         members = allocation_ids[rows] - request_ids
         samples, groups = factorize((times, request_ids), len(rows))
         requests = [self.requests[each] for each in request_ids[samples].tolist()]

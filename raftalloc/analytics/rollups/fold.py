@@ -133,7 +133,8 @@ class Fold:
         for batch in self._batches:
             if table := tables.get(batch.type_id):
                 batch.add(block.index, self.now_ms, table, strings)
-        self.index, self.chain = block.index, block.chain
+        self.index = block.index
+        self.chain = block.chain
         self.events += len(type_ids)
         self._batch_events += len(type_ids)
         self._batch_blocks += 1
@@ -313,7 +314,8 @@ class Fold:
         return type(event) is QuotaDeleted
 
     def _apply_event(self, event: Event) -> None:
-        at_ms, facts = self.now_ms, self.facts
+        at_ms = self.now_ms
+        facts = self.facts
         self.capacity.apply(at_ms, event, facts)
         if isinstance(event, _CAPACITY_ONLY):
             return

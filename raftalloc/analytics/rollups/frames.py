@@ -55,7 +55,8 @@ class Frame:
 
     def listed(self, name: str) -> tuple[Sequence[Value], Array]:
         """Like `used`, but faster because it keeps a short list as it is, with any unused values."""
-        values, codes = self.values[name], self.columns[name]
+        values = self.values[name]
+        codes = self.columns[name]
         return (values, codes) if len(values) <= len(codes) else self.used(name)
 
     def where(self, name: str, is_wanted: Callable[[Value], bool]) -> Array:
@@ -81,7 +82,8 @@ class Frame:
     def unpack(cls, data: bytes) -> Frame:
         """Invert `pack`. The columns are read-only."""
         count, packed = unpack(data)
-        columns, values = {}, {}
+        columns = {}
+        values = {}
         for name, stored in packed.items():
             if isinstance(stored, str):
                 columns[name] = np.array(list(map(int, stored.split())), object)
@@ -227,7 +229,8 @@ def factorize(keys: Iterable[Array], count: int) -> tuple[Array, Array]:
 
     The keys are combined into one number, which is renumbered whenever it would outgrow a lookup table.
     """
-    combined, size = np.zeros(count, np.int64), 1
+    combined = np.zeros(count, np.int64)
+    size = 1
     for column in keys if count else ():
         low = int(column.min())
         span = int(column.max()) - low + 1
@@ -240,7 +243,8 @@ def factorize(keys: Iterable[Array], count: int) -> tuple[Array, Array]:
         if size * span > _dense_limit(count):
             distinct, key = _compress(key, span)
             span = len(distinct)
-        combined, size = combined * span + key, size * span
+        combined = combined * span + key
+        size = size * span
     distinct, groups = _compress(combined, size)
     samples = np.empty(len(distinct), np.int64)
     samples[groups] = np.arange(count)

@@ -75,7 +75,8 @@ class HistoryPage:
 
 def read_history(reader: Reader, query: HistoryQuery) -> HistoryPage:
     """Return a page of rows. The grants of one log entry are never split, so it may exceed the limit."""
-    fold, to_ms = reader.fold, query.to_ms or max(reader.now_ms, query.from_ms)
+    fold = reader.fold
+    to_ms = query.to_ms or max(reader.now_ms, query.from_ms)
     page = _Page(reader, query, to_ms)
     if not query.ended_only:
         page.add(fold.allocations.history())
@@ -131,10 +132,12 @@ class _Page:
     def add(self, frame: Frame) -> None:
         if not len(frame):
             return
-        query, columns = self._query, frame.columns
+        query = self._query
+        columns = frame.columns
         if "preempted" not in columns:  # Written before 0.3.0.
             columns["preempted"] = frame.where("reason", PREEMPTED.__eq__)
-        granted, ended = columns["granted_ms"], columns["ended_ms"]
+        granted = columns["granted_ms"]
+        ended = columns["ended_ms"]
         overlaps = (ended == 0) | (ended > query.from_ms) | (granted >= query.from_ms)
         mask = overlaps & (granted <= self._to_ms) & (columns["index"] < (query.before or _NEVER))
         mask &= self._reader.visibility.mask(frame)

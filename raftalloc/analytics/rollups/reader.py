@@ -135,7 +135,9 @@ class Reader:
         if from_ms > self.now_ms:
             remedy = f"the cluster time is {self.now_ms}; use an earlier start"
             raise InvalidRequest("from_ms", f"{from_ms} {IN_THE_FUTURE}", remedy)
-        ends, kept, warnings = [from_ms, until_ms or self.now_ms], self._writer.kept_from_ms, {}
+        ends = [from_ms, until_ms or self.now_ms]
+        kept = self._writer.kept_from_ms
+        warnings = {}
         for tier, unit_ms, unit in _RESOLUTIONS:
             if kept[tier] <= self._first_ms:
                 continue
@@ -220,12 +222,15 @@ class Reader:
             if not cuts:
                 continue
             if day_ms < open_ms and cuts == [day_ms, day_ms + DAY_MS]:
-                pieces, is_level = self._load(DAY, table, day_ms, end_ms), False
+                pieces = self._load(DAY, table, day_ms, end_ms)
+                is_level = False
             else:
-                pieces, is_level = self._pieces(table, day_ms, cuts), measure.is_level
+                pieces = self._pieces(table, day_ms, cuts)
+                is_level = measure.is_level
             frame = _integrate(map(selection.apply, pieces), cuts, is_level=is_level)
             if len(frame):
-                times, step_ms = frame.columns[STEP], period.step_ms
+                times = frame.columns[STEP]
+                step_ms = period.step_ms
                 starts = (
                     times - times % step_ms if step_ms else np.zeros_like(times) + period.from_ms
                 )
@@ -293,7 +298,8 @@ def _integrate(pieces: Iterator[Frame], cuts: Sequence[int], *, is_level: bool) 
         is_wanted = (times < cuts[-1]) & (is_level | (times >= cuts[0]))
         frame = piece if is_wanted.all() else piece.take(is_wanted)
         columns = frame.columns
-        times, moments = columns.pop(AT), columns.pop(MOMENT, 0)
+        times = columns.pop(AT)
+        moments = columns.pop(MOMENT, 0)
         steps = columns[STEP] = np.maximum(np.searchsorted(bounds, times, "right") - 1, 0)
         if is_level:
             # A change counts for the rest of its step, and one before the period for all of it.
@@ -311,7 +317,8 @@ def _integrate(pieces: Iterator[Frame], cuts: Sequence[int], *, is_level: bool) 
 
 def _carry_levels(changes: Frame, lengths: Array) -> Frame:
     """Add to each step the level that the changes in earlier steps left."""
-    columns, steps = changes.columns, len(lengths)
+    columns = changes.columns
+    steps = len(lengths)
     samples, groups = factorize([columns[name] for name in changes.values], len(changes))
     _check_rows(len(samples) * steps)
     cells = groups * steps + columns[STEP]

@@ -41,7 +41,8 @@ def read_recent_work(reader: Reader) -> RecentWork:
     codes, starts = np.unique(rows["agent_type"][order], return_index=True)
     run_times = {}
     for code, selected in zip(codes.tolist(), np.split(order, starts[1:]), strict=True):
-        runs, name = take(rows, selected), names.decoded[code]
+        runs = take(rows, selected)
+        name = names.decoded[code]
         is_declared = runs["duration_ms"] > 0
         if found := _fit_declared(take(runs, is_declared), from_ms):
             run_times[name, True] = found
@@ -56,7 +57,8 @@ def read_recent_work(reader: Reader) -> RecentWork:
 
 def _frames(reader: Reader) -> Iterator[Frame]:
     """Yield the live allocations, then the ended ones from the latest back."""
-    writer, rows = reader.fold.writer, 0
+    writer = reader.fold.writer
+    rows = 0
     yield reader.fold.allocations.history()
     yield writer.ended_frame()
     period = reader.now_ms - PERIOD_MS, reader.now_ms + 1
@@ -77,7 +79,8 @@ def _is_full(chunks: int, rows: int) -> bool:
 
 def _select(frame: Frame, names: Names, now_ms: int) -> Columns:
     columns = frame.columns
-    granted, ended = columns["granted_ms"], columns["ended_ms"]
+    granted = columns["granted_ms"]
+    ended = columns["ended_ms"]
     # Rows written before 0.3.0 have neither `ends_ms` nor `preempted`.
     is_preempted = columns.get("preempted", np.zeros(len(frame))) > 0
     selected = {
@@ -104,7 +107,8 @@ def _fit_intervals(
     groups = [each for each in groups if len(each) >= INTERVALS_MIN]
     for group in sorted(groups, key=lambda each: -waited["granted_ms"][each[-1]]):
         if found := StartIntervals.fit(waited["at_ms"][group], waited["granted_ms"][group], now_ms):
-            agent_type, demand = waited["agent_type"][group[0]], waited["demand"][group[0]]
+            agent_type = waited["agent_type"][group[0]]
+            demand = waited["demand"][group[0]]
             yield (names.decoded[agent_type], names.decoded[demand]), found
 
 
@@ -129,6 +133,8 @@ def _fit(runs: Columns, from_ms: int, exponent: float = 0.0) -> RunTimes | None:
     runs = take(runs, runs["left_ms"] >= from_ms)
     if runs["has_finished"].sum() < RUNS_MIN:
         return None
-    unit, granted = runs["duration_ms"] ** exponent, runs["granted_ms"]
-    entered, left = np.maximum(from_ms - granted, 0) / unit, (runs["left_ms"] - granted) / unit
+    unit = runs["duration_ms"] ** exponent
+    granted = runs["granted_ms"]
+    entered = np.maximum(from_ms - granted, 0) / unit
+    left = (runs["left_ms"] - granted) / unit
     return RunTimes.fit(entered, left, runs["has_finished"])._replace(exponent=exponent)

@@ -73,13 +73,15 @@ def build_report(
     is_scoped = not reader.visibility.is_cluster_wide
     if not is_scoped:
         _check_balance(lines, Counter(capacity) + Counter(overdrawn))
-    costs, warnings = {}, list(source.period.warnings)
+    costs = {}
+    warnings = list(source.period.warnings)
     if rates is not None:
         costs = _price(source, lines, rates)
         supplied = {(line.kind, line.node_class): line for line in lines}
         used = {(line.kind, line.node_class): line for line in lines if line.account in _HOLDERS}
         warnings += rates.warnings(supplied, used)
-    lines, bills = ledger.merge_gpu_models(lines), source.bills()
+    lines = ledger.merge_gpu_models(lines)
+    bills = source.bills()
     warnings += source.warnings
     return Report(source.period, lines, costs, capacity, overdrawn, warnings, is_scoped, bills)
 
@@ -99,7 +101,8 @@ class _Source:
         self, account: str, measure: str, *details: str
     ) -> Iterator[tuple[str, tuple[str, ...], tuple[Value, ...], int]]:
         """Yield (group, the quotas that share its usage, the values of `details`, amount)."""
-        by, is_reserved = self._by, account == ledger.RESERVED
+        by = self._by
+        is_reserved = account == ledger.RESERVED
         is_shared = is_reserved and by == ledger.AGENT_TYPE
         dimensions = (by, *details, *([HEIRS] if is_shared else []))
         for values, amount in self._totals(measure, tuple(dict.fromkeys(dimensions))):

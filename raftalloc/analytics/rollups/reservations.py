@@ -66,7 +66,8 @@ class Reservations:
 
     def settle(self, facts: Facts) -> None:
         """Apply the changes that were added, in order of time."""
-        changes, self._changes = self._changes, []
+        changes = self._changes
+        self._changes = []
         for at_ms, change in sorted(changes, key=itemgetter(0)):
             booking = self.bookings.get(change.reservation_id)
             if booking is not None:
@@ -109,7 +110,8 @@ class Reservations:
 
     def _levels(self, booking: _Booking) -> list[Level]:
         """Charge for the undrawn amounts, except those at risk, which have no supplier."""
-        labels, name = self._labels, booking.agent_type
+        labels = self._labels
+        name = booking.agent_type
         owner = {**booking.owner, PATH: labels.payers.path(name), HEIRS: labels.payers.heirs(name)}
         parts = [
             (kind, labels.site(supplier), max(0, amount))

@@ -68,7 +68,9 @@ def seed(fold: Fold, state: State, index: int, at_ms: int, chain: bytes) -> None
         )
         fold.allocations.insert(grants, fold.now_ms)
     fold.flush()
-    fold.index, fold.chain, fold.complete_from_ms = index, chain, complete_from_ms
+    fold.index = index
+    fold.chain = chain
+    fold.complete_from_ms = complete_from_ms
     fold.guessing_until = state.index if index < state.index else 0
 
 
@@ -87,7 +89,8 @@ def adopt_inventory(fold: Fold, events: Sequence[Event]) -> None:
     nodes = (each for each in events if isinstance(each, NodeRegistered))
     fold.add_gpu_models({each.node_id: each.devices for each in nodes if each.devices})
     fold.review()
-    capacity, at_ms = fold.capacity, fold.now_ms
+    capacity = fold.capacity
+    at_ms = fold.now_ms
     capacity.start(
         at_ms, (each for each in events if isinstance(each, QuotaSet | PoolSet | WeightsSet))
     )
@@ -122,7 +125,8 @@ def _clear(fold: Fold) -> None:
 
 def _opening_events(state: State, index: int) -> Iterator[Event]:
     """Yield events that rebuild the quota tree, the fleet and the reservations made up to `index`."""
-    quotas, fleet = state.quotas, state.fleet
+    quotas = state.quotas
+    fleet = state.fleet
     yield state.prices
     for row in quotas.rows_in_order():
         parent = quotas.parents[row]

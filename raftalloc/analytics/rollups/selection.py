@@ -36,7 +36,8 @@ class Visibility:
     """Decides which rows and quota names a caller sees, by each row's quota path at its time."""
 
     def __init__(self, scope: Scope) -> None:
-        self._scope, self.is_cluster_wide = scope, scope.is_cluster_wide
+        self._scope = scope
+        self.is_cluster_wide = scope.is_cluster_wide
 
     def mask(self, frame: Frame) -> Array:
         """Return a mask of the visible rows."""
@@ -87,7 +88,8 @@ class Selection:
 
     def table(self, measure: Measure) -> Table:
         """Return the smallest of a measure's tables that has the dimensions in use."""
-        query, table = self._query, Table(measure, self.wide if self.wide in measure.wide else "")
+        query = self._query
+        table = Table(measure, self.wide if self.wide in measure.wide else "")
         used = (*query.group_by, *query.filters)
         needs_owner = (
             query.under
@@ -116,7 +118,8 @@ class Selection:
         return Frame(columns, values)
 
     def _mask(self, frame: Frame) -> Array:
-        query, mask = self._query, self._visibility.mask(frame)
+        query = self._query
+        mask = self._visibility.mask(frame)
         if query.under:
             has_path = PATH in frame.columns
             mask &= has_path and frame.where(PATH, lambda path: query.under in path)

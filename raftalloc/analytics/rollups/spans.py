@@ -44,8 +44,11 @@ def count_span(
 def count_spans(facts: Facts, measure: Measure, rows: Columns, rates: Array, starts: Array) -> None:
     """Apply `count_span` to columns, without a size."""
     facts.add_columns(measure, rows, multiply(rates, rows[AT] - starts))
-    is_long, names = rows[AT] - starts >= SPAN_MS_MIN, facts.names
-    spans, rates, starts = take(rows, is_long), rates[is_long], starts[is_long]
+    is_long = rows[AT] - starts >= SPAN_MS_MIN
+    names = facts.names
+    spans = take(rows, is_long)
+    rates = rates[is_long]
+    starts = starts[is_long]
     spans[BUCKET] = names.encode((starts - starts % _BUCKET_MS).tolist())
     spans[MEASURE] = np.full(len(rates), names[measure.name])
     spans[SIZE] = np.full(len(rates), names[""])

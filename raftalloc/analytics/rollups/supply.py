@@ -110,7 +110,8 @@ class Supply:
             steps = changes[name].astype(np.int64)
             running = steps.cumsum()
             changes[name] = running - (running - steps)[firsts][cells]
-        free, is_unready = changes[_FREE], changes[_UNREADY.name] > 0
+        free = changes[_FREE]
+        is_unready = changes[_UNREADY.name] > 0
         for measure, level in (
             (measures.OUT_OF_SERVICE, np.maximum(free, 0) * is_unready),
             (measures.OVERDRAWN, np.maximum(-free, 0)),

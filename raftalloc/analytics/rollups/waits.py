@@ -19,7 +19,8 @@ class Waits:
     """The time, quota path and pool with which each pending request was queued."""
 
     def __init__(self, labels: Labels, demand: Demand) -> None:
-        self._labels, self._demand = labels, demand
+        self._labels = labels
+        self._demand = demand
         self._queued: dict[int, tuple[int, Value, str]] = {}
 
     def queue(self, at_ms: int, event: Queued) -> None:

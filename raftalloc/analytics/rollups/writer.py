@@ -134,11 +134,13 @@ class Writer:
         return self.facts.names.frame(self.ended[0] if self.ended else {}, HISTORY_NUMERIC)
 
     def close_slice(self) -> None:
-        facts, ended = self.facts, self.ended_frame()
+        facts = self.facts
+        ended = self.ended_frame()
         if not (facts.count or len(ended)):
             return
         self._serial += 1
-        self.facts, self.ended = Facts(facts.names), []
+        self.facts = Facts(facts.names)
+        self.ended = []
         for measure in facts.measures():
             columns = facts.columns(measure)
             assert columns is not None
@@ -152,13 +154,15 @@ class Writer:
         self.close_slice()
         hour_ms = now_ms - now_ms % HOUR_MS
         if self.first_ms is None:
-            self.first_ms, self.hour_ms = now_ms, hour_ms
+            self.first_ms = now_ms
+            self.hour_ms = hour_ms
         if hour_ms == self.hour_ms:
             return
         for table in TABLES:
             hour = Chunk(HOUR, table.name, self.hour_ms, self.hour_ms + HOUR_MS - 1)
             self._merge_slices(table, hour)
-        day_ms, self.hour_ms = self.day_ms, hour_ms
+        day_ms = self.day_ms
+        self.hour_ms = hour_ms
         age_ms = self._limits.age_ms(DAY)
         while day_ms < self.day_ms:
             # The days of a long silence that are already too old need no chunks.
@@ -207,7 +211,8 @@ class Writer:
             self.store.put(chunk._replace(name=name), pack(ended.used(name)[0]))
 
     def _merge_slices(self, table: Table, merged: Chunk) -> None:
-        start_ms, is_level = merged.first_ms, table.measure.is_level
+        start_ms = merged.first_ms
+        is_level = table.measure.is_level
         sums = Sums((AMOUNT, MOMENT) if is_level else (AMOUNT,))
         for chunk in find_chunks(self.store, SLICE, table.name, start_ms, merged.last_ms + 1):
             frame = Frame.unpack(self.store.get(chunk))
@@ -220,7 +225,8 @@ class Writer:
     def _close_day(self, table: Table, start_ms: int, next_ms: int) -> None:
         """Write a day's totals, and the levels with which the day at `next_ms` opens."""
         end_ms = start_ms + DAY_MS
-        totals, closing = Sums((AMOUNT,)), Sums((AMOUNT,))
+        totals = Sums((AMOUNT,))
+        closing = Sums((AMOUNT,))
         for tier in (OPENING, HOUR):
             for chunk in find_chunks(self.store, tier, table.name, start_ms, end_ms):
                 frame = Frame.unpack(self.store.get(chunk))

@@ -37,9 +37,12 @@ class Supervisor:
     def __init__(
         self, client: Client, allocation: Allocation, *, lease_s: float, notice_s: float
     ) -> None:
-        self._client, self._allocation = client, allocation
-        self._lease_s, self._notice_s = lease_s, notice_s
-        self._original_id, self._granted_at = allocation.id, allocation.granted_at
+        self._client = client
+        self._allocation = allocation
+        self._lease_s = lease_s
+        self._notice_s = notice_s
+        self._original_id = allocation.id
+        self._granted_at = allocation.granted_at
         self._started = self._renewed = loop_time()
         self._expires_at = allocation.expires_at
         self.stopped_because = ""
@@ -96,7 +99,8 @@ class Supervisor:
 
     def _describe_preemption(self) -> str:
         """Return why the cluster takes the resources away early, or an empty string."""
-        allocation, name = self._allocation, f"allocation {self._original_id}"
+        allocation = self._allocation
+        name = f"allocation {self._original_id}"
         if lost := allocation.lost:
             return "" if getattr(lost, "code", "") == "DURATION_ENDED" else str(lost)
         if allocation.id != self._original_id:

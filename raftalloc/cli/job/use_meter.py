@@ -32,11 +32,13 @@ class UseMeter:
     def __init__(
         self, job: Job, allocation: Allocation, visible_devices: str, *, enforce: bool
     ) -> None:
-        self._job, self._allocation = job, allocation
+        self._job = job
+        self._allocation = allocation
         self._held = allocation.allocated_resources
         # A shared GPU's load includes the work of others.
         self._gpu_uuids = visible_devices.split(",") if self._held.get("gpu", 0) >= 1 else []
-        self._sampled_at, self._cpu_s = loop_time(), 0.0
+        self._sampled_at = loop_time()
+        self._cpu_s = 0.0
         self._cpu_mark = self._sampled_at, self._cpu_s
         self._enforce = enforce
         self._warned: set[str] = set()
@@ -71,7 +73,8 @@ class UseMeter:
         return host.ProcessUse(use.cpu_s + exited_cpu_s, memory_bytes)
 
     def _check_overuse(self) -> None:
-        used, held = self._levels.get("memory", 0), self._held.get("memory", math.inf)
+        used = self._levels.get("memory", 0)
+        held = self._held.get("memory", math.inf)
         if used > held:
             excess = f"{math.ceil(used * 1024)} MiB of memory but holds {held * 1024:.0f} MiB"
             if self._enforce:
@@ -80,10 +83,8 @@ class UseMeter:
         since, cpu_s = self._cpu_mark
         if self._sampled_at - since >= CPU_WINDOW_S:
             self._cpu_mark = self._sampled_at, self._cpu_s
-            used, held = (
-                (self._cpu_s - cpu_s) / (self._sampled_at - since),
-                self._held.get("cpu", math.inf),
-            )
+            used = (self._cpu_s - cpu_s) / (self._sampled_at - since)
+            held = self._held.get("cpu", math.inf)
             if used > held * CPU_TOLERANCE:
                 self._warn("cpu", f"{used:.2f} cores but holds {held}", "request more")
 
@@ -96,7 +97,8 @@ class UseMeter:
         use = await asyncio.to_thread(self._measure)
         now = loop_time()
         # The total dips when a process exits during the measurement.
-        elapsed_s, busy_s = now - self._sampled_at, max(0.0, use.cpu_s - self._cpu_s)
+        elapsed_s = now - self._sampled_at
+        busy_s = max(0.0, use.cpu_s - self._cpu_s)
         self._sampled_at, self._cpu_s = now, self._cpu_s + busy_s
         if use.memory_bytes:  # After the job's exit, the last levels stand for the final moments.
             self._levels = {"memory": use.memory_bytes / _GIB}
@@ -114,7 +116,9 @@ class UseMeter:
         window_s = self._window_s
         used = {kind: total / window_s for kind, total in self._sums.items() if kind in self._held}
         peak = {kind: max(mean, self._peaks[kind]) for kind, mean in used.items()}
-        self._sums, self._peaks, self._window_s = {}, {}, 0.0
+        self._sums = {}
+        self._peaks = {}
+        self._window_s = 0.0
         if used and not self._allocation.lost:
             # A report is optional, so neither an outage nor an older cluster may disturb the job.
             with suppress(RaftallocError, TimeoutError):

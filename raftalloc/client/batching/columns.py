@@ -97,11 +97,9 @@ def from_row(row: Row) -> Operation:
         if form == _RENEW
         else allocator_pb2.ReleaseRequest()
     )
-    request.agent_id, request.allocation_id, request.fencing_token = (
-        agent_id or "",
-        allocation_id,
-        fencing_token,
-    )
+    request.agent_id = agent_id or ""
+    request.allocation_id = allocation_id
+    request.fencing_token = fencing_token
     return request
 
 
@@ -264,11 +262,13 @@ def decode_allocations(
         One allocation per row, or None if it is neither live nor pending.
     """
     others = {other.row: other.allocation for other in columns.others}
-    strings, rows = ("", *columns.texts), len(columns.id)
+    strings = ("", *columns.texts)
+    rows = len(columns.id)
     holdings = [(each.resources, each.providers) for each in columns.holdings]
     string_columns = [expand_column(columns, name) for name in _STRING_COLUMNS]
     integer_columns = [expand_column(columns, name) for name in _INTEGER_COLUMNS]
-    holding, devices = expand_column(columns, "holding"), expand_column(columns, "devices")
+    holding = expand_column(columns, "holding")
+    devices = expand_column(columns, "devices")
     for row in range(rows):
         if not holding[row]:
             yield others.get(row)

@@ -56,7 +56,8 @@ async def allocate_stream(
     An error for one request is raised in place of its response and ends the stream. Raises
     `OutcomeUnknown` if unacknowledged requests may have been applied.
     """
-    in_flight, buffer = _InFlight(caller), _RequestBuffer()
+    in_flight = _InFlight(caller)
+    buffer = _RequestBuffer()
     producers = (_pack_requests(buffer, in_flight), buffer.fill(requests))
     async with contextlib.aclosing(
         _run_stream(caller, method, in_flight, producers, timeout)

@@ -94,7 +94,8 @@ class ReadBatcher:
     def _send(self) -> None:
         self._send_scheduled = False
         readers = [reader for reader in self._waiting if not reader.future.done()]
-        batch, self._waiting = readers[:ROWS_MAX], readers[ROWS_MAX:]
+        batch = readers[:ROWS_MAX]
+        self._waiting = readers[ROWS_MAX:]
         if len(batch) == 1:
             batch[0].holds_slot = True
             self._single_calls += 1

@@ -188,7 +188,8 @@ class _SharedStream:
             watcher.end(error or Unavailable("the client is closed"))
 
     async def _run(self) -> None:
-        failures, failed_at = 0, 0.0
+        failures = 0
+        failed_at = 0.0
         while self.watchers:
             self.address = self._pick_follower() or self._caller.router.pick()
             responses = self._caller.router.transport(self.address).duplex(
@@ -243,7 +244,8 @@ class _SharedStream:
         changed = self._changed = asyncio.Event()
         resuming = [each for each in self.watchers if each.start_index is not None]
         self._joining = {each: None for each in self.watchers if each.start_index is None}
-        self._by_filter_id, self._dropped = {}, []
+        self._by_filter_id = {}
+        self._dropped = []
         self._next_filter_id = self._acked_filters = 0
         if resuming:
             yield events_pb2.WatchManyRequest(
@@ -253,8 +255,10 @@ class _SharedStream:
             self._index = 0
         while changed is self._changed:
             if self._joining or self._dropped:
-                joining, self._joining = self._joining, {}
-                dropped, self._dropped = self._dropped, []
+                joining = self._joining
+                self._joining = {}
+                dropped = self._dropped
+                self._dropped = []
                 yield events_pb2.WatchManyRequest(
                     added=self._register_filters(joining), dropped=dropped
                 )
@@ -287,7 +291,8 @@ class _SharedStream:
         for filter_id in progress_ids:
             if filter_id in self._by_filter_id:
                 deliveries.setdefault(self._by_filter_id[filter_id], [])
-        self._acked_filters, self._index = response.filters, response.index
+        self._acked_filters = response.filters
+        self._index = response.index
         for watcher, events in deliveries.items():
             if not watcher.deliver(events, response.index):
                 self.leave(watcher)
@@ -319,7 +324,8 @@ class Watcher:
     async def next(self, from_index: int) -> events_pb2.WatchResponse | None:
         """Wait for unread events at or after `from_index`. Return None once ended."""
         await self._wait_ready()
-        unread, self._unread = self._unread, None
+        unread = self._unread
+        self._unread = None
         if unread is None:
             if self._error is not None:
                 raise self._error
@@ -344,7 +350,8 @@ class Watcher:
     def end(self, error: BaseException | None = None) -> None:
         """Stop delivery. Any error is raised after the buffered events have been read."""
         if not self._is_closed:
-            self._is_closed, self._error = True, error
+            self._is_closed = True
+            self._error = error
             self._wake.set()
 
     async def _wait_ready(self) -> None:

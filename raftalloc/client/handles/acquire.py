@@ -123,7 +123,8 @@ class Acquirer:
     ) -> Decision:
         """Wait until a queued request is granted, withdrawn or timed out."""
         started_at = loop_time()
-        cancel_index, allocations = 0, None
+        cancel_index = 0
+        allocations = None
         renewals = asyncio.create_task(
             self._renew_while_waiting(request, queued, at_once=response.replayed)
         )
@@ -154,7 +155,8 @@ class Acquirer:
     ) -> None:
         """Renew the pending request, and an array's granted members, which have no handle yet."""
         has_early_members = request.lease_ttl_ms and request.count > 1 and not request.gang
-        allocator, ttl_s = self._client.allocator, request.lease_ttl_ms / 1000
+        allocator = self._client.allocator
+        ttl_s = request.lease_ttl_ms / 1000
         while queued.expires_ms or has_early_members:
             await asyncio.sleep(0 if at_once else renewal_interval(ttl_s))
             at_once = False

@@ -362,12 +362,14 @@ class Allocation:
             InvalidRequest: Nothing was granted, or the amounts are invalid.
             Rejected: A member has ended, or does not hold a reported kind.
         """
-        means, peaks = parse_limits(used, field="used"), parse_limits(peak or {}, field="peak")
+        means = parse_limits(used, field="used")
+        peaks = parse_limits(peak or {}, field="peak")
         window_ms = to_duration_ms(window, field="window")
         if not self.success:
             raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
         for member in self.members:
-            now, previous = loop_time(), member._reported_at
+            now = loop_time()
+            previous = member._reported_at
             elapsed_ms = 0 if previous is None else max(1, round((now - previous) * 1000))
             request = analytics_pb2.ReportUseRequest(
                 allocation_id=member.id,

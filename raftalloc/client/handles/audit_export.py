@@ -32,7 +32,9 @@ async def write_export(
 ) -> AuditExport:
     """Create `path`, readable only by its owner. Raises InvalidRequest if it exists."""
     _check_new(path)
-    records, is_signed, warnings = 0, True, list[str]()
+    records = 0
+    is_signed = True
+    warnings = list[str]()
     descriptor, partial = tempfile.mkstemp(dir=path.parent, prefix=".audit-", suffix=".partial")
     try:
         with os.fdopen(descriptor, "wb") as file:

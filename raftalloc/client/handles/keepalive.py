@@ -72,7 +72,8 @@ class KeepAlive:
 
     async def close(self) -> None:
         """Stop all renewals and let the leases expire."""
-        tasks, self._tasks = list(self._tasks.values()), {}
+        tasks = list(self._tasks.values())
+        self._tasks = {}
         for task in tasks:
             task.cancel()
         if tasks:

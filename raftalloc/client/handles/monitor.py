@@ -102,7 +102,8 @@ class AllocationMonitor:
     async def close(self) -> None:
         for tracker in self._ids:
             tracker.on_change = None
-        self._ids, self._trackers = {}, {}
+        self._ids = {}
+        self._trackers = {}
         self._fail_waiters(closed_error())
         if self._timer is not None:
             self._timer.cancel()
@@ -180,7 +181,8 @@ class AllocationMonitor:
         for allocation_id, trackers in self._trackers.items():
             known = {each.message.preempt_ms for each in trackers}
             self._followed[allocation_id] = known.pop() if len(known) == 1 else -1
-        held, self._is_urgent = list(self._followed.items()), self._needs_urgency()
+        held = list(self._followed.items())
+        self._is_urgent = self._needs_urgency()
         pause_s = min(PAUSE_S_MIN + PAUSE_S_PER_ID * len(held), POLL_INTERVAL_S)
         self._next_call_at = loop_time() + pause_s
         self._outdated.clear()
@@ -209,7 +211,8 @@ class AllocationMonitor:
 
     async def _poll(self) -> list[types_pb2.Allocation]:
         """Read every allocation, and return those that have changed, like `_follow`."""
-        ids, changed = list(self._trackers), []
+        ids = list(self._trackers)
+        changed = []
         for at in range(0, len(ids), FOLLOWED_IDS_MAX):
             part = ids[at : at + FOLLOWED_IDS_MAX]
             found: list[types_pb2.Allocation | None] = [None] * len(part)

@@ -110,7 +110,8 @@ async def _exceeds_capacity(
     held: Counter[str] = Counter()
     for each in holders:
         held[each.suppliers[kind]] += each.resources[kind]
-    amount, needed = request.resources[kind], members_needed(request)
+    amount = request.resources[kind]
+    needed = members_needed(request)
     alone = beside = 0
     listing = client.fleet.list_all_nodes(fleet_pb2.ListNodesRequest(page_size=_NODES_PER_PAGE))
     async with aclosing(listing) as nodes:

@@ -31,12 +31,14 @@ class NoticeCallback:
     """Calls a function, or runs a coroutine function, once for each notice."""
 
     def __init__(self, has_notice: Callable[[], bool], callback: Callable[[], object]) -> None:
-        self._has_notice, self._callback = has_notice, callback
+        self._has_notice = has_notice
+        self._callback = callback
         self._had_notice = False
         self._tasks: set[asyncio.Task[None]] = set()
 
     def check(self) -> None:
-        had_notice, self._had_notice = self._had_notice, self._has_notice()
+        had_notice = self._had_notice
+        self._had_notice = self._has_notice()
         if self._had_notice and not had_notice:
             task = asyncio.create_task(self._call())
             self._tasks.add(task)
@@ -72,7 +74,8 @@ class LossGuard:
 
     def exit(self, error: BaseException | None) -> bool:
         """Stop guarding. Return whether a loss may replace `error`, with which the block ended."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is None or self._cause is None:
             return error is None
         is_own = task.uncancel() <= self._earlier_cancellations

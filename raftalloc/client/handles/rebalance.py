@@ -123,7 +123,8 @@ class _Fleet:
 
     def squared_load(self, node_id: str, delta: dict[str, int], sign: int = 1) -> int:
         """Return squared dominant utilization in millionths, after adding `sign * delta`."""
-        capacity, used = self.capacity[node_id], self.used[node_id]
+        capacity = self.capacity[node_id]
+        used = self.used[node_id]
         shares = (
             (used[kind] + sign * delta.get(kind, 0)) * MILLION // capacity[kind]
             for kind in capacity
@@ -132,7 +133,8 @@ class _Fleet:
         return max(shares, default=0) ** 2 // MILLION
 
     def fits(self, node_id: str, amounts: dict[str, int]) -> bool:
-        capacity, peak_used = self.capacity[node_id], self.peak_used[node_id]
+        capacity = self.capacity[node_id]
+        peak_used = self.peak_used[node_id]
         return all(peak_used.get(k, 0) + a <= capacity.get(k, 0) for k, a in amounts.items())
 
     def vacate(self, node_id: str, amounts: dict[str, int]) -> None:
@@ -235,13 +237,15 @@ def _plan_greedily(
     closed: Mapping[str, frozenset[str]],
 ) -> tuple[list[Move], int, int]:
     """Return greedily chosen moves, and the imbalance before and after them."""
-    fleet, moved = _Fleet(), set[int]()
+    fleet = _Fleet()
+    moved = set[int]()
     for node in nodes:
         fleet.add(node)
     for allocation in live:
         if allocation.replacement_id and allocation.node_id in fleet.used:
             fleet.vacate(allocation.node_id, _node_demand(allocation))
-    before, moves = fleet.imbalance(), list[Move]()
+    before = fleet.imbalance()
+    moves = list[Move]()
     min_gain = before * len(nodes) * GAIN_MIN_PPM // MILLION
     by_node: dict[str, list[types_pb2.Allocation]] = {}
     for allocation in filter(_is_movable, live):

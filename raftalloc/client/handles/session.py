@@ -150,7 +150,9 @@ class Session:
     async def _decide_with_lease(self, request: allocator_pb2.AllocateRequest) -> Decision:
         """Wait under the request's lease, and queue again if it lapsed, as after a suspend."""
         request.renews_wait = bool(request.wait_ms and request.lease_ttl_ms)
-        deadline, waited, warning = loop_time() + request.wait_ms / 1000, 0.0, None
+        deadline = loop_time() + request.wait_ms / 1000
+        waited = 0.0
+        warning = None
         if request.wait_ms and nesting.enclosing_tokens():
             warning = asyncio.create_task(nesting.warn_of_deadlock(self.client, request))
         try:
@@ -199,7 +201,8 @@ class Session:
 
 def _check_grant(request: allocator_pb2.AllocateRequest, decision: Decision) -> None:
     """Raise `Rejected` unless enough members were granted, and all are still live."""
-    granted, needed = len(decision.allocations), nesting.members_needed(request)
+    granted = len(decision.allocations)
+    needed = nesting.members_needed(request)
     if ended := [each for each in decision.allocations if each.state == each.STATE_ENDED]:
         reason = f": {ended[0].end_reason}" if ended[0].end_reason else ""
         refusal = Refusal("ALREADY_ENDED", f"allocation {ended[0].id} has already ended{reason}")

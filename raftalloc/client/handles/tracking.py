@@ -171,7 +171,8 @@ class AllocationTracker:
 
     async def finish_move(self) -> None:
         """Release the previous allocation after a migration."""
-        previous, self.previous = self.previous, None
+        previous = self.previous
+        self.previous = None
         if previous is not None:
             self._keep_alive.stop(previous.id)
             await self._release(previous, ignore_ended=True)
@@ -226,7 +227,8 @@ class AllocationTracker:
 
     def _switch_to(self, allocation: types_pb2.Allocation, *, has_ended: bool) -> None:
         """Make the replacement current, keeping the old allocation unless it `has_ended`."""
-        old, self.message = self.message, allocation
+        old = self.message
+        self.message = allocation
         self.previous = None if has_ended else old
         self.start_renewing()
         _log.info(
@@ -280,7 +282,9 @@ class AllocationTracker:
     def _revert_migration(self) -> None:
         """Return to the previous allocation after its replacement has ended."""
         assert self.previous is not None
-        gone, self.message, self.previous = self.message, self.previous, None
+        gone = self.message
+        self.message = self.previous
+        self.previous = None
         self._keep_alive.stop(gone.id)
         self._on_move(_build_move(gone, self.message))
 

@@ -269,7 +269,8 @@ def format_condition(condition: quotas_pb2.Adjustment.Condition) -> str:
 
 def format_change(detail: Mapping[str, Any]) -> str:
     """Format the change in the detail of a firing or revert event: `limit cpu 4 -> 5`."""
-    before, after = detail["before"], detail["after"]
+    before = detail["before"]
+    after = detail["after"]
     names = {kind: "" if kind == _WEIGHT else f"{kind} " for kind in after}
     changes = [
         f"{names[kind]}{_format_amount(kind, before[kind])} -> {_format_amount(kind, after[kind])}"
@@ -282,7 +283,8 @@ def format_reasons(detail: Mapping[str, Any]) -> str:
     """Format the measurements that triggered a rule: `waits 5m, fleet.cpu 64%`."""
     words = []
     for reason in detail.get("reasons", ()):
-        measure, measured = reason["condition"]["measure"], reason["measured"]
+        measure = reason["condition"]["measure"]
+        measured = reason["measured"]
         kind = reason.get("kind", "")
         keyword = _keyword_for(_MEASURES, measure) + (f".{kind}" if kind else "")
         words.append(f"{keyword} {_format_measurement(measure, measured)}")

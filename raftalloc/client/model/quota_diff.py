@@ -25,7 +25,8 @@ def diff_quotas(
         before = current.get(node.name)
         if before is None or before.implicit:
             yield node.name, "quota", "-", "new"
-        old, new = _current_settings(before), _proposed_settings(node, before)
+        old = _current_settings(before)
+        new = _proposed_settings(node, before)
         for setting in dict.fromkeys((*old, *new)):
             if old.get(setting, "-") != new.get(setting, "-"):
                 yield node.name, setting, old.get(setting, "-"), new.get(setting, "-")

@@ -125,7 +125,8 @@ def _is_none(value: object) -> bool:
 
 def _remove_entry(node: quotas_pb2.QuotaNode, key: str, name: str) -> None:
     """Remove one kind or rule from a table. A cap counts as a limit, though stored as a budget."""
-    allowance, caps = node.allowance, find_caps(node)
+    allowance = node.allowance
+    caps = find_caps(node)
     if key == "adjustments":
         for rule in [each for each in allowance.adjustments if each.name == name]:
             allowance.adjustments.remove(rule)

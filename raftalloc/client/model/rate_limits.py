@@ -148,7 +148,8 @@ class RateLimit:
     @classmethod
     def of(cls, message: throttle_pb2.RateLimitStatus) -> RateLimit:
         """Convert the protobuf message."""
-        limit, provider = message.limit, message.provider
+        limit = message.limit
+        provider = message.provider
         return cls(
             name=limit.name,
             quota=limit.quota,

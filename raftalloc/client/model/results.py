@@ -380,7 +380,8 @@ class AllocationHistory(list[HistoryRecord]):
 def _quota_from_proto(
     kind: quotas_pb2.QuotaUsage.Kind, budgets: Iterable[BudgetStatus]
 ) -> KindQuota:
-    name, limit = kind.kind, effective_limit(kind)
+    name = kind.kind
+    limit = effective_limit(kind)
     return KindQuota(
         used=to_whole_units(name, kind.used),
         limit=to_whole_units(name, limit) if kind.limited else None,

@@ -299,12 +299,14 @@ class SecureChannels:
         self._reloaded_at = asyncio.get_running_loop().time()
         self._files.reload(retry=True)
         if self._files.pem != (self._renewed or self._current).pem:
-            outdated, self._renewed = self._renewed, self._open()
+            outdated = self._renewed
+            self._renewed = self._open()
             self._retire(outdated)
 
     def _switch_to(self, channel: Channel) -> None:
         self._retire(self._current)
-        self._current, self._renewed = channel, None
+        self._current = channel
+        self._renewed = None
 
     def _retire(self, channel: Channel | None) -> None:
         if channel is not None:
@@ -320,7 +322,8 @@ class SecureChannels:
 
     def _open(self) -> Channel:
         if self._tls is None:
-            raw, pem = grpc.aio.insecure_channel(self._address, options=self._options), None
+            raw = grpc.aio.insecure_channel(self._address, options=self._options)
+            pem = None
         else:
             self._files = self._files or _load_credentials(self._tls)
             pem = self._files.pem

@@ -139,7 +139,8 @@ class LivenessProbe:
     def _check_stalled(self) -> None:
         """Start a probe for each replica whose oldest call or stream has stalled."""
         self._timer = None
-        now, due_times = self._now(), []
+        now = self._now()
+        due_times = []
         for by_address, limit_s, probe in (
             (self._in_flight, PROBE_AFTER_S, self._probe_peers),
             (self._patient, PATIENT_PROBE_AFTER_S, self._probe_peers),

@@ -138,7 +138,8 @@ class CallStream:
         headers = dict(metadata)
         delay_ms = round(float(headers.pop(DELAY, 0)) * 1000)
         ping_after = float(headers.pop(PING_AFTER, 0))
-        call_id, future = next(self._ids), self._loop.create_future()
+        call_id = next(self._ids)
+        future = self._loop.create_future()
         deadline = self._loop.time() + timeout
         call = _Call(method, request, headers, delay_ms, bool(ping_after), deadline, size, future)
         self._unsent[call_id] = call
@@ -162,7 +163,8 @@ class CallStream:
 
         Long polls would keep it open, so they fail, and their callers repeat them.
         """
-        self._is_retired, self._message_bytes_max = True, 0
+        self._is_retired = True
+        self._message_bytes_max = 0
         self.reopen_at = min(self.reopen_at, self._loop.time() + REOPEN_S)
         _return_unstarted(self._unsent)
         polls = {call_id: call for call_id, call in self._sent.items() if call.is_long_poll}
@@ -263,11 +265,13 @@ class CallStream:
     def _take_message(self) -> MultiplexRequest:
         message = MultiplexRequest(cancel=self._cancelled[:CALLS_PER_MESSAGE_MAX])
         del self._cancelled[:CALLS_PER_MESSAGE_MAX]
-        message.ping, self._is_ping_due = self._is_ping_due, False
+        message.ping = self._is_ping_due
+        self._is_ping_due = False
         if self._linger is not None:
             self._linger.cancel()
             self._linger = None
-        room, now = self._message_bytes_max, self._loop.time()
+        room = self._message_bytes_max
+        now = self._loop.time()
         while self._unsent and len(message.calls) < CALLS_PER_MESSAGE_MAX:
             call_id, call = next(iter(self._unsent.items()))
             room -= call.size

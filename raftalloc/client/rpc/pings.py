@@ -26,7 +26,8 @@ class Pinger:
     """Pings a silent stream, and reports if it stays silent."""
 
     def __init__(self, ping: Callable[[], None], on_dead: Callable[[], None]) -> None:
-        self._ping, self._on_dead = ping, on_dead
+        self._ping = ping
+        self._on_dead = on_dead
         self._loop = asyncio.get_running_loop()
         self._intervals: Counter[float] = Counter()
         self._received_at = self._loop.time()
@@ -57,7 +58,8 @@ class Pinger:
             self._asked_at = self._loop.time()
 
     def on_message(self) -> None:
-        self._received_at, self._steps = self._loop.time(), 0
+        self._received_at = self._loop.time()
+        self._steps = 0
         if self._asked_at is not None:
             # Reconnecting adds to an overload, so one quick reply does not end the allowance.
             self._round_trip_s = max(self._received_at - self._asked_at, self._round_trip_s / 2)

@@ -155,7 +155,9 @@ class Caller:
         For `delay`, see `write`.
         """
         state = self._new_retry_state(method, timeout, is_write=False)
-        state.is_long, state.address, state.delay = is_long, address, delay
+        state.is_long = is_long
+        state.address = address
+        state.delay = delay
         stale = stale or self._stale
         metadata = ((READ, "any"),) if stale else ()
         return await self._call_with_retries(state, request, response_type, metadata, stale=stale)
@@ -223,7 +225,8 @@ class Caller:
         A dead connection is noticed within 10 s, or 2 s if `urgent`. Raises `UnknownMethod` and
         `Overloaded` at once, and `Unavailable` after an outage of `timeout` seconds.
         """
-        failures, failed_at = 0, 0.0
+        failures = 0
+        failed_at = 0.0
         while True:
             sent_at = loop_time()
             try:
@@ -234,7 +237,8 @@ class Caller:
                 raise
             except (Unavailable, OutcomeUnknown) as error:
                 if not failures or loop_time() - sent_at > IDLE_PING_AFTER_S:
-                    failures, failed_at = 0, loop_time()
+                    failures = 0
+                    failed_at = loop_time()
                 if loop_time() - failed_at >= (self._timeout if timeout is None else timeout):
                     raise Unavailable(f"gave up after {failures + 1} attempts: {error}") from error
             await long_poll_backoff(failures)
@@ -250,7 +254,8 @@ class Caller:
         urgent: bool = False,
     ) -> Response:
         """Make one attempt of `long_poll`. Call `long_poll_backoff` before the next."""
-        address, seconds = self._router.pick(), max(wait, 0) + self._attempt_timeout
+        address = self._router.pick()
+        seconds = max(wait, 0) + self._attempt_timeout
         metadata = ((PING_AFTER, str(URGENT_PING_AFTER_S if urgent else IDLE_PING_AFTER_S)),)
         polls = self._long_polls.setdefault(address, set())
         try:

@@ -134,7 +134,8 @@ class Router:
 
     async def close(self) -> None:
         """Close every transport."""
-        transports, self._transports = list(self._transports.values()), {}
+        transports = list(self._transports.values())
+        self._transports = {}
         for transport in transports:
             await transport.close()
 

@@ -97,7 +97,8 @@ def parse_trailers(metadata: Iterable[tuple[str, str | bytes]] | None) -> dict[s
 
 def from_rpc_error(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
     """Convert a gRPC error from the replica at `address` to a raftalloc exception."""
-    code, text = error.code(), error.details() or ""
+    code = error.code()
+    text = error.details() or ""
     trailing = parse_trailers(error.trailing_metadata())
     message = f"{address}: {_shorten_details(text) or code.name}"
     name = "Unauthenticated" if EXPIRED in trailing else str(trailing.get(ERROR, ""))

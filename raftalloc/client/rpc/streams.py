@@ -43,7 +43,8 @@ async def watch(
     seen = (0, -1)
     retry = StreamRetry(caller, timeout)
     while True:
-        address, first_address = first_address or caller.router.pick(), ""
+        address = first_address or caller.router.pick()
+        first_address = ""
         responses = caller.router.transport(address).stream(
             method, resume_request, events_pb2.WatchResponse
         )

@@ -131,7 +131,8 @@ class GrpcTransport:
         metadata: Sequence[tuple[str, str]] = (),
     ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Return the response and trailing metadata of a unary call."""
-        data, result = request.SerializeToString(), None
+        data = request.SerializeToString()
+        result = None
         now = asyncio.get_running_loop().time
         deadline = now() + timeout
         ping_after = float(dict(metadata).get(PING_AFTER, 0)) if metadata else 0
@@ -241,8 +242,10 @@ class GrpcTransport:
 
     async def close(self) -> None:
         """Close the channels and abort calls in flight."""
-        self._closed, self._channel = True, None
-        tasks, self._streams = [stream.task for stream in self._streams], []
+        self._closed = True
+        self._channel = None
+        tasks = [stream.task for stream in self._streams]
+        self._streams = []
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

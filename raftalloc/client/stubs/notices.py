@@ -24,14 +24,16 @@ class NoticesService(generated.NoticesService):
             request = notices_pb2.FollowRequest()
             request.CopyFrom(original)
             request.sessions[:] = self._caller.sessions.ids[:FOLLOWED_SESSIONS_MAX]
-        method, wait = self._method("Follow"), request.wait_ms / 1000
+        method = self._method("Follow")
+        wait = request.wait_ms / 1000
         return await send(method, request, notices_pb2.FollowResponse, wait=wait, urgent=urgent)
 
     async def wait_for_grant(
         self, request: notices_pb2.WaitForGrantRequest, *, urgent: bool = False
     ) -> notices_pb2.WaitForGrantResponse:
         """Wait until no member of a request is pending, for at most `request.wait_ms`."""
-        method, wait = self._method("WaitForGrant"), request.wait_ms / 1000
+        method = self._method("WaitForGrant")
+        wait = request.wait_ms / 1000
         return await self._caller.long_poll(
             method, request, notices_pb2.WaitForGrantResponse, wait=wait, urgent=urgent
         )

@@ -315,7 +315,8 @@ class EventsService(generated.EventsService):
         self, request: events_pb2.TimelineRequest, limit: int
     ) -> tuple[events_pb2.TimelineResponse, bool]:
         """Join `timeline` pages up to `limit` events, or all if 0. Also return whether any were cut."""
-        joined, page = events_pb2.TimelineResponse(), events_pb2.TimelineRequest()
+        joined = events_pb2.TimelineResponse()
+        page = events_pb2.TimelineRequest()
         page.CopyFrom(request)
         page.page_size = min(limit + 1, PAGE_SIZE) if limit else PAGE_SIZE
         while True:

@@ -43,7 +43,9 @@ class DemandEstimator:
             # A backlog that has been cleared is no sign of further calls.
             spent = subtract(spent, self._backlog)
         elapsed = (now if blocked_at is None else blocked_at) - self._since
-        self._since, self._admitted, self._backlog = now, admitted, ZERO
+        self._since = now
+        self._admitted = admitted
+        self._backlog = ZERO
         requests = round(spent[0] * horizon / max(elapsed, horizon / GROWTH_MAX))
         self._predicted_at = now
         self._prediction = tuple(amount * requests // max(spent[0], 1) for amount in spent)

@@ -19,7 +19,9 @@ def is_unknown_field(error: RaftallocError) -> bool:
 
 def downgrade(request: DrawRequest) -> None:
     """Clear the newer fields that a limiter sends without being asked to."""
-    request.sleep, request.timeout_ms, request.caller.model = False, 0, ""
+    request.sleep = False
+    request.timeout_ms = 0
+    request.caller.model = ""
     request.ClearField("prepaid")
     request.ClearField("billing")
     request.ClearField("running")

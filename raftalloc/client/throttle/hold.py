@@ -59,7 +59,8 @@ class Hold:
         if now >= self._next_expiry:
             self.expire(now)
         # `add` and `fits` are inlined, because this runs for every call.
-        before, ceiling = self.admitted, self._ceiling
+        before = self.admitted
+        ceiling = self._ceiling
         if (
             (requests := before[0] + cost[0]) > ceiling[0]
             or (tokens := before[1] + cost[1]) > ceiling[1]

@@ -34,9 +34,12 @@ class _Limiter:
     ) -> None:
         """`find_driver` returns the driver for a model. `driver`, if known, is that for none."""
         if driver is not None:
-            name, find_driver = name or driver.state.caller.name, find_driver or (lambda _: driver)
+            name = name or driver.state.caller.name
+            find_driver = find_driver or (lambda _: driver)
         assert find_driver is not None
-        self._name, self._find_driver, self._driver = name, find_driver, driver
+        self._name = name
+        self._find_driver = find_driver
+        self._driver = driver
 
     @property
     def name(self) -> str:

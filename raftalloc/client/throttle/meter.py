@@ -69,7 +69,9 @@ class Meter:
     def read(self, need: Bill, queued: Bill, kept_calls: int, wanted_calls: int) -> MeterReading:
         """Give back surplus stock, and describe the bill for a draw that keeps and wants these calls."""
         self._sample = self.admitted - self._sampled_until or self._sample
-        self._sampled_until, self._overrun, self.need = self.admitted, 0, need
+        self._sampled_until = self.admitted
+        self._overrun = 0
+        self.need = need
         calls_ahead = max(0, kept_calls + wanted_calls - (queued & LANE))
         ahead = bills.scale(self._sample + queued, calls_ahead)
         stock = bills.excess(self.ceiling, self.admitted) if kept_calls else 0
@@ -96,7 +98,9 @@ class Meter:
 
     def on_refused(self) -> None:
         """Record that a budget refused the draw, after taking its reading."""
-        self._confirmed, self.is_recorded, self.guard = self._sent, True, SIGNS
+        self._confirmed = self._sent
+        self.is_recorded = True
+        self.guard = SIGNS
 
     def _totals(self) -> tuple[Bill, Bill]:
         # A permit need not be settled, so its requests count from its admission.

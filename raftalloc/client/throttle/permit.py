@@ -174,9 +174,11 @@ class Permit:
         bill: Bill,
         is_estimated: bool,
     ) -> None:
-        driver, estimate = self._driver, self._estimate
+        driver = self._driver
+        estimate = self._estimate
         with driver.lock:
-            source, self._source = self._source, None
+            source = self._source
+            self._source = None
             if source is None:
                 return
             billed = self._bill or 0, bill, is_estimated

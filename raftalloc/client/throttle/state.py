@@ -247,7 +247,8 @@ class LimiterState:
     def report_remaining(self, remaining: dict[str, int], admitted_at: float) -> None:
         """Note the amounts that the provider had left after the call admitted at that time."""
         if admitted_at >= self._feedback.remaining_at:
-            self._feedback.remaining, self._feedback.remaining_at = remaining, admitted_at
+            self._feedback.remaining = remaining
+            self._feedback.remaining_at = admitted_at
         bursts = dict(zip(DIMENSIONS, self._max_cost or LARGEST, strict=True))
         if any(2 * left < bursts[name] < COUNT_MAX for name, left in remaining.items()):
             self._report_soon()
@@ -348,14 +349,16 @@ class LimiterState:
         is_open = self._refusal is not None and self._refusal.throttled.reason == "BREAKER_OPEN"
         if not (is_open and self._feedback.successes):
             return False
-        self._refusal, self._report_at = None, now
+        self._refusal = None
+        self._report_at = now
         return True
 
     def _read_refusal(self, response: DrawResponse, draw: _Draw, now: float) -> DrawRefusal:
         refusal = DrawRefusal(response.throttled, draw.need, now)
         if response.asleep:
             self._provider = response.name
-            refusal.sleeper, refusal.recheck_at = draw.head, math.inf
+            refusal.sleeper = draw.head
+            refusal.recheck_at = math.inf
             if response.fallback_ms:  # Keep the share, and notice an outage when the turn is late.
                 renew_at = now + response.fallback_ms / 2000
                 refusal.recheck_at = min(refusal.retry_at + RECHECK_S, renew_at)
@@ -363,7 +366,8 @@ class LimiterState:
 
     def _schedule_report(self, draw: _Draw, granted: Cost, max_cost: Cost, now: float) -> None:
         """Decide when to report what became of a grant."""
-        has_stock, deferral = any(self._hold.stock), self._pacer.deferral(granted)
+        has_stock = any(self._hold.stock)
+        deferral = self._pacer.deferral(granted)
         if granted[0] == max_cost[0] and not self._hold.stock[0]:
             # The bucket cannot refill while all of it is held. In a long line, saving a draw matters more.
             is_long_line = draw.head is not None and now - draw.head.since > RECHECK_S
@@ -380,7 +384,8 @@ class LimiterState:
             if self._is_refused(waiter, now):
                 self.time_out(waiter, now)
         if is_too_late:  # The next call has yet to get a place in line.
-            self._is_in_line, refusal.recheck_at = False, now
+            self._is_in_line = False
+            refusal.recheck_at = now
 
     def on_error(self, error: RaftallocError, now: float) -> None:
         """Handle the failure of the outstanding draw, which may or may not have been applied."""
@@ -480,7 +485,8 @@ class LimiterState:
         """Check whether the latest draw is enough to fail a queued call without another."""
         if self._outage is not None:
             return waiter.timeout == 0 and (self._draw is not None or self._report_at < math.inf)
-        refusal, head = self._refusal, self._queue.head
+        refusal = self._refusal
+        head = self._queue.head
         if refusal is None or head is None or now > max(refusal.recheck_at, self._pacer.ready_at):
             return False
         # A new call at the head asks again, so that a loop of short timeouts is paced and cannot spin.
@@ -582,6 +588,8 @@ class LimiterState:
         return head.cost, costs.add(self._queue.total, ahead)
 
     def _end_draw(self) -> _Draw:
-        draw, self._draw, self._refusal = self._draw, None, None
+        draw = self._draw
+        self._draw = None
+        self._refusal = None
         assert draw is not None, "no draw is outstanding"
         return draw

@@ -176,7 +176,8 @@ class _RaftTiming(Table):
 
     @model_validator(mode="after")
     def _check_timing(self) -> Self:
-        low, high = self.election_min_ms, self.election_max_ms
+        low = self.election_min_ms
+        high = self.election_max_ms
         if high <= low:
             problem = f"{high} must be greater than election_min_ms ({low})"
             remedy = "increase it so that election timeouts can be randomized"

@@ -24,7 +24,9 @@ class Invalid(ValueError):
     """A validation failure. `keys` lead from the validated table to the offending value."""
 
     def __init__(self, problem: str, remedy: str, *keys: str) -> None:
-        self.problem, self.remedy, self.keys = problem, remedy, keys
+        self.problem = problem
+        self.remedy = remedy
+        self.keys = keys
 
 
 def integer(low: int, high: int) -> Any:

@@ -70,7 +70,8 @@ class Authority:
 
     def __init__(self, principal: str, permission: str, grants: Sequence[Grant]) -> None:
         """Select from all of the principal's `grants`."""
-        self.principal, self.permission = principal, permission
+        self.principal = principal
+        self.permission = permission
         self.grants = _select(grants, permission)
         self._all_grants = grants
         self.manages_all_nodes = any(

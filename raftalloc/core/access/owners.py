@@ -28,7 +28,8 @@ class Owner(NamedTuple):
 
 def find_current_owner(state: State, subject_id: int) -> Owner | None:
     """Return the owner of a live allocation, pending request, reservation or template."""
-    table, text = state.allocations, state.strings.text
+    table = state.allocations
+    text = state.strings.text
     if (row := table.row(subject_id)) >= 0:
         node = table.get(row, "node")
         names = text(table.get(row, "agent_type")), text(table.get(row, "principal"))

@@ -58,7 +58,8 @@ def peak_coverage_ms(windows: Sequence[Window]) -> int:
 
 
 def _check_coverage(principal: str, new: list[Window], others: list[Window]) -> Rejection | None:
-    from_ms, until_ms = new[0][0] - PERIOD_MS, new[-1][1] + PERIOD_MS
+    from_ms = new[0][0] - PERIOD_MS
+    until_ms = new[-1][1] + PERIOD_MS
     near = dict.fromkeys(
         (max(start_ms, from_ms), min(end_ms, until_ms))
         for start_ms, end_ms in work.counted(new + others, 1)

@@ -87,7 +87,8 @@ def registered_pool(
     state: State, command: commands.RegisterNode | commands.MergeNode
 ) -> str | None:
     """Return the pool that a node has after a registration."""
-    node_id, existing = command.node_id, state.fleet.find(command.node_id)
+    node_id = command.node_id
+    existing = state.fleet.find(command.node_id)
     node = (
         node_layers.merge(existing, command) if isinstance(command, commands.MergeNode) else command
     )

@@ -26,7 +26,9 @@ class TenantView:
 
     def __init__(self, state: State, scope: Scope, principal: str, index: int = 0) -> None:
         self.index = index
-        self.state, self.scope, self.principal = state, scope, principal
+        self.state = state
+        self.scope = scope
+        self.principal = principal
         self._covered: dict[str, bool] = {}
 
     def sees_quota(self, name: str) -> bool:

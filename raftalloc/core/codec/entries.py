@@ -92,10 +92,8 @@ def encode_entry(entry: Entry) -> bytes:
     """Encode an entry's commands and their origins."""
     strings = StringTableBuilder()
     if isinstance(entry.envelopes, CommandColumns):
-        packed_commands, origins = (
-            entry.envelopes.commands.pack(strings),
-            entry.envelopes.origins.pack(strings),
-        )
+        packed_commands = entry.envelopes.commands.pack(strings)
+        origins = entry.envelopes.origins.pack(strings)
     else:
         packed_commands = COMMANDS.pack([envelope.command for envelope in entry.envelopes], strings)
         origins = ORIGINS.pack([envelope.origin for envelope in entry.envelopes], strings)
@@ -135,7 +133,8 @@ def encode_events(events: Sequence[EventRecord]) -> bytes:
     """Encode events with the index of the command that caused each."""
     strings = StringTableBuilder()
     if isinstance(events, EventColumns):
-        packed, causes = events.rows.pack(strings), pack_numbers(events.causes)
+        packed = events.rows.pack(strings)
+        causes = pack_numbers(events.causes)
     else:
         packed = EVENTS.pack([item.event for item in events], strings)
         causes = pack_numbers([item.cause for item in events])

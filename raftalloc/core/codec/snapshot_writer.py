@@ -103,8 +103,10 @@ VALUES_PER_STEP = 1 << 15
 Chunks = Iterator[bytes]
 """Fragments of msgpack output. An empty fragment only ends a step."""
 _PACKER = msgpack.Packer()
-_ZEROS, _NO_ROWS = (pack(0),), (pack(b""),)
-_BIN_32, _BIN_32_FROM = b"\xc6", 1 << 16
+_ZEROS = (pack(0),)
+_NO_ROWS = (pack(b""),)
+_BIN_32 = b"\xc6"
+_BIN_32_FROM = 1 << 16
 """Marker and minimum length of bin 32 (MessagePack specification, "bin format family")."""
 
 
@@ -163,7 +165,8 @@ def _capture_sections(
     Section order determines the string table indices.
     """
     counters = [state.index, state.now_ms, state.rules_version, state.token, state.next_id]
-    quotas, fleet = state.quotas, state.fleet
+    quotas = state.quotas
+    fleet = state.fleet
     sections = {
         "counters": _encode_now(counters),
         "kinds": _encode_now(list(state.kinds.names)),
@@ -227,7 +230,8 @@ def _capture_sections(
 
 
 def _capture_outages(state: State, strings: StringTableBuilder) -> dict[str, Chunks]:
-    sections, reservations = {}, state.reservations
+    sections = {}
+    reservations = state.reservations
     if (recovery := state.recovery) != NEVER_PAUSED:
         numbers = [recovery.paused_index, recovery.paused_ms, *recovery.failed_indexes]
         sections["recovery"] = _encode_now(numbers)
@@ -319,7 +323,8 @@ def _encode_groups(
     strings: StringTableBuilder,
 ) -> Chunks:
     """Encode groups of per-field values in steps, with the same output as `_encode_records`."""
-    fields, groups = LAYOUTS[record_type].fields, []
+    fields = LAYOUTS[record_type].fields
+    groups = []
     for group in value_groups:
         groups.append(group)
         yield b""
@@ -424,7 +429,8 @@ def _encode_fleet(state: State, strings: StringTableBuilder) -> Chunks:
 def _pack_quotas(state: State) -> list[Any]:
     quotas = state.quotas
     rows = len(quotas.names)
-    limits, weights = quotas.limit[:rows, : len(state.kinds)].copy(), list(quotas.weights)
+    limits = quotas.limit[:rows, : len(state.kinds)].copy()
+    weights = list(quotas.weights)
     for row, configured in quotas.adjustments.configured.items():
         limits[row], weights[row] = NO_LIMIT, configured.weight
         for column, amount in configured.limits.items():

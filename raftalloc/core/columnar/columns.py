@@ -37,7 +37,8 @@ assert array("I").itemsize == 4, "columns of 4 bytes need a 4-byte 'I'"
 FULL_WIDTH = 8
 _SHORT_COLUMN_MAX = 32
 _INT64 = Struct("<q")
-INT64_MIN, INT64_MAX = -(1 << 63), (1 << 63) - 1
+INT64_MIN = -(1 << 63)
+INT64_MAX = (1 << 63) - 1
 _OFFSET_LIMIT = 1 << 32
 """Exclusive upper bound on the step or range of a compactly encoded column."""
 _OFFSET_TYPES = {1: ("B", np.uint8), 2: ("H", np.uint16), 4: ("I", np.uint32)}
@@ -86,12 +87,14 @@ def pack_short(*numbers: int) -> Any:
 
 
 def _pack_list(numbers: Any) -> Any:
-    low, high = min(numbers), max(numbers)
+    low = min(numbers)
+    high = max(numbers)
     if low < INT64_MIN or high > INT64_MAX:
         raise OverflowError(f"values {low}..{high} do not fit in int64")
     if low == high:
         return int(low)
-    first, step = int(numbers[0]), numbers[1] - numbers[0]
+    first = int(numbers[0])
+    step = numbers[1] - numbers[0]
     if 0 < abs(step) < _OFFSET_LIMIT and high - low == abs(step) * (len(numbers) - 1):
         progression = range(first, first + step * len(numbers), step)
         if all(map(int.__eq__, numbers, progression)):
@@ -136,7 +139,8 @@ def _extent(numbers: Column) -> tuple[int, int, int]:
     step = numbers[1] - low if len(numbers) > 1 else 0
     uneven = 0
     for number in numbers[1:]:
-        low, high = min(low, number), max(high, number)
+        low = min(low, number)
+        high = max(high, number)
         uneven |= (number - previous) ^ step
         previous = number
     return low, high, 0 if uneven else step
@@ -144,7 +148,8 @@ def _extent(numbers: Column) -> tuple[int, int, int]:
 
 def _extent_numpy(numbers: Column) -> tuple[int, int, int]:
     # On short columns, argmin and argmax are much faster than min, max and all.
-    low, high = numbers.item(numbers.argmin()), numbers.item(numbers.argmax())
+    low = numbers.item(numbers.argmin())
+    high = numbers.item(numbers.argmax())
     if low == high:
         return low, high, 0
     steps = numbers[1:] - numbers[:-1]

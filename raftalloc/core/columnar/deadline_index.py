@@ -45,12 +45,15 @@ class DeadlineIndex:
 
     def clear(self) -> None:
         """Remove all deadlines."""
-        self.earliest_ms[:], self.bounds_ms[:], self.first_ids[:] = NEVER, NEVER, 0
+        self.earliest_ms[:] = NEVER
+        self.bounds_ms[:] = NEVER
+        self.first_ids[:] = 0
 
     def rebind(self, ids: Column, times: Times) -> None:
         """Switch to reallocated, possibly longer, columns."""
         new_blocks = -(-len(ids) // BLOCK_ROWS) - len(self.bounds_ms)
-        self.ids, self._times = ids, times
+        self.ids = ids
+        self._times = times
         self.bounds_ms = np.append(self.bounds_ms, np.full(new_blocks, NEVER, np.int64))
         self.first_ids = np.append(self.first_ids, np.zeros(new_blocks, np.int64))
         self._views = self.bounds_ms.data, self.first_ids.data, self.earliest_ms.data
@@ -97,12 +100,12 @@ class DeadlineIndex:
         blocks = blocks[np.lexsort((self.first_ids[blocks], self.bounds_ms[blocks]))]
         rows = (blocks[:SCAN_BLOCKS_MAX, None] * BLOCK_ROWS + np.arange(BLOCK_ROWS)).reshape(-1)
         rows = rows[rows < len(self.ids)]
-        times_ms, ids, id_limit = _deadlines(rows, self._times), self.ids[rows], NEVER
+        times_ms = _deadlines(rows, self._times)
+        ids = self.ids[rows]
+        id_limit = NEVER
         if len(blocks) > SCAN_BLOCKS_MAX:  # Stop at the first deadline of the unscanned blocks.
-            by_ms, id_limit = (
-                self.bounds_ms[blocks[SCAN_BLOCKS_MAX]],
-                self.first_ids[blocks[SCAN_BLOCKS_MAX]],
-            )
+            by_ms = self.bounds_ms[blocks[SCAN_BLOCKS_MAX]]
+            id_limit = self.first_ids[blocks[SCAN_BLOCKS_MAX]]
         due = (times_ms < by_ms) | ((times_ms == by_ms) & (ids < id_limit))
         found: Column = rows[due][np.lexsort((ids[due], times_ms[due]))]
         return found
@@ -129,15 +132,18 @@ def _rescan(
 def _find_earliest(
     now_ms: int, ids: Column, times: Times, bounds_ms: OutputColumn, first_ids: OutputColumn
 ) -> tuple[int, int]:
-    is_exact, first = False, (NEVER, NEVER)
+    is_exact = False
+    first = (NEVER, NEVER)
     while not is_exact:
-        is_exact, first = True, (NEVER, NEVER)
+        is_exact = True
+        first = (NEVER, NEVER)
         for block in range(len(bounds_ms)):
             if bounds_ms[block] < NEVER and (bounds_ms[block], first_ids[block]) < first:
                 first = bounds_ms[block], first_ids[block]
         for block in range(len(bounds_ms) if first[1] == 0 or first[0] <= now_ms else 0):
             if bounds_ms[block] <= max(first[0], now_ms) and first_ids[block] == 0:
-                is_exact, least = False, (NEVER, NEVER)
+                is_exact = False
+                least = (NEVER, NEVER)
                 for row in range(block * BLOCK_ROWS, min((block + 1) * BLOCK_ROWS, len(ids))):
                     for at_ms in (times[0][row], times[1][row], times[2][row], times[3][row]):
                         if at_ms > 0 and (at_ms, ids[row]) < least:

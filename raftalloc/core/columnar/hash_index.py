@@ -75,7 +75,8 @@ class HashIndex:
 
         Return the old slots to pass to `rehash`, or an empty array if the index did not grow.
         """
-        old_slots, count = self.slots, _slots_for(self.count + extra)
+        old_slots = self.slots
+        count = _slots_for(self.count + extra)
         if count <= len(old_slots):
             return old_slots[:0]
         self.slots = np.zeros(count, np.int32)
@@ -91,7 +92,8 @@ class HashIndex:
             free = self.slots[probe] == 0
             self.slots[probe[free]] = rows[free] + 1
             remaining = self.slots[probe] != rows + 1
-            rows, probe = rows[remaining], (probe[remaining] + 1) & (count - 1)
+            rows = rows[remaining]
+            probe = (probe[remaining] + 1) & (count - 1)
         self.rebind(self.ids)
 
 
@@ -125,14 +127,16 @@ def _find_all(keys: Column, ids: Column, slots: Slots, found: OutputColumn) -> N
 
 def _find_all_numpy(keys: Column, ids: Column, slots: Slots, found: OutputColumn) -> None:
     found[:] = -1
-    mask, remaining = len(slots) - 1, np.arange(len(keys))
+    mask = len(slots) - 1
+    remaining = np.arange(len(keys))
     probe = home_slot(keys, mask)
     while len(remaining):
         rows = slots[probe].astype(np.int64) - 1
         hit = (ids[rows] == keys[remaining]) & (rows >= 0)
         found[remaining[hit]] = rows[hit]
         collided = (rows >= 0) & ~hit
-        remaining, probe = remaining[collided], (probe[collided] + 1) & mask
+        remaining = remaining[collided]
+        probe = (probe[collided] + 1) & mask
 
 
 find_all = JitLoop(_find_all, _find_all_numpy)

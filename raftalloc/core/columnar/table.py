@@ -225,7 +225,8 @@ def grow_column(column: Column, rows: int, offset: int = 0) -> Column:
 
     The copy starts `offset` bytes into its allocation.
     """
-    shape, unused = (rows, *column.shape[1:]), offset // column.itemsize
+    shape = (rows, *column.shape[1:])
+    unused = offset // column.itemsize
     longer = np.zeros(unused + prod(shape), column.dtype)[unused:].reshape(shape, order="F")
     if column.ndim == 1:
         if column.any():

@@ -39,7 +39,8 @@ def distinct_rows(rows: Column) -> tuple[Column, Column]:
 
 def _factorize(numbers: Column) -> tuple[Column, Column]:
     count = len(numbers)
-    first_rows, inverse = np.empty(count, np.int64), np.empty(count, np.int64)
+    first_rows = np.empty(count, np.int64)
+    inverse = np.empty(count, np.int64)
     slots = np.zeros(2 << count.bit_length(), np.int32)
     return first_rows[: factorize_into.run(numbers, slots, first_rows, inverse)], inverse
 
@@ -47,7 +48,8 @@ def _factorize(numbers: Column) -> tuple[Column, Column]:
 def _factorize_by_hashing(
     numbers: Column, slots: Slots, first_rows: OutputColumn, inverse: OutputColumn
 ) -> int:
-    count, mask = 0, len(slots) - 1
+    count = 0
+    mask = len(slots) - 1
     for row in range(len(numbers)):
         number = numbers[row]
         at = ((number ^ number >> 32) * _MULTIPLIER_SIGNED >> 32) & mask
@@ -56,7 +58,9 @@ def _factorize_by_hashing(
         if slots[at]:
             inverse[row] = inverse[slots[at] - 1]
         else:
-            slots[at], first_rows[count], inverse[row] = row + 1, row, count
+            slots[at] = row + 1
+            first_rows[count] = row
+            inverse[row] = count
             count += 1
     return count
 

@@ -109,7 +109,8 @@ def _issue_token(state: State, command: access.IssueToken) -> Decision:
     work.spend(len(tokens))
     if sum(each.expires_ms > state.now_ms for each in tokens.values()) >= access.TOKENS_MAX:
         return _limit_reached("tokens", access.TOKENS_MAX)
-    token_id, expires_ms = state.next_id, state.now_ms + command.ttl_ms
+    token_id = state.next_id
+    expires_ms = state.now_ms + command.ttl_ms
     yield access.TokenIssued(
         token_id, command.digest, command.principal, expires_ms, command.description
     )

@@ -153,7 +153,8 @@ def _is_busy(state: State, principal: str, agent_id: str) -> bool:
     agent = state.strings.find(agent_id)
     if agent < 0:
         return False
-    columns, end = state.allocations.table.columns, state.allocations.table.high_water
+    columns = state.allocations.table.columns
+    end = state.allocations.table.high_water
     work.spend(end // 1_000)
     (rows,) = (columns["agent"][:end] == agent).nonzero()
     is_owned = columns["principal"][rows] == state.strings.find(principal)
@@ -240,7 +241,8 @@ def find_owned_allocation(
     row = state.allocations.row(allocation_id)
     if row < 0:
         return not_live_rejection(state, allocation_id)
-    names, allocations = state.strings, state.allocations
+    names = state.strings
+    allocations = state.allocations
     holder = (
         names.text(allocations.get(row, "principal")),
         names.text(allocations.get(row, "agent")),
@@ -274,7 +276,8 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
     if isinstance(row, Rejection):
         return row
     allocations = state.allocations
-    ttl, ends_ms = allocations.get(row, "lease_ttl_ms"), allocations.get(row, "ends_ms")
+    ttl = allocations.get(row, "lease_ttl_ms")
+    ends_ms = allocations.get(row, "ends_ms")
     if not ttl and not command.extension_ms:
         return Rejection(rejections.NO_LEASE, "allocation_id", str(command.allocation_id))
     if command.extension_ms and ends_ms:
@@ -343,7 +346,8 @@ def _check_extension_budgets(state: State, row: int, extension_ms: int) -> Itera
     """Yield the budgets that the extra time alone would overrun."""
     allocations = state.allocations
     parts = tuple((kind, amount) for kind, amount, _ in allocations.parts(row))
-    until_ms, token = state.now_ms + extension_ms, get_budget_token(state, row)
+    until_ms = state.now_ms + extension_ms
+    token = get_budget_token(state, row)
     duration_ms = allocations.get(row, "ends_ms") - allocations.get(row, "granted_ms")
     charge = Charge(
         "",
@@ -406,7 +410,8 @@ def release(state: State, command: Release, origin: Origin) -> Decision:
 
 def build_ended_event(state: State, row: int, reason: str) -> Ended:
     """Build the `Ended` event for a live allocation."""
-    allocations, names = state.allocations, state.strings
+    allocations = state.allocations
+    names = state.strings
     node = allocations.get(row, "node")
     return Ended(
         allocations.get(row, "id"),
@@ -449,6 +454,7 @@ def cancel(state: State, command: Cancel, origin: Origin) -> Decision:
     pending = _find_owned_request(state, command, origin)
     if isinstance(pending, Rejection):
         return pending
-    queued, remaining = pending.queued, pending.remaining
+    queued = pending.queued
+    remaining = pending.remaining
     yield Withdrawn(command.request_id, CANCELLED, remaining, queued.agent_id, queued.workflow_id)
     return Outcome(DONE, command.request_id, remaining)

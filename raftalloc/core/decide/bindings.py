@@ -65,8 +65,10 @@ def rebind(state: State, command: Rebind, origin: Origin) -> Decision:
     )
     if isinstance(row, Rejection):
         return row
-    get, current = state.allocations.get, _node_demand(state, row)
-    demand, node = command.demand or current, state.fleet.row(command.node_id)
+    get = state.allocations.get
+    current = _node_demand(state, row)
+    demand = command.demand or current
+    node = state.fleet.row(command.node_id)
     if rejection := _check_movable(state, row, demand):
         return rejection
     if (node, demand) == (get(row, "node"), current):
@@ -95,7 +97,8 @@ def _node_demand(state: State, row: int) -> Vector:
 
 
 def _check_movable(state: State, row: int, demand: Vector) -> Rejection | None:
-    get, current = state.allocations.get, _node_demand(state, row)
+    get = state.allocations.get
+    current = _node_demand(state, row)
     for kind, _ in demand:
         if state.kinds.column(kind) < 0:
             return Rejection(rejections.UNKNOWN_KIND, f"resources.{kind}", kind)
@@ -128,11 +131,9 @@ def _make_way(
     state: State, row: int, demand: Vector, command: Rebind
 ) -> tuple[Devices, list[int]] | Rejection:
     """Return the allocation's devices on the node, and the rows that must leave it, newest first."""
-    allocations, get, node = (
-        state.allocations,
-        state.allocations.get,
-        state.fleet.row(command.node_id),
-    )
+    allocations = state.allocations
+    get = state.allocations.get
+    node = state.fleet.row(command.node_id)
     rows = np.array([*map(allocations.row, allocations.ids_on_supplier(node))], np.int64)
     own = rows[in_workflow(state, rows, get(row, "principal"), get(row, "workflow"))].tolist()
     staying = dict.fromkeys((command.allocation_id, *command.running))
@@ -159,7 +160,8 @@ def _fit(
     state: State, row: int, demand: Vector, node: int, displaced: list[int]
 ) -> tuple[Devices, Rejection | None]:
     """Return the devices, if enough are free, and the first shortage."""
-    get, gpu = state.allocations.get, dict(demand).get(GPU, 0)
+    get = state.allocations.get
+    gpu = dict(demand).get(GPU, 0)
     kept = dict(_node_demand(state, row)) if node == get(row, "node") else {}
     leaving = [row, *displaced] if kept else displaced
     free, device_free = free_without(state, node, leaving, get(row, "ends_ms"))
@@ -199,7 +201,8 @@ def _move(
 ) -> Iterator[Event]:
     if node_id == UNPLACED:
         yield from ensure_unplaced_node(state)
-    get, text = state.allocations.get, state.strings.text
+    get = state.allocations.get
+    text = state.strings.text
     parts = [(kind, amount, node_id) for kind, amount in demand]
     parts += [
         (state.kinds.names[kind], amount, state.fleet.ids[supplier])

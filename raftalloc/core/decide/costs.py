@@ -29,7 +29,8 @@ def report_use(state: State, command: ReportUse, origin: Origin) -> Decision:
         if kind not in held:
             return Rejection(rejections.KIND_NOT_HELD, f"used.{kind}", kind)
     age_ms = max(1, state.now_ms - allocations.get(row, "granted_ms"))
-    owner, peak = build_ended_event(state, row, ""), dict(command.peak)
+    owner = build_ended_event(state, row, "")
+    peak = dict(command.peak)
     yield UseReported(
         command.allocation_id,
         owner.agent_id,

@@ -23,7 +23,8 @@ def measure_node(state: State, command: MeasureNode) -> Decision:
         return Rejection(rejections.UNKNOWN_NODE, "node_id", command.node_id)
     if not fleet.is_node[row]:
         return Rejection(rejections.WRONG_SCOPE, "node_id", command.node_id)
-    shares, excess_by_kind = [], []
+    shares = []
+    excess_by_kind = []
     for kind, share in command.shares:
         column = state.kinds.column(kind)
         capacity = fleet.matrix.capacity.item(row, column) if column >= 0 else 0
@@ -44,7 +45,8 @@ def measure_node(state: State, command: MeasureNode) -> Decision:
 def build_throttling_event(state: State, node_id: str) -> NodeThrottled | NodeUnthrottled:
     """Build the event that brings a node's throttling in line with its load."""
     row = state.fleet.row(node_id)
-    exceeded, shares = state.exceeded_thresholds(row), state.fleet.load_reports.shares(row)
+    exceeded = state.exceeded_thresholds(row)
+    shares = state.fleet.load_reports.shares(row)
     if exceeded:
         return NodeThrottled(node_id, exceeded, shares)
     return NodeUnthrottled(node_id, shares)

@@ -94,7 +94,8 @@ def current_quota_node(state: State, name: str) -> QuotaNode | None:
     row = quotas.row(name)
     if row < 0:
         return None
-    parent_row, limits = quotas.parents[row], quotas.configured_values(row).limits
+    parent_row = quotas.parents[row]
+    limits = quotas.configured_values(row).limits
     return QuotaNode(
         name,
         quotas.names[parent_row] if parent_row >= 0 else "",
@@ -209,7 +210,8 @@ def _check_bounds(state: State, command: ApplyQuotas, tree: _ProposedTree) -> Re
     if _rules_after(state, command) > RULES_MAX:
         limit = (("limit", RULES_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "adjustments", "adjustments of quotas", limit)
-    quotas, sums = state.quotas, dict.fromkeys(_referenced_kinds(command), 0)
+    quotas = state.quotas
+    sums = dict.fromkeys(_referenced_kinds(command), 0)
     names = dict(command.deleted) | dict.fromkeys(tree.changed, 0)
     replaced_rows = [quotas.row(name) for name in names if quotas.row(name) >= 0]
     for kind in sums:
@@ -237,7 +239,8 @@ def _rules_after(state: State, command: ApplyQuotas) -> int:
 
 def _end_replaced_adjustments(state: State, node: QuotaNode) -> Iterator[AdjustmentEnded]:
     """End the active adjustments whose rules are removed or changed."""
-    adjustments, row = state.quotas.adjustments, state.quotas.row(node.name)
+    adjustments = state.quotas.adjustments
+    row = state.quotas.row(node.name)
     for rule in adjustments.rules.get(row, ()):
         active = adjustments.activation(row, rule.name)
         if active and active.steps and rule not in node.allowance.adjustments:
@@ -247,7 +250,8 @@ def _end_replaced_adjustments(state: State, node: QuotaNode) -> Iterator[Adjustm
 def _depth(tree: _ProposedTree, name: str) -> int:
     depth = 0
     while tree.parents[name]:
-        name, depth = tree.parents[name], depth + 1
+        name = tree.parents[name]
+        depth = depth + 1
     return depth
 
 

@@ -80,14 +80,16 @@ class RecordColumns:
 
     def default_mask(self, name: str) -> NDArray[np.bool_]:
         """Return a (count,) mask of the records in which the field has its default value."""
-        field_streams, field = self.streams.get(name), self.layout.field(name)
+        field_streams = self.streams.get(name)
+        field = self.layout.field(name)
         if field_streams is None or field.default is MISSING:
             return np.full(self.count, field_streams is None, np.bool_)
         return _default_mask(field, field_streams[0], self.string_table)
 
     def is_all_default(self, name: str) -> bool:
         """Return whether the field has its default value in every record."""
-        field_streams, field = self.streams.get(name), self.layout.field(name)
+        field_streams = self.streams.get(name)
+        field = self.layout.field(name)
         if field_streams is None or field.default is MISSING:
             return field_streams is None
         if is_broadcast(field_streams[0]):
@@ -130,7 +132,8 @@ class RecordColumns:
         work.spend(15)
         values = {}
         for name, (first, *items) in self.streams.items():
-            field_type, streams = self.layout.field(name).type, [[first.item(index)]]
+            field_type = self.layout.field(name).type
+            streams = [[first.item(index)]]
             if items:
                 start = int(first[:index].sum())
                 stop = start + streams[0][0]
@@ -324,7 +327,8 @@ def _concat_records(parts: Sequence[RecordColumns]) -> RecordColumns:
     if len(parts) == 1:
         return parts[0]
     # Default strings come first, then each table once: most parts share one.
-    layout, defaults = parts[0].layout, StringTableBuilder()
+    layout = parts[0].layout
+    defaults = StringTableBuilder()
     names = dict.fromkeys(chain.from_iterable(part.streams for part in parts))
     found = {
         name: [

@@ -120,7 +120,8 @@ def fingerprints(columns: RecordColumns, hashes: Hashes | None = None) -> Hashes
             if len(streams[1]):
                 total += key * _hash_lists(streams, field.type.widths[0], hashes)
             continue
-        numbers, is_text = streams[0], field.type.is_string[0]
+        numbers = streams[0]
+        is_text = field.type.is_string[0]
         if default_hash := default_hashes.get(field.name):
             texts = hashes[numbers]
             total += key * (texts * (texts != default_hash))

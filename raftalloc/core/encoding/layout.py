@@ -139,10 +139,12 @@ class Layout:
 
     def _pack_one(self, record: Record, strings: StringTableBuilder) -> list[Any]:
         """Encode a single record, the common case, in which an integer is its own column."""
-        values, intern = self.row(record), strings.intern
+        values = self.row(record)
+        intern = strings.intern
         if values == self.defaults:
             return []
-        used, defaults = len(values), self.defaults
+        used = len(values)
+        defaults = self.defaults
         # Comparing nested records is slow, so test identity first.
         while used and (
             values[used - 1] is defaults[used - 1] or values[used - 1] == defaults[used - 1]

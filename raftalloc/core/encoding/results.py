@@ -90,7 +90,8 @@ class OutcomeColumns:
 
     def subrange(self, first: int, end: int) -> OutcomeColumns:
         """Return the outcomes of commands [first, end)."""
-        selection, known = slice(first, end), self.rejections
+        selection = slice(first, end)
+        known = self.rejections
         rejected = filter(known.__contains__, range(first, end) if known else ())
         return OutcomeColumns(
             self.status[selection],
@@ -125,7 +126,8 @@ class Outcomes(LazySequence[Outcome]):
 
         def one(row: int) -> Outcome:
             at = bisect_right(starts, row) - 1
-            part, offset = parts[at], row - starts[at]
+            part = parts[at]
+            offset = row - starts[at]
             return (
                 part.subrange(offset, offset + 1).outcomes()[0]
                 if isinstance(part, OutcomeColumns)
@@ -156,11 +158,13 @@ class Outcomes(LazySequence[Outcome]):
         for part in self.parts:
             count = len(part.status) if isinstance(part, OutcomeColumns) else len(part)
             if first < count and end > 0:
-                low, high = max(first, 0), min(end, count)
+                low = max(first, 0)
+                high = min(end, count)
                 found.append(
                     part.subrange(low, high) if isinstance(part, OutcomeColumns) else part[low:high]
                 )
-            first, end = first - count, end - count
+            first = first - count
+            end = end - count
         return Outcomes(found)
 
 
@@ -169,7 +173,8 @@ def filter_by_type(events: Iterable[EventRecord], *types: type[Event]) -> Iterat
     if not isinstance(events, EventColumns):
         yield from (item.event for item in events if isinstance(item.event, types))
         return
-    rows, type_ids = events.rows, [EVENTS.type_ids[each] for each in types]
+    rows = events.rows
+    type_ids = [EVENTS.type_ids[each] for each in types]
     iterators = {
         number: iter(rows.columns[number].records())
         for number in type_ids
@@ -239,7 +244,8 @@ def _decode_field(columns: RecordColumns, name: str) -> tuple[list[Any], Column]
     A raw column holds integers, string table indices or list lengths, so only the field's type can
     decode it.
     """
-    field, streams = columns.layout.field(name), columns.streams.get(name)
+    field = columns.layout.field(name)
+    streams = columns.streams.get(name)
     if streams is None:
         return [field.default], np.zeros(columns.count, np.int64)
     if field.type.widths:

@@ -32,9 +32,11 @@ from raftalloc.core.state.root import State
 
 def on_entry(state: State, previous_ms: int) -> None:
     """Catch up with a replica restored at this point, which retries every request and plan."""
-    state.freed.is_entry_start, state.freed.previous_entry_ms = True, previous_ms
+    state.freed.is_entry_start = True
+    state.freed.previous_entry_ms = previous_ms
     if state.freed.next_entry:
-        state.freed.everything, state.freed.next_entry = True, False
+        state.freed.everything = True
+        state.freed.next_entry = False
     while state.caches.new_plans:
         request_id, _ = state.caches.new_plans.popitem()
         state.planned_starts.unchecked[request_id] = None
@@ -49,7 +51,8 @@ def on_entry(state: State, previous_ms: int) -> None:
 
 def on_resumed(state: State) -> None:
     """Raise every flag that `settle` consumes. A replica restored during the pause has lost them."""
-    state.freed.everything, state.freed.is_entry_start = True, False
+    state.freed.everything = True
+    state.freed.is_entry_start = False
     state.caches.weights_version = -1
     state.caches.unplannable.clear()
     state.quotas.needs_overrun_check = True
@@ -232,7 +235,8 @@ def before_batch_expiry(
 
 def on_batch_applied(state: State) -> None:
     """Drop the caches that the kernel does not update."""
-    caches, matrix = state.caches, state.fleet.matrix
+    caches = state.caches
+    matrix = state.fleet.matrix
     caches.shares.clear()
     for row in list(caches.timelines):
         if matrix.row_versions.item(row) == matrix.version:
@@ -314,7 +318,8 @@ def before_dequeue(state: State, request_id: int) -> None:
 
 def _lends_rank(state: State, request_id: int) -> bool:
     """Return whether a request may set the rank of a requeued victim, or of a plan in its bucket."""
-    queue, pending = state.queue, state.queue.requests[request_id]
+    queue = state.queue
+    pending = state.queue.requests[request_id]
     if queue.buckets.requeued_count and (queue.columns.fields().behind == request_id).any():
         return True
     bucket = queue.buckets.at(pending.slot).requests
@@ -354,7 +359,9 @@ def on_order_changed(state: State, agent_type: str = "") -> None:
 
 def _may_reorder(state: State, quota: int) -> bool:
     """Return whether less usage in a quota can move a pending request past a planned start."""
-    queue, quotas, buckets = state.queue, state.quotas, state.queue.buckets
+    queue = state.queue
+    quotas = state.quotas
+    buckets = state.queue.buckets
     if not state.rules.exact_wakeups or queue.settings.reclaim != NO_RECLAIM:
         return True  # See `fastpath.wakeup_guard` and `scheduler.backfill.precedence`.
     if not queue.uses_shares() or queue.uses_fair_tree():

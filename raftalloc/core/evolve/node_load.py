@@ -9,7 +9,8 @@ from raftalloc.core.state.root import State
 
 def apply_load_report(state: State, event: NodeMeasured) -> None:
     """Record a load report and schedule its expiry. An empty report clears the current one."""
-    row, reports = state.fleet.row(event.node_id), state.fleet.load_reports
+    row = state.fleet.row(event.node_id)
+    reports = state.fleet.load_reports
     assert row >= 0, "load report for an unknown node"
     if event.shares:
         shape = state.fleet.matrix.free.shape

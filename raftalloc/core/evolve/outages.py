@@ -66,7 +66,8 @@ def _waive_charges(state: State, skipped_from_ms: int) -> None:
     rows = rows[(columns["ends_ms"][rows] > 0) & (columns["ends_ms"][rows] < skipped_from_ms)]
     if not len(rows) and skipped_from_ms == state.now_ms:
         return
-    budgets, get = state.budgets, state.allocations.get
+    budgets = state.budgets
+    get = state.allocations.get
     owners = [
         (row, name) for row in budgets.by_row for name in ("", *budgets.workflows.get(row, ()))
     ]
@@ -92,7 +93,8 @@ def _waive_charges(state: State, skipped_from_ms: int) -> None:
 
 def _extend_notices(state: State, gap_ms: int) -> None:
     """Postpone preemptions, with their claims, and migrations. A reservation keeps its start."""
-    allocations, columns = state.allocations, state.allocations.table.columns
+    allocations = state.allocations
+    columns = state.allocations.table.columns
     rows = allocations.live_rows()
     rows = rows[(columns["preempt_ms"][rows] > 0) | (columns["migrate_ms"][rows] > 0)]
     for row in work.counted(rows.tolist()):
@@ -109,7 +111,8 @@ def _extend_notices(state: State, gap_ms: int) -> None:
 
 
 def _extend_node_and_quota_deadlines(state: State, gap_ms: int) -> None:
-    fleet, quotas = state.fleet, state.quotas
+    fleet = state.fleet
+    quotas = state.quotas
     for row, deadline_ms in work.counted(enumerate(fleet.deadlines_ms), 1):
         if deadline_ms:
             fleet.deadlines_ms[row] += gap_ms

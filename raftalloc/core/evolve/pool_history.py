@@ -29,7 +29,8 @@ def before_pool_set(state: State, new: PoolSet) -> None:
 
 
 def on_stage_changed(state: State, before: PoolNodeChanged | None, node: PoolNodeChanged) -> None:
-    pools, was_failing = state.pools, node.pool in state.pools.backoffs
+    pools = state.pools
+    was_failing = node.pool in state.pools.backoffs
     was_ordered = before is not None and before.stage == ORDERED
     if before is not None:
         _learn(state, before, node)
@@ -42,11 +43,13 @@ def on_stage_changed(state: State, before: PoolNodeChanged | None, node: PoolNod
 
 def _learn(state: State, before: PoolNodeChanged, node: PoolNodeChanged) -> None:
     pools = state.pools
-    pool, machines = pools.by_name[node.pool], pools.machines.get(node.pool, Machines(node.pool))
+    pool = pools.by_name[node.pool]
+    machines = pools.machines.get(node.pool, Machines(node.pool))
     if node.order_id < machines.first_order_id:
         return
     if before.stage == ORDERED and node.stage == ACTIVE:
-        registered, expected = state.fleet.find(node.node_id), pools.as_registered(pool)
+        registered = state.fleet.find(node.node_id)
+        expected = pools.as_registered(pool)
         assert registered is not None, "an active node is not registered"
         boot_ms = min(state.now_ms - before.deadline_ms, 0) + pool.startup_ms
         pools.machines[pool.name] = machines.add(pool, registered, boot_ms)
@@ -58,7 +61,8 @@ def _learn(state: State, before: PoolNodeChanged, node: PoolNodeChanged) -> None
 
 
 def _note_failure(state: State, pool: PoolSet, node: PoolNodeChanged) -> None:
-    pools, old = state.pools, state.pools.backoffs.get(pool.name)
+    pools = state.pools
+    old = state.pools.backoffs.get(pool.name)
     if old is None or not old.is_recent(pool, state.now_ms):
         old = Backoff(pool.name, 0, "", 0, 0, 0, pools.count(pool.name, ACTIVE, IDLE))
     if node.order_id >= old.next_order_id:
@@ -70,7 +74,8 @@ def _note_failure(state: State, pool: PoolSet, node: PoolNodeChanged) -> None:
 
 def _note_arrival(state: State, pool: PoolSet, node: PoolNodeChanged) -> None:
     """End a backoff once a whole attempt has succeeded, and shorten it while the pool gains nodes."""
-    pools, backoff = state.pools, state.pools.backoffs.get(pool.name)
+    pools = state.pools
+    backoff = state.pools.backoffs.get(pool.name)
     if backoff is None or backoff.reason == MISMATCHED:  # Mismatched machines did register.
         return
     registered = pools.count(pool.name, ACTIVE, IDLE)

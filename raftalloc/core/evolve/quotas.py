@@ -39,7 +39,8 @@ def apply_quota_set(state: State, event: QuotaSet) -> None:
     quotas = state.quotas
     parent = quotas.row(event.parent) if event.name != ROOT else -1
     row = quotas.row(event.name)
-    ancestors, before = list(quotas.chain(row))[1:], quotas.specs.get(row, NO_QUOTA_SPEC)
+    ancestors = list(quotas.chain(row))[1:]
+    before = quotas.specs.get(row, NO_QUOTA_SPEC)
     sources = [quotas.parents[row]] if row in quotas.nominal_shares else []
     if row < 0:
         row = quotas.add(event.name, parent, implicit=event.implicit)
@@ -70,7 +71,8 @@ def apply_quota_set(state: State, event: QuotaSet) -> None:
 
 def _retallied_rows(state: State, row: int, ancestors: list[int], before: QuotaSpec) -> list[int]:
     """Return a changed quota if its budgets differ, and the ancestors that it left or joined."""
-    after, joined = state.quotas.specs.get(row, NO_QUOTA_SPEC), list(state.quotas.chain(row))[1:]
+    after = state.quotas.specs.get(row, NO_QUOTA_SPEC)
+    joined = list(state.quotas.chain(row))[1:]
     is_same = (before.budgets, before.workflow_budgets) == (after.budgets, after.workflow_budgets)
     moved = [each for each in ancestors + joined if (each in ancestors) != (each in joined)]
     return ([] if is_same else [row]) + (moved if state.quotas.allocations[row] else [])
@@ -78,7 +80,8 @@ def _retallied_rows(state: State, row: int, ancestors: list[int], before: QuotaS
 
 def apply_adjustment_event(state: State, event: QuotaAdjusted | AdjustmentEnded) -> None:
     """Activate or revert an automatic adjustment."""
-    adjustments, row = state.quotas.adjustments, state.quotas.row(event.quota)
+    adjustments = state.quotas.adjustments
+    row = state.quotas.row(event.quota)
     if isinstance(event, QuotaAdjusted):
         activation = Activation(event.steps, event.until_ms, state.now_ms)
     else:
@@ -95,7 +98,8 @@ def apply_adjustment_event(state: State, event: QuotaAdjusted | AdjustmentEnded)
 
 def update_effective_values(state: State, row: int) -> None:
     """Recompute a quota's effective values from its configuration and active adjustments."""
-    quotas, columns = state.quotas, state.kinds.columns
+    quotas = state.quotas
+    columns = state.kinds.columns
     configured = quotas.configured_values(row)
     limits, nominal, borrowing = (
         columns(tuple(adjustment.effective_amounts(state, row, target).items()))
@@ -111,7 +115,8 @@ def update_effective_values(state: State, row: int) -> None:
 
 def update_nominal_shares(state: State, rows: Iterable[int]) -> None:
     """Divide again the nominal quotas that these rows give or take shares of."""
-    quotas, columns = state.quotas, state.kinds.columns
+    quotas = state.quotas
+    columns = state.kinds.columns
     for row, amounts in divide_nominal(quotas, rows).items():
         nominal = columns(tuple(amounts.items()))
         if any(quotas.lending.nominal.item(row, kind) != nominal[kind] for kind in nominal):
@@ -214,13 +219,15 @@ def _add_agent_usage(state: State, row: int, sign: int) -> dict[int, int]:
 
 
 def _agent_names(state: State, row: int) -> tuple[str, str]:
-    get, text = state.allocations.get, state.strings.text
+    get = state.allocations.get
+    text = state.strings.text
     return text(get(row, "agent")), text(get(row, "agent_type"))
 
 
 def charge_reservation_agent(state: State, reservation: Reservation, sign: int) -> None:
     """Charge (+1) or refund (-1) an open reservation's unallocated capacity to its agent."""
-    event, column = reservation.event, state.kinds.column
+    event = reservation.event
+    column = state.kinds.column
     amounts = {column(kind): sign * reservation.remaining[kind] for kind, _ in event.demand}
     quota = state.quotas.row(event.agent_type)
     state.quotas.agent_usage.change(event.agent_id, event.agent_type, quota, amounts)
@@ -235,7 +242,8 @@ def apply_budget_event(state: State, event: BudgetReached | BudgetRenewed) -> No
 
 def sync_budgets(state: State, row: int) -> None:
     """Update accounts and spending rates after a quota is changed, moved or deleted."""
-    budgets, spec = state.budgets, state.quotas.specs.get(row, NO_QUOTA_SPEC)
+    budgets = state.budgets
+    spec = state.quotas.specs.get(row, NO_QUOTA_SPEC)
     if spec.budgets or spec.workflow_budgets or row in budgets.by_row:
         budgets.set_budgets(row, spec, state.kinds.column, state.now_ms)
     if bool(budgets.workflows) != state.queue.buckets.per_workflow:
@@ -261,7 +269,8 @@ def charge_commitments(state: State, row: int, sign: int) -> None:
 
 def apply_delegation_event(state: State, event: BudgetDelegated | DelegationEnded) -> None:
     """Create a delegation and debit its parent, or close one and refund its balance."""
-    table, delegation_id = state.delegations, event.delegation_id
+    table = state.delegations
+    delegation_id = event.delegation_id
     if isinstance(event, BudgetDelegated):
         delegation = table.add(event)
         table.credit(event.parent, {kind: -amount for kind, amount in delegation.remaining.items()})
@@ -270,11 +279,9 @@ def apply_delegation_event(state: State, event: BudgetDelegated | DelegationEnde
         invalidation.on_budget_delegated(state, event.digest)
         return
     delegation = table.by_id[delegation_id]
-    remaining, delegation.remaining, delegation.closed = (
-        delegation.remaining,
-        dict.fromkeys(delegation.remaining, 0),
-        True,
-    )
+    remaining = delegation.remaining
+    delegation.remaining = dict.fromkeys(delegation.remaining, 0)
+    delegation.closed = True
     table.credit(delegation.event.parent, remaining)
     table.prune(delegation_id)
     invalidation.wake_all(state)
@@ -286,7 +293,8 @@ def charge_delegation(state: State, row: int, sign: int) -> None:
     ends_ms = state.allocations.get(row, "ends_ms")
     if delegation is None or not ends_ms:
         return
-    span_ms, deltas = max(0, ends_ms - state.now_ms), dict[str, int]()
+    span_ms = max(0, ends_ms - state.now_ms)
+    deltas = dict[str, int]()
     for column, amount, _ in state.allocations.parts(row):
         kind = state.kinds.names[column]
         if kind in delegation.remaining:

@@ -37,10 +37,12 @@ def apply_resumed(state: State, event: SchedulingResumed) -> None:
 
 def _extend_leases(state: State, gap_ms: int) -> None:
     """Add no more than a renewal would, since renewals and new leaders extended some already."""
-    rows, columns = state.allocations.live_rows(), state.allocations.table.columns
+    rows = state.allocations.live_rows()
+    columns = state.allocations.table.columns
     rows = rows[columns["expires_ms"][rows] > 0]
     state.allocations.table.before_write(rows)
-    expires, ends = columns["expires_ms"][rows], columns["ends_ms"][rows]
+    expires = columns["expires_ms"][rows]
+    ends = columns["ends_ms"][rows]
     extended = np.clip(state.now_ms + columns["lease_ttl_ms"][rows], expires, expires + gap_ms)
     columns["expires_ms"][rows] = np.where(ends > 0, np.minimum(extended, ends), extended)
     state.allocations.deadline_index.refresh(rows)

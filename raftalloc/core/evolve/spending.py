@@ -34,7 +34,8 @@ def apply_calls_billed(state: State, event: CallsBilled) -> None:
 
 def _bill(state: State, event: CallsBilled, estimated_ms: int) -> None:
     for quota, workflow, by_kind in spending.call_tariffs(state, event):
-        accounts, is_charged = state.budgets.accounts(quota, workflow), False
+        accounts = state.budgets.accounts(quota, workflow)
+        is_charged = False
         for account in accounts:
             if weights := by_kind.get(account.budget.kind):
                 estimated = spending.weigh(weights, event.estimated)

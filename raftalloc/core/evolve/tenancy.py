@@ -16,14 +16,17 @@ from raftalloc.core.state.root import State
 @contextmanager
 def tracking_tenants(state: State, event: QuotaSet | QuotaDeleted) -> Iterator[None]:
     """Wrap the application of a quota event."""
-    quotas, name = state.quotas, event.name
+    quotas = state.quotas
+    name = event.name
     if not state.rules.tenant_names or (isinstance(event, QuotaSet) and event.implicit):
         yield
         return
-    before, old_parent = state.tenant_names(name), quotas.parent_name(name)
+    before = state.tenant_names(name)
+    old_parent = quotas.parent_name(name)
     was_implicit = bool(old_parent) and quotas.implicit[quotas.row(name)]
     yield
-    after, parent = state.tenant_names(name), quotas.parent_name(name)
+    after = state.tenant_names(name)
+    parent = quotas.parent_name(name)
     if parent if was_implicit else parent != old_parent:
         quotas.lineage.record(name, state.index, old_parent, parent)
     if len(quotas.lineage.changes) > quotas.count() + 2 * lineage.DELETED_MAX:

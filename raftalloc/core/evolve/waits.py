@@ -43,7 +43,8 @@ def after_release(state: State, shortages: list[Shortage]) -> None:
 
 
 def _has_room(state: State, wait: CapacityAwaited, row: int) -> bool:
-    fleet, free = state.fleet, state.fleet.matrix.free[row]
+    fleet = state.fleet
+    free = state.fleet.matrix.free[row]
     if wait.start_ms > state.now_ms and fleet.ids[row] in wait.suppliers:
         free, _ = project_row(state, row, wait.start_ms)
     on_node, on_providers = state.split_demand(wait.demand)
@@ -72,7 +73,9 @@ def retry_all(state: State) -> None:
 
 def _retry(state: State, wait: CapacityAwaited) -> None:
     """Make the owner's timer due, after the ends that are due as well."""
-    now_ms, row, push = max(state.now_ms, 1), state.fleet.row(wait.node_id), state.deadlines.push
+    now_ms = max(state.now_ms, 1)
+    row = state.fleet.row(wait.node_id)
+    push = state.deadlines.push
     if (drain := state.fleet.drains.get(row)) and drain.retry_ms > now_ms:
         state.fleet.drains[row] = replace(drain, retry_ms=now_ms)
         push(now_ms, TimerType.DRAIN_RETRY, wait.node_id)

@@ -54,7 +54,8 @@ class BorrowingOverlay:
         """Return an independent copy of the overlay."""
         clone = BorrowingOverlay(self._state)
         clone._loads, clone._shares = dict(self._loads), dict(self._shares)
-        clone._lendable, clone._paths = self._lendable, self._paths
+        clone._lendable = self._lendable
+        clone._paths = self._paths
         return clone
 
     # Tree paths
@@ -68,7 +69,8 @@ class BorrowingOverlay:
 
     def _path_to_root(self, row: int) -> Iterator[TreePosition]:
         quotas = self._state.quotas
-        root, default = quotas.row(ROOT), quotas.row(DEFAULT)
+        root = quotas.row(ROOT)
+        default = quotas.row(DEFAULT)
         transparent = (root,) if default in quotas.lending.configured_rows else (root, default)
         if row in quotas.child_rows or row in transparent:
             yield row, True
@@ -150,10 +152,8 @@ class BorrowingOverlay:
         for kind, amount in parts:
             change = sign * amount
             for ancestor in chain:
-                load, private = (
-                    self.load(ancestor, kind),
-                    quotas.lending.private.item(ancestor, kind),
-                )
+                load = self.load(ancestor, kind)
+                private = quotas.lending.private.item(ancestor, kind)
                 self._loads[ancestor, kind] = load + change
                 change = parent_load_delta(load, change, private)
                 if not change:
@@ -231,7 +231,8 @@ class _HeapEntry:
     """A heap entry ordered by descending share, compared from the root down."""
 
     def __init__(self, borrowing: BorrowingOverlay, quota: int, sequence: int) -> None:
-        self.quota, self.sequence = quota, sequence
+        self.quota = quota
+        self.sequence = sequence
         self.shares: SharePath = tuple(
             share for position in borrowing.path(quota) for share in borrowing.share(position)
         )

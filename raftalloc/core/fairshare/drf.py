@@ -67,7 +67,8 @@ def quota_share(state: State, agent_type: str) -> Share:
         return ZERO_SHARE
     cached = state.caches.shares.by_row.get(row)
     if cached is None:
-        held, weight = blended_usage(state, row), state.quotas.weights[row]
+        held = blended_usage(state, row)
+        weight = state.quotas.weights[row]
         cached = state.caches.shares.by_row[row] = dominant_share(
             state, held, weight, usage_scale(state)
         )
@@ -144,7 +145,8 @@ def ranking_quota(state: State, agent_type: str) -> int:
 def _get_group(state: State, row: int) -> Group:
     cached: Group | None = state.caches.shares.groups.get(row)
     if cached is None:
-        weight, totals = state.quotas.weights[row], state.fleet.totals
+        weight = state.quotas.weights[row]
+        totals = state.fleet.totals
         cached = state.caches.shares.groups[row] = build_group(
             weight, _members(state, row), totals, usage_scale(state)
         )
@@ -183,12 +185,14 @@ def requester_key(state: State, agent_type: str, demand: Vector) -> Requester:
 
 def _dominant_kind(state: State, demand: Vector) -> int:
     """Return the kind with the largest fraction of the fleet; the first wins a tie."""
-    best_kind, best_share = ANY_KIND, ZERO_SHARE
+    best_kind = ANY_KIND
+    best_share = ZERO_SHARE
     for name, amount in demand:
         kind = state.kinds.column(name)
         share = (amount, (state.fleet.totals[kind] or amount) if kind >= 0 else amount)
         if compare_share_paths((best_share,), (share,)) < 0:
-            best_kind, best_share = kind, share
+            best_kind = kind
+            best_share = share
     return best_kind
 
 
@@ -200,7 +204,8 @@ def lowest_share_requesters(state: State, requesters: Iterable[Requester]) -> li
         levels = share_levels(state, requester)
         order = compare_share_paths(levels, lowest) if least else -1
         if order < 0:
-            least, lowest = [requester], levels
+            least = [requester]
+            lowest = levels
         elif order == 0:
             least.append(requester)
     return least
@@ -211,10 +216,12 @@ def rank_requesters(state: State, requesters: Iterable[Requester]) -> dict[Reque
     found = [(share_levels(state, requester), requester) for requester in dict.fromkeys(requesters)]
     found.sort(key=cmp_to_key(_compare))
     ranks: dict[Requester, int] = {}
-    rank, before = 0, found[0][0] if found else (ZERO_SHARE,)
+    rank = 0
+    before = found[0][0] if found else (ZERO_SHARE,)
     for levels, requester in found:
         rank += compare_share_paths(before, levels) < 0
-        ranks[requester], before = rank, levels
+        ranks[requester] = rank
+        before = levels
     return ranks
 
 
@@ -240,7 +247,8 @@ class KindUsage:
     def first_above(self, cap: Share) -> int:
         """Return the index of the first member whose share exceeds `cap`."""
         numerator, denominator = cap
-        low, high = 0, len(self.amounts)
+        low = 0
+        high = len(self.amounts)
         while low < high:
             middle = (low + high) // 2
             above = self.amounts[middle] * WEIGHT_ONE * denominator

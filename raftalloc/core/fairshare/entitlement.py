@@ -53,7 +53,9 @@ class Entitlements:
 
     def __init__(self, state: State, kind: int, waiting: dict[int, int]) -> None:
         """Compute entitlements. `waiting` maps quota rows to their direct pending demand."""
-        self._state, self._kind, self._waiting = state, kind, waiting
+        self._state = state
+        self._kind = kind
+        self._waiting = waiting
         self._nominal: dict[int, int] = {}
         self._demand: dict[int, int] = {}
         self._shared_demand: dict[int, int] = {}
@@ -72,7 +74,8 @@ class Entitlements:
 
     def _capacity(self, rows: list[int]) -> int:
         """Return fleet capacity, capped by a closed root's quota, less idle private quota."""
-        lending, kind = self._state.quotas.lending, self._kind
+        lending = self._state.quotas.lending
+        kind = self._kind
         capacity = self._state.fleet.totals[kind]
         if not lending.active:
             return capacity
@@ -83,11 +86,14 @@ class Entitlements:
 
     def _aggregate(self, row: int) -> None:
         """Total a subtree's nominal quota, demand, and demand not met by private quota."""
-        quotas, kind, lending = self._state.quotas, self._kind, self._state.quotas.lending
+        quotas = self._state.quotas
+        kind = self._kind
+        lending = self._state.quotas.lending
         children = quotas.child_rows.get(row, {})
         demand = shared_demand = self._direct_demand(row)
         demand += sum(self._demand[child] for child in children)
-        nominal, cap = 0, quotas.limit.item(row, kind)
+        nominal = 0
+        cap = quotas.limit.item(row, kind)
         if lending.active:
             nominal = max(0, int(lending.nominal[row, kind])) + sum(
                 self._nominal[child] for child in children
@@ -102,7 +108,8 @@ class Entitlements:
         self._shared_demand[row] = min(shared_demand, self._demand[row])
 
     def _direct_demand(self, row: int) -> int:
-        quotas, kind = self._state.quotas, self._kind
+        quotas = self._state.quotas
+        kind = self._kind
         child_usage = sum(quotas.charged(child, kind) for child in quotas.child_rows.get(row, ()))
         return quotas.charged(row, kind) - child_usage + self._waiting.get(row, 0)
 
@@ -120,7 +127,8 @@ class Entitlements:
         return members
 
     def _is_transparent(self, row: int) -> bool:
-        quotas, kind = self._state.quotas, self._kind
+        quotas = self._state.quotas
+        kind = self._kind
         if quotas.names[row] != DEFAULT or quotas.limit.item(row, kind) != NO_LIMIT:
             return False
         return not quotas.lending.active or row not in quotas.lending.configured_rows
@@ -156,7 +164,8 @@ class Entitlements:
         self, members: list[Member], unmet: list[WeightedDemand]
     ) -> list[WeightedDemand]:
         """Reduce the weights of members whose historical usage exceeds their share."""
-        state, factor = self._state, self._state.queue.settings.past_weight
+        state = self._state
+        factor = self._state.queue.settings.past_weight
         fleet = state.fleet.totals[self._kind]
         if not factor or not state.quotas.history.enabled or not fleet:
             return unmet

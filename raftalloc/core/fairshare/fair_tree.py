@@ -83,10 +83,12 @@ def fair_tree_factors(state: State) -> dict[str, int]:
     found = [(share_levels(state, row), row) for row in _agent_type_rows(state)]
     found.sort(key=cmp_to_key(_compare))
     ranked: dict[str, int] = {}
-    rank, previous = len(found), (ZERO_SHARE,) if not found else found[0][0]
+    rank = len(found)
+    previous = (ZERO_SHARE,) if not found else found[0][0]
     for index, (levels, row) in enumerate(found):
         if compare_share_paths(previous, levels):
-            rank, previous = len(found) - index, levels
+            rank = len(found) - index
+            previous = levels
         ranked[state.quotas.names[row]] = rank * MILLION // len(found)
     return ranked
 
@@ -192,7 +194,8 @@ def _bucket(level: Share) -> int:
 def _groups_depth(state: State) -> int:
     """Return the number of group levels in the tree."""
     if state.caches.shares.groups_depth < 0:
-        depth, groups = -1, [state.quotas.row(ROOT)]
+        depth = -1
+        groups = [state.quotas.row(ROOT)]
         while groups:
             depth += 1
             groups = [child for parent in groups for child in _child_groups(state, parent)]
@@ -247,12 +250,14 @@ def classic_factor(state: State, row: int) -> int:
 
 def effective_usage(state: State, row: int) -> Share:
     """Return normalized usage, pulled toward the parent's by the weight among siblings."""
-    parent, root = _parent_row(state, row), state.quotas.row(ROOT)
+    parent = _parent_row(state, row)
+    root = state.quotas.row(ROOT)
     numerator, denominator = _normalized_usage(state, row)
     if parent == root:
         return numerator, denominator
     parent_usage, parent_scale = effective_usage(state, parent)
-    weight, weights = state.quotas.weights[row], _total_member_weight(state, parent) or 1
+    weight = state.quotas.weights[row]
+    weights = _total_member_weight(state, parent) or 1
     # U + (parent's U - U) * weight / weights
     return numerator * parent_scale * (
         weights - weight
@@ -268,13 +273,13 @@ def _normalized_usage(state: State, row: int) -> Share:
 
 
 def _normalized_weight(state: State, row: int) -> Share:
-    numerator, denominator, root = 1, 1, state.quotas.row(ROOT)
+    numerator = 1
+    denominator = 1
+    root = state.quotas.row(ROOT)
     while row != root:
         parent = _parent_row(state, row)
-        numerator, denominator = (
-            numerator * state.quotas.weights[row],
-            denominator * (_total_member_weight(state, parent) or 1),
-        )
+        numerator = numerator * state.quotas.weights[row]
+        denominator = denominator * (_total_member_weight(state, parent) or 1)
         row = parent
     return numerator, denominator
 

@@ -20,7 +20,8 @@ from raftalloc.core.state.root import State
 def ranking_path(state: State, row: int) -> Iterator[int]:
     """Yield the quotas that determine a rank, from `row` up to the top level."""
     quotas = state.quotas
-    root, default = quotas.row(ROOT), quotas.row(DEFAULT)
+    root = quotas.row(ROOT)
+    default = quotas.row(DEFAULT)
     if row in (root, default):
         yield row
         return
@@ -42,7 +43,8 @@ def member_rows(state: State, row: int) -> Iterator[int]:
 def is_flat(state: State) -> bool:
     """Return whether the tree has no groups, so that one level of shares decides."""
     quotas = state.quotas
-    root, default = quotas.row(ROOT), quotas.row(DEFAULT)
+    root = quotas.row(ROOT)
+    default = quotas.row(DEFAULT)
     groups = len(quotas.child_rows) - (root in quotas.child_rows) - (default in quotas.child_rows)
     return groups == 0
 
@@ -64,7 +66,8 @@ def historical_usage(state: State, row: int) -> tuple[Amounts, int]:
 
     Fall back to current usage if history is disabled.
     """
-    history, amounts = state.quotas.history, current_usage(state, row)
+    history = state.quotas.history
+    amounts = current_usage(state, row)
     if not history.enabled:
         return amounts, 1
     at_ms = history.next_sample_ms()

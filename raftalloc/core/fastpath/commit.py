@@ -71,7 +71,8 @@ class Run:
         if stop - start == len(self.is_release):
             return self
         first, last = (int(np.count_nonzero(self.is_release[:end])) for end in (start, stop))
-        grants, releases = slice(start - first, stop - last), slice(first, last)
+        grants = slice(start - first, stop - last)
+        releases = slice(first, last)
         starts = self.inputs.starts[grants.start : grants.stop + 1]
         parts = slice(starts.item(0), starts.item(-1))
         return Run(
@@ -84,7 +85,8 @@ class Run:
 
     def compress(self, is_kept: Mask, batch: Batch) -> Run:
         """Return a copy of the commands in a mask, as the whole of a `batch` that has only those."""
-        releases, grants = is_kept[self.is_release], is_kept[~self.is_release]
+        releases = is_kept[self.is_release]
+        grants = is_kept[~self.is_release]
         parts = grants.repeat(np.diff(self.inputs.starts))
         return Run(
             batch,
@@ -111,7 +113,8 @@ def _shift(selection: slice, offset: int) -> slice:
 
 def advance(state: State, run: Run) -> None:
     """Update the counters and tombstones, which the next command may read, for applied commands."""
-    outputs, allocations = run.outputs, state.allocations
+    outputs = run.outputs
+    allocations = state.allocations
     state.next_id += len(outputs.rows)
     state.token += len(outputs.rows)
     allocations.timed_count += int(np.count_nonzero(outputs.ends_ms))
@@ -139,13 +142,16 @@ def update_state(
     state: State, run: Run
 ) -> tuple[TypeIds, dict[int, RecordColumns], OutcomeColumns]:
     """Update what `advance` left, except sessions; return event type ids, events by type, and outcomes."""
-    outputs, releases, strings = run.outputs, run.is_release, run.batch.strings
+    outputs = run.outputs
+    releases = run.is_release
+    strings = run.batch.strings
     # Resolve node ids in one call, because the three lists mostly name the same nodes.
     nodes = strings.add(
         np.concatenate([outputs.released_nodes, outputs.nodes, outputs.suppliers]),
         state.fleet.ids_for_rows,
     )
-    release_count, events = len(outputs.released_nodes), {}
+    release_count = len(outputs.released_nodes)
+    events = {}
     if len(outputs.rows):
         events[_GRANTED] = _finish_grants(
             state, run, nodes[release_count : len(releases)], nodes[len(releases) :]
@@ -192,7 +198,8 @@ def finish_releases(
 
     `reasons`, `agents` and `nodes` hold one index into `strings` per id.
     """
-    names, optional = outputs.names[:, :_REQUIRED_NAMES], outputs.names[:, _REQUIRED_NAMES:]
+    names = outputs.names[:, :_REQUIRED_NAMES]
+    optional = outputs.names[:, _REQUIRED_NAMES:]
     workflows = strings.add(names[:, NAME_COLUMNS.index("workflow")], state.strings.texts)
     if state.templates.watched:
         types = names[:, NAME_COLUMNS.index("agent_type")]
@@ -217,8 +224,13 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
 
     `nodes` and `suppliers` are indices into the batch's strings.
     """
-    batch, grants, inputs, outputs = run.batch, run.grant_slice, run.inputs, run.outputs
-    allocate, strings, count = batch.allocate, batch.strings, len(nodes)
+    batch = run.batch
+    grants = run.grant_slice
+    inputs = run.inputs
+    outputs = run.outputs
+    allocate = batch.allocate
+    strings = batch.strings
+    count = len(nodes)
     agents, types, workflows = (
         strings.remap_field(allocate, name, grants)
         for name in ("agent_id", "agent_type", "workflow_id")
@@ -227,7 +239,8 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
         batch.origins, "principal", slice(run.row, run.row + len(run.is_release))
     )
     principals = principals[:count] if is_broadcast(principals) else principals[~run.is_release]
-    names, optional = [agents, types, workflows, principals], {}
+    names = [agents, types, workflows, principals]
+    optional = {}
     if batch.forms:
         saved = batch.forms.saved
         optional["wish"] = strings.add(
@@ -244,7 +257,8 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
     if state.pools.idle:
         state.pools.mark_used(state.fleet.ids_for_rows(np.unique(outputs.nodes).tolist()))
     lengths, kinds, _ = allocate.streams["demand"]
-    lengths, zeros = lengths[grants], broadcast(0, count)
+    lengths = lengths[grants]
+    zeros = broadcast(0, count)
     return _build_events(
         _GRANTED,
         count,
@@ -276,7 +290,8 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
 
 def _list_devices(state: State, run: Run) -> tuple[Column, Column, Column]:
     """Return the streams of `Granted.devices`: counts, numbers as strings, and units."""
-    inputs, masks = run.inputs, run.outputs.devices
+    inputs = run.inputs
+    masks = run.outputs.devices
     (holders,) = masks.nonzero()
     if not len(holders):
         return broadcast(0, len(masks)), _EMPTY, _EMPTY
@@ -336,7 +351,8 @@ def record_outcomes(
     if 0 in session_ids:
         session_ids.remove(0)
         has_session = sessions != 0
-        sessions, cached = sessions[has_session], [column[has_session] for column in cached]
+        sessions = sessions[has_session]
+        cached = [column[has_session] for column in cached]
     streams = {
         name: (column,) for name, column in zip(_ANSWERED_FIELDS, [sessions, *cached], strict=True)
     }
@@ -393,7 +409,8 @@ def interleave_events(
     if answered.count < len(type_ids):
         present = np.ones(2 * len(type_ids), np.bool_)
         present[1::2] = batch.origins.column("session")[selection] != 0
-        numbers, causes = numbers[present], causes[present]
+        numbers = numbers[present]
+        causes = causes[present]
     by_type = {type_id: each for type_id, each in events.items() if each.count}
     if answered.count:
         by_type[_ANSWERED] = answered

@@ -170,10 +170,8 @@ class Batch:
                     if (
                         columns.string_table is not string_table
                     ):  # Usually all share the entry's table.
-                        string_table, hashes = (
-                            columns.string_table,
-                            hash_strings(columns.string_table),
-                        )
+                        string_table = columns.string_table
+                        hashes = hash_strings(columns.string_table)
                     self._digests[rows] = fingerprints(columns, hashes).view(np.int64)
         return self._digests
 
@@ -194,19 +192,22 @@ def find_runs(
     for row in range(len(eligible)):
         grants_before[row + 1] = grants_before[row] + grants[row]
         releases_before[row + 1] = releases_before[row] + releases[row]
-    end, renewing = len(eligible), False
+    end = len(eligible)
+    renewing = False
     for row in range(len(eligible) - 1, -1, -1):
         renews = not (grants[row] or releases[row])
         if not eligible[row]:
             end = row
         elif renews != renewing:
             end = row + 1
-        run_end[row], renewing = end, renews
+        run_end[row] = end
+        renewing = renews
 
 
 @cache
 def _empty_columns(type_id: int) -> RecordColumns:
-    layout, empty = COMMANDS.layouts[type_id], np.zeros(0, np.int64)
+    layout = COMMANDS.layouts[type_id]
+    empty = np.zeros(0, np.int64)
     streams = {field.name: (empty,) * len(field.type.is_string) for field in layout.fields}
     return RecordColumns(layout, 0, (), streams)
 
@@ -260,7 +261,8 @@ def eligible_requests(allocates: RecordColumns, forms: Forms | None) -> Mask:
 
 def count_new_attempts(state: State, batch: Batch, row: int, stop: int) -> int:
     """Count the leading commands that have no session, or are new to their sender's session."""
-    origins, selection = batch.origins, slice(row, stop)
+    origins = batch.origins
+    selection = slice(row, stop)
     session_ids, inverse = distinct(origins.column("session")[selection])
     if not any(session_ids):
         return stop - row
@@ -272,10 +274,8 @@ def count_new_attempts(state: State, batch: Batch, row: int, stop: int) -> int:
         for session_id, stored in zip(session_ids, sessions, strict=True)
     ]
     floors = np.array([stored.floor if stored else 0 for stored in sessions])
-    sequences, first_sequences = (
-        origins.column("sequence")[selection],
-        np.zeros(len(session_ids), np.int64),
-    )
+    sequences = origins.column("sequence")[selection]
+    first_sequences = np.zeros(len(session_ids), np.int64)
     count = count_in_sequence.run(
         inverse, sequences, principals, np.array(owners), floors, first_sequences
     )

@@ -39,10 +39,8 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
         return 0
     if not can_batch_releases(state):
         return 0
-    rows, columns = (
-        state.deadlines.allocations_due(state.now_ms)[:limit],
-        state.allocations.table.columns,
-    )
+    rows = state.deadlines.allocations_due(state.now_ms)[:limit]
+    columns = state.allocations.table.columns
     is_slow = np.array([columns[name][rows] for name in SLOW_PATH_COLUMNS]).any(axis=0)
     if state.reservations.at_risk or state.waits.by_id:
         suppliers, in_use = _suppliers(state, rows)
@@ -60,10 +58,8 @@ def expire_due(state: State, results: ResultCollector, limit: int) -> int:
     holders = [
         columns[name][rows].astype(np.int64) for name in ("id", "token", "agent", "principal")
     ]
-    inputs, outputs = (
-        kernel_arrays.build_release_input(holders),
-        kernel_arrays.allocate_output(0, 0, len(rows)),
-    )
+    inputs = kernel_arrays.build_release_input(holders)
+    outputs = kernel_arrays.allocate_output(0, 0, len(rows))
     deltas = (
         list(quota_guard.release_deltas(state, rows))
         if quota_guard.has_agent_limits_or_budgets(state)

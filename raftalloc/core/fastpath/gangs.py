@@ -31,7 +31,8 @@ DemandParts = list[tuple[int, int]]
 
 def gang_fits(state: State, run: Run) -> bool:
     """Return whether all members can start now. They share one demand with distinct kinds."""
-    inputs, members = run.inputs, len(run.is_release)
+    inputs = run.inputs
+    members = len(run.is_release)
     if (
         state.quotas.lending.active
         or state.quotas.allocations_max
@@ -58,7 +59,8 @@ def _can_avoid_planned_starts(state: State, run: Run, demand: DemandParts) -> bo
 
 
 def _fits_quota(state: State, quota: int, demand: DemandParts, members: int) -> bool:
-    quotas, booked = state.quotas, quota_guard.build_quota_arrays(state).booked
+    quotas = state.quotas
+    booked = quota_guard.build_quota_arrays(state).booked
     return all(
         quotas.limit.item(row, kind) == NO_LIMIT
         or quotas.free(row, kind) - (booked.item(row, kind) if len(booked) else 0)
@@ -70,8 +72,11 @@ def _fits_quota(state: State, quota: int, demand: DemandParts, members: int) -> 
 
 def _fits_capacity(state: State, run: Run, demand: DemandParts, members: int) -> bool:
     """Check whole members against unplanned nodes, and each other kind against providers."""
-    fleet, free, number = state.fleet, state.fleet.matrix.free, run.inputs.filters.item(0)
-    is_open, excluded = fleet.filters.tiers[number] != CLOSED, fleet.filters.excluded[number]
+    fleet = state.fleet
+    free = state.fleet.matrix.free
+    number = run.inputs.filters.item(0)
+    is_open = fleet.filters.tiers[number] != CLOSED
+    excluded = fleet.filters.excluded[number]
     members_per_node = np.where(unplanned_nodes(state) & is_open, members, 0)
     needs_node = False
     contended = np.flatnonzero(contended_providers(state))

@@ -86,7 +86,9 @@ def finish_run(
 
     Return their events, and outcomes for the commands that completed in full.
     """
-    batch, row, sizes = expansion.batch, expansion.row, expansion.sizes
+    batch = expansion.batch
+    row = expansion.row
+    sizes = expansion.sizes
     run = run.prefix(started)
     member_types, events, member_outcomes = commit.update_state(state, run)
     ends = sizes.cumsum()
@@ -100,7 +102,8 @@ def finish_run(
             state, run, events[_GRANTED], request_ids[command_indices]
         )
 
-    first_members, selection = starts[:completed], slice(row, row + completed)
+    first_members = starts[:completed]
+    selection = slice(row, row + completed)
     outcomes = OutcomeColumns(
         member_outcomes.status[first_members],
         request_ids[:completed],

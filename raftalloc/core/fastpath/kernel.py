@@ -106,12 +106,17 @@ def run(
 
     Return the first command not applied, and the table's new free count and high-water mark.
     """
-    free, high_water, granted = table.free_count, table.high_water, 0
-    grant, release = counters.start - counters.releases, counters.releases
+    free = table.free_count
+    high_water = table.high_water
+    granted = 0
+    grant = counters.start - counters.releases
+    release = counters.releases
     rehash(table.old_slots, table.ids, table.slots)
     if ranking.leaf_count[0] == 0:
         rebalance_leaves(supply.nodes.serial, ranking)
-    done, stop, is_booked = counters.start, counters.stop, len(supply.spare.counts) > 0
+    done = counters.start
+    stop = counters.stop
+    is_booked = len(supply.spare.counts) > 0
     while True:
         # Skip reindexing between releases, which mostly hit the same few nodes. Keep a single call
         # site: this is the largest function, and the compiler inlines it.
@@ -123,10 +128,12 @@ def run(
         if done == stop:
             return done, free, high_water
         if inputs.is_release[done]:
-            sign, row = -1, find_releasable(release, inputs, table)
+            sign = -1
+            row = find_releasable(release, inputs, table)
             accepted = row >= 0 and not may_unblock_pending(row, table, supply, limits, guard)
         else:
-            sign, row = 1, table.free[free - 1] if free > 0 else high_water
+            sign = 1
+            row = table.free[free - 1] if free > 0 else high_water
             accepted = (
                 fits_quotas(grant, inputs, limits)
                 and try_place(
@@ -141,7 +148,8 @@ def run(
             free, high_water = (free - 1, high_water) if free > 0 else (free, high_water + 1)
             insert_allocation(grant, granted, row, inputs, outputs, table, supply, counters)
             outputs.tokens[done] = table.token[row]
-            grant, granted = grant + 1, granted + 1
+            grant = grant + 1
+            granted = granted + 1
         outputs.subjects[done] = table.ids[row]
         charge(row, sign, counters.version, table, supply, limits, ranking)
         update_spare_capacity(row, sign, table, guard.planned)
@@ -150,7 +158,8 @@ def run(
         if sign < 0:
             delete_allocation(release, row, table, outputs)
             table.free[free] = row
-            free, release = free + 1, release + 1
+            free = free + 1
+            release = release + 1
         done += 1
 
 
@@ -181,12 +190,15 @@ def insert_allocation(
     counters: Counters,
 ) -> None:
     """Write and index an allocation, after `granted` others. `commit` interns its strings later."""
-    allocation_id, now_ms = counters.next_id + granted, counters.now_ms
-    ends_ms, ttl_ms = outputs.ends_ms[grant], inputs.lease_ttl_ms[grant]
+    allocation_id = counters.next_id + granted
+    now_ms = counters.now_ms
+    ends_ms = outputs.ends_ms[grant]
+    ttl_ms = inputs.lease_ttl_ms[grant]
     expires_ms = now_ms + ttl_ms if ttl_ms > 0 else 0
     if ends_ms > 0 and expires_ms > ends_ms:
         expires_ms = ends_ms
-    outputs.rows[grant], outputs.expires_ms[grant] = row, expires_ms
+    outputs.rows[grant] = row
+    outputs.expires_ms[grant] = expires_ms
     table.ids[row] = table.request_ids[row] = allocation_id
     table.quota[row], table.priority[row] = inputs.quotas[grant], inputs.priority[grant]
     table.node[row] = outputs.nodes[grant]
@@ -249,7 +261,8 @@ def charge(
 ) -> None:
     """Add (`sign` 1) or remove (-1) an allocation's usage on its suppliers, GPUs and quotas."""
     for part in range(table.kind_count[row]):
-        kind, supplier = table.kinds[row, part], table.suppliers[row, part]
+        kind = table.kinds[row, part]
+        supplier = table.suppliers[row, part]
         amount = sign * table.amounts[row, part]
         before = supply.free[supplier, kind]
         supply.free[supplier, kind] = before - amount
@@ -258,7 +271,8 @@ def charge(
         supply.score[supplier] += gained * supply.weights[kind]
         charge_quotas(table.quota[row], kind, amount, limits)
     if table.devices[row] != 0:
-        node, units = table.node[row], sign * table.device_amount[row]
+        node = table.node[row]
+        units = sign * table.device_amount[row]
         add_to_devices(supply.device_used[node], table.devices[row], units)
         add_to_devices(supply.nodes.device_free[node], table.devices[row], -units)
     quota = table.quota[row]
@@ -294,8 +308,11 @@ def update_supplier_list(
 
 def _warm_up(loop: KernelFunction) -> None:
     """Trigger compilation with an empty run that has the same array types as a real one."""
-    empty, state = np.zeros(0, np.int64), State()
-    allocations, by_kind, by_device = state.allocations, NO_NODES.free, NO_NODES.device_free
+    empty = np.zeros(0, np.int64)
+    state = State()
+    allocations = state.allocations
+    by_kind = NO_NODES.free
+    by_device = NO_NODES.device_free
     fleet = NO_NODES, empty, empty, -1, by_kind, by_kind, by_device, *[empty] * 5
     loop(
         build_release_input([empty] * 4),

@@ -52,7 +52,8 @@ class KernelInput(NamedTuple):
 
 def build_release_input(holders: Sequence[Column]) -> KernelInput:
     """Build a release-only input from columns of ids, tokens, agents and principals."""
-    releases, starts = np.ones(len(holders[0]), np.bool_), np.zeros(1, np.int64)
+    releases = np.ones(len(holders[0]), np.bool_)
+    starts = np.zeros(1, np.int64)
     return KernelInput._make([releases, *holders, *[_EMPTY] * 5, starts, _EMPTY, _EMPTY])
 
 
@@ -320,12 +321,10 @@ _SLOW_PATH_COLUMNS = itemgetter(*SLOW_PATH_COLUMNS)
 
 def build_allocation_arrays(allocations: AllocationTable, old_slots: Column) -> AllocationArrays:
     """Collect the table's current arrays. They become stale when the table grows."""
-    table, lookup, by_supplier, deadlines = (
-        allocations.table,
-        allocations.id_index,
-        allocations.supplier_index,
-        allocations.deadline_index,
-    )
+    table = allocations.table
+    lookup = allocations.id_index
+    by_supplier = allocations.supplier_index
+    deadlines = allocations.deadline_index
     arrays = (
         table.free_stack,
         table.free_count,

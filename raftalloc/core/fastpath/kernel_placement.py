@@ -41,8 +41,11 @@ def try_place(
     planned: PlannedNodes,
 ) -> bool:
     """Choose the suppliers, GPUs and end. Return False if none fits or a plan may conflict."""
-    start, end, number = inputs.starts[grant], inputs.starts[grant + 1], inputs.filters[grant]
-    needs_node, gpu = False, 0
+    start = inputs.starts[grant]
+    end = inputs.starts[grant + 1]
+    number = inputs.filters[grant]
+    needs_node = False
+    gpu = 0
     for p in range(start, end):
         if supply.nodes.on_node[inputs.kinds[p]]:
             needs_node = True
@@ -114,14 +117,17 @@ def search_index(
     demand: NodeDemand, least_ms: int, end_ms: int, supply: FleetArrays, tree: NodeTree
 ) -> tuple[int, int]:
     """Do what `find_best_node` does in the node index, one tier of soft taints at a time."""
-    best, best_ms = -1, least_ms - 1
+    best = -1
+    best_ms = least_ms - 1
     for tier in range(supply.tier_counts[demand.filter]):
         entry = intern_demand(demand, tier, supply.nodes.on_node, tree.slots, tree.demand_cache)
-        node, until_ms = first_fit(entry, supply.nodes, tree), end_ms
+        node = first_fit(entry, supply.nodes, tree)
+        until_ms = end_ms
         if node >= 0 and len(supply.spare.counts) > 0:
             node, until_ms = search_for_longest(node, entry, best_ms + 1, end_ms, supply, tree)
         if node >= 0:
-            best, best_ms = node, until_ms
+            best = node
+            best_ms = until_ms
         if best_ms == end_ms:
             break
     return best, best_ms
@@ -141,7 +147,8 @@ def consider_planned_nodes(
     conflict, queue order decides: the node is skipped if the grant certainly ranks behind. Return
     -1 if that order is uncertain or no node fits.
     """
-    nodes, tiers = supply.nodes, supply.nodes.tiers[demand.filter]
+    nodes = supply.nodes
+    tiers = supply.nodes.tiers[demand.filter]
     for candidate in range(len(planned.nodes)):
         row = planned.nodes[candidate]
         if (
@@ -150,7 +157,8 @@ def consider_planned_nodes(
             or not fits_now(row, demand, nodes)
         ):
             continue
-        fits_later, is_bound = True, is_behind or planned.only_claims[candidate]
+        fits_later = True
+        is_bound = is_behind or planned.only_claims[candidate]
         for index in range(planned.first_start[candidate], planned.first_start[candidate + 1]):
             if planned.starts[index] < end_ms or planned.is_claim[index]:
                 fits_later = fits_later and has_capacity(
@@ -174,7 +182,9 @@ def find_device_room(node: int, end_ms: int, supply: FleetArrays, planned: Plann
 
     Return whether that is less than now on some GPU of a node with planned starts.
     """
-    room, free, is_reduced = supply.device_room, supply.nodes.device_free[node], False
+    room = supply.device_room
+    free = supply.nodes.device_free[node]
+    is_reduced = False
     for device in range(len(room)):
         room[device] = free[device]
     if len(supply.spare.counts) > 0:

@@ -48,7 +48,8 @@ def makes_room(
         return False
     before = after = 1 << 62
     for index in range(len(needs.kinds)):
-        kind, amount = needs.kinds[index], needs.amounts[need, index]
+        kind = needs.kinds[index]
+        amount = needs.amounts[need, index]
         if amount == 0:
             continue
         free = freed = supply.free[node, kind]
@@ -57,7 +58,8 @@ def makes_room(
                 freed += table.amounts[row, part]
         if freed < amount:
             return False
-        before, after = min(before, max(free, 0) // amount), min(after, freed // amount)
+        before = min(before, max(free, 0) // amount)
+        after = min(after, freed // amount)
     members = needs.members[need]
     return bool(members == 0 or needs.is_committed[node] or before < min(after, members))
 

@@ -27,7 +27,8 @@ def cached_horizon(row: int, demand: int, supply: FleetArrays, tree: NodeTree) -
     """Return an indexed node's horizon for a demand in the tree's cache."""
     if tree.known_bits[row] >> demand & 1:
         return int(tree.node_horizons[demand, row])
-    cache, nodes = tree.demand_cache, supply.nodes
+    cache = tree.demand_cache
+    nodes = supply.nodes
     horizon_ms = FOREVER_MS if node_suits(row, tree.node_free, demand, nodes, cache) else 0
     if horizon_ms > 0 and cache.gpus[demand] > 0:
         excluded = nodes.excluded[cache.filters[demand], row]
@@ -35,7 +36,8 @@ def cached_horizon(row: int, demand: int, supply: FleetArrays, tree: NodeTree) -
             row, cache.gpus[demand], excluded, nodes.device_free, supply.spare
         )
     for part in range(cache.sizes[demand]):
-        kind, amount = tree.kinds[cache.slots[demand, part]], cache.amounts[demand, part]
+        kind = tree.kinds[cache.slots[demand, part]]
+        amount = cache.amounts[demand, part]
         horizon_ms = first_shortage(row, kind, amount, horizon_ms, supply.spare)
     if demand < len(cache.sizes) - 1:  # The last entry is shared.
         tree.node_horizons[demand, row] = horizon_ms
@@ -59,7 +61,9 @@ def search_for_longest(
     """
     if cached_horizon(first, demand, supply, tree) >= end_ms:
         return first, end_ms
-    bounded, best, best_ms = bounding_demand(demand, tree), -1, least_ms - 1
+    bounded = bounding_demand(demand, tree)
+    best = -1
+    best_ms = least_ms - 1
     first_leaf = find_leaf(supply.score[first], supply.nodes.serial[first], tree)
     # Unless only `end_ms` will do, start with the most promising leaves, to rule out most others.
     is_loose = least_ms < end_ms
@@ -75,7 +79,8 @@ def search_for_longest(
         if tree.horizons[leaf, bounded] > best_ms:
             row, until_ms = search_leaf(leaf, demand, bounded, best_ms, end_ms, supply, tree)
             if row >= 0:
-                best, best_ms = row, until_ms
+                best = row
+                best_ms = until_ms
             if best_ms == end_ms:
                 break
     return best, best_ms
@@ -83,11 +88,13 @@ def search_for_longest(
 
 def highest_leaf(first_leaf: int, demand: int, tree: NodeTree) -> int:
     """Return the leaf with the highest bound, from position `first_leaf` on."""
-    best, best_ms = 0, -1
+    best = 0
+    best_ms = -1
     for index in range(first_leaf, tree.leaf_count[0]):
         leaf = tree.order[index]
         if tree.horizons[leaf, demand] > best_ms:
-            best, best_ms = leaf, tree.horizons[leaf, demand]
+            best = leaf
+            best_ms = tree.horizons[leaf, demand]
     return int(best)
 
 
@@ -104,7 +111,9 @@ def search_leaf(
 
     A complete scan tightens the leaf's bound for the demand `bounded`.
     """
-    best, latest_ms, cache = -1, 0, tree.demand_cache
+    best = -1
+    latest_ms = 0
+    cache = tree.demand_cache
     for position in range(
         tree.sizes[leaf] if demand_fits(leaf, tree.max_free, bounded, cache) else 0
     ):
@@ -116,7 +125,8 @@ def search_leaf(
         if horizon_ms >= end_ms:
             return int(row), end_ms
         if horizon_ms > best_ms:
-            best, best_ms = row, horizon_ms
+            best = row
+            best_ms = horizon_ms
     if bounded < len(cache.sizes) - 1:
         tree.horizons[leaf, bounded] = latest_ms
     return best, best_ms
@@ -128,7 +138,8 @@ def bounding_demand(demand: int, tree: NodeTree) -> int:
     The last cache entry is shared, so it has no bounds. Those of any smaller demand also hold for
     it, and the largest such demand has the tightest.
     """
-    cache, best = tree.demand_cache, demand
+    cache = tree.demand_cache
+    best = demand
     if demand == len(cache.sizes) - 1:
         for other in range(demand):
             if covers(demand, other, tree) and (best == demand or covers(other, best, tree)):
@@ -158,7 +169,8 @@ def raise_horizons(stale_count: int, supply: FleetArrays, tree: NodeTree) -> Non
     """Extend the leaves' bounds to the nodes that `reindex_stale` has just repositioned."""
     for index in range(stale_count):
         row = tree.stale[index]
-        leaf, tree.known_bits[row] = tree.leaf_by_row[row], 0
+        leaf = tree.leaf_by_row[row]
+        tree.known_bits[row] = 0
         for demand in range(tree.demand_cache.entry_count[0] if leaf >= 0 else 0):
             if tree.horizons[leaf, demand] < FOREVER_MS:
                 horizon_ms = cached_horizon(row, demand, supply, tree)

@@ -35,7 +35,8 @@ class OrderBounds:
     """Conservative comparisons among a run's requests, by quota and priority, and pending ones."""
 
     def __init__(self, state: State, run: Run) -> None:
-        self._state, self._run = state, run
+        self._state = state
+        self._run = run
         self._kinds = [drf.ANY_KIND]
         if drf.rank_depends_on_kind(state):
             self._kinds = np.unique(run.inputs.kinds).tolist()
@@ -43,7 +44,8 @@ class OrderBounds:
     def is_ahead(self, quota: int, priority: int, pending: Queued) -> bool:
         """Return whether a new request certainly outranks `pending`."""
         state = self._state
-        new_class, pending_class = self._new_class(priority), self._pending_class(pending)
+        new_class = self._new_class(priority)
+        pending_class = self._pending_class(pending)
         if pending.behind or new_class != pending_class:
             return not pending.behind and new_class > pending_class
         if new_class == OVERDUE or pending.terms.subpriority or not self._has_monotonic_shares:
@@ -74,7 +76,8 @@ class OrderBounds:
             highest.sort(key=lambda pair: _SHARE_KEY(pair[0]), reverse=True)
 
         def is_behind(quota: int, priority: int) -> bool:
-            new_class, own = self._new_class(priority), (state.quotas.names[quota], drf.ANY_KIND)
+            new_class = self._new_class(priority)
+            own = (state.quotas.names[quota], drf.ANY_KIND)
             if new_class != lowest or has_subpriority:
                 return new_class < lowest
             if new_class == OVERDUE or not state.queue.uses_shares() or list(rivals) == [own]:
@@ -89,14 +92,16 @@ class OrderBounds:
 
     def slots_within(self, depth: int) -> Iterator[int]:
         """Yield the buckets that may be among the first `depth` that backfill counts."""
-        state, buckets = self._state, self._state.queue.buckets
+        state = self._state
+        buckets = self._state.queue.buckets
         mask = buckets.all_slots()
         slots = np.flatnonzero(mask)
         work.spend(100 + len(slots) // 10)
         if state.queue.has_subpriorities():
             yield from slots.tolist()
             return
-        ids, classes = buckets.head[slots], ranking.slot_classes(state)[slots]
+        ids = buckets.head[slots]
+        classes = ranking.slot_classes(state)[slots]
         requesters = np.full(len(slots), -1)  # For the buckets whose rank ignores shares.
         if state.queue.uses_shares():
             numbers = ranking.requester_numbers(state, mask)[slots]
@@ -117,7 +122,8 @@ class OrderBounds:
 
     def _rank_bounds(self, numbers: Column) -> Column:
         """Return the lowest and highest share rank of each requester, shape `(2, numbers)`."""
-        state, distinct = self._state, np.flatnonzero(np.bincount(numbers + 1)[1:]).tolist()
+        state = self._state
+        distinct = np.flatnonzero(np.bincount(numbers + 1)[1:]).tolist()
         bounds = np.zeros((2, max(distinct, default=0) + 2), np.int64)  # The last is for -1.
         shares: list[tuple[SharePath, int | slice, int]] = []
         for number in work.counted(distinct, 20):
@@ -193,11 +199,14 @@ class OrderBounds:
 
 def _with_usage(state: State, quotas: Column, kinds: Column, amounts: Column) -> State:
     """Return a shallow copy with signed amounts charged. It is valid only for computing shares."""
-    used, parents = state.quotas.used.copy(), np.asarray(state.quotas.parents)
+    used = state.quotas.used.copy()
+    parents = np.asarray(state.quotas.parents)
     while len(quotas):
         np.add.at(used, (quotas, kinds), amounts)
         has_parent = parents[quotas] >= 0
-        quotas, kinds, amounts = parents[quotas[has_parent]], kinds[has_parent], amounts[has_parent]
+        quotas = parents[quotas[has_parent]]
+        kinds = kinds[has_parent]
+        amounts = amounts[has_parent]
     hypothetical = copy(state)
     hypothetical.quotas, hypothetical.caches = (
         copy(state.quotas),

@@ -45,7 +45,9 @@ _EMPTY_MATRIX: Final = np.zeros((0, 0), np.int64)
 
 def build_quota_arrays(state: State) -> QuotaArrays:
     """Collect the current quota arrays."""
-    quotas, lending, limit = state.quotas, state.quotas.lending, _EMPTY
+    quotas = state.quotas
+    lending = state.quotas.lending
+    limit = _EMPTY
     if quotas.allocations_max:
         limit = np.full(len(quotas.parents), UNLIMITED_COUNT)
         limit[list(quotas.allocations_max)] = list(quotas.allocations_max.values())
@@ -75,7 +77,8 @@ def build_quota_arrays(state: State) -> QuotaArrays:
 
 def _set_aside_claims(state: State, booked: Column, count_limits: Column) -> None:
     """Charge each preemptor's quotas in full. The slow path credits what its victims free."""
-    quotas, plans = state.quotas, state.planned_starts
+    quotas = state.quotas
+    plans = state.planned_starts
     totals: Counter[tuple[str, str]] = Counter()
     for request_id in work.counted(plans.claims, 2):
         claim = plans.by_id[request_id].event
@@ -97,7 +100,8 @@ def count_before_event(state: State, run: Run) -> int:
     quotas = state.quotas
     if not (quotas.soft or quotas.bursts or quotas.overruns or state.delegations.by_id):
         return len(run.is_release)
-    lending, adjusted = quotas.lending.configured_rows, quotas.adjustments.activations
+    lending = quotas.lending.configured_rows
+    adjusted = quotas.adjustments.activations
     soft = [row for row in quotas.soft if row in lending or row in adjusted]
     exceeded = [row for row, burst in quotas.bursts.items() if burst.until_ms or burst.spent]
     stops = is_under(state, run, soft) & ~run.is_release
@@ -112,7 +116,8 @@ def is_under(state: State, run: Run, rows: Collection[int]) -> Mask:
     """Select the commands that charge or refund a quota in the subtrees of `rows`."""
     if not rows:
         return np.zeros(len(run.is_release), np.bool_)
-    leaves, tops = np.empty(len(run.is_release), np.int64), dict.fromkeys(rows).keys()
+    leaves = np.empty(len(run.is_release), np.int64)
+    tops = dict.fromkeys(rows).keys()
     leaves[~run.is_release] = run.inputs.quotas
     released = state.allocations.find_rows(run.inputs.allocation_ids)
     leaves[run.is_release] = state.allocations.table.columns["quota"][np.maximum(released, 0)]
@@ -141,7 +146,9 @@ def is_tallied(state: State, rows: Column) -> Mask:
 def fits_quotas(grant: int, inputs: KernelInput, limits: QuotaArrays) -> bool:
     """Return whether the grant fits the count and resource limits from its quota to the root."""
     for p in range(inputs.starts[grant], inputs.starts[grant + 1]):
-        quota, kind, spare = inputs.quotas[grant], inputs.kinds[p], 0
+        quota = inputs.quotas[grant]
+        kind = inputs.kinds[p]
+        spare = 0
         while quota >= 0:
             required = inputs.amounts[p] + (limits.booked[quota, kind] if len(limits.booked) else 0)
             limit = limits.limit[quota, kind]
@@ -158,7 +165,8 @@ def fits_quotas(grant: int, inputs: KernelInput, limits: QuotaArrays) -> bool:
             if limits.lending_active:
                 # Mirrors `state.quotas.lending`. `spare` is the unused private quota further down the
                 # path, which needs no borrowing.
-                load, borrow_limit = limits.load[quota, kind], limits.borrowing[quota, kind]
+                load = limits.load[quota, kind]
+                borrow_limit = limits.borrowing[quota, kind]
                 if limits.parents[quota] < 0:
                     borrow_limit = NO_LIMIT if limits.nominal[quota, kind] == UNSET else 0
                 if (
@@ -217,7 +225,8 @@ def admit(state: State, run: Run) -> list[UsageDelta]:
     rows = state.allocations.find_rows(run.inputs.allocation_ids)
     if state.budgets.by_row:
         rows = np.where(is_tallied(state, rows), -1, rows)
-    candidates, releases = _build_candidates(state, run), release_deltas(state, rows)
+    candidates = _build_candidates(state, run)
+    releases = release_deltas(state, rows)
     admitted: list[UsageDelta] = []
     for is_release in run.is_release.tolist():
         delta = next(releases, None) if is_release else _check_agent_limits(state, next(candidates))
@@ -278,9 +287,11 @@ def release_deltas(state: State, rows: Column) -> Iterator[UsageDelta]:
 
 def _build_candidates(state: State, run: Run) -> Iterator[_Candidate | None]:
     """Build a candidate for each request of a run, evaluating identical requests once."""
-    inputs, allocate = run.inputs, run.batch.allocate
+    inputs = run.inputs
+    allocate = run.batch.allocate
     parts = tuple(zip(inputs.kinds.tolist(), inputs.amounts.tolist(), strict=True))
-    strings, selection = run.batch.strings, slice(run.row, run.row + len(run.is_release))
+    strings = run.batch.strings
+    selection = slice(run.row, run.row + len(run.is_release))
     principals = strings.remap_field(run.batch.origins, "principal", selection)
     return map(
         cache(partial(_build_candidate, state)),
@@ -303,11 +314,9 @@ def _build_candidate(
     duration_ms: int,
 ) -> _Candidate | None:
     """Return None if a budget rejects or commits the request, or a soft rule may emit an event."""
-    quotas, agent_usage, until_ms = (
-        state.quotas,
-        state.quotas.agent_usage,
-        duration_ms and state.now_ms + duration_ms,
-    )
+    quotas = state.quotas
+    agent_usage = state.quotas.agent_usage
+    until_ms = duration_ms and state.now_ms + duration_ms
     tenant = tenant_of(state, principal, quotas.names[quota])
     charge = checks.Charge(quotas.names[quota], agent_id, parts, 1, until_ms, tenant=tenant)
     chain = list(quotas.chain(quota))

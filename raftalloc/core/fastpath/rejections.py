@@ -29,7 +29,9 @@ class Rejections:
     """The rejected commands of one run, by position in it."""
 
     def __init__(self, state: State, run: commit.Run) -> None:
-        self._state, self._run, self._first_id = state, run, state.next_id
+        self._state = state
+        self._run = run
+        self._first_id = state.next_id
         self.by_position: dict[int, Rejection] = {}
         self._events: list[Refused] = []
         # Identical commands get the same answer until the kernel applies another.
@@ -51,7 +53,8 @@ class Rejections:
 
     def _decide(self, envelope: CommandEnvelope) -> Rejection | None:
         """Skip a decision that could read the names of this run's grants, which are not stored yet."""
-        state, command = self._state, envelope.command
+        state = self._state
+        command = envelope.command
         if isinstance(command, Release) and command.allocation_id < self._first_id:
             decision = allocations.release(state, command, envelope.origin)
         elif isinstance(command, Allocate) and not (
@@ -68,10 +71,12 @@ class Rejections:
 
     def finish_run(self, count: int) -> tuple[EventColumns, OutcomeColumns]:
         """Do what `commit.finish_run` does, for `count` commands that include the rejected ones."""
-        state, run = self._state, self._run.prefix(count)
+        state = self._state
+        run = self._run.prefix(count)
         is_applied = np.ones(count, np.bool_)
         is_applied[list(self.by_position)] = False
-        type_ids, status = np.full(count, _REFUSED, np.uint8), np.full(count, REJECTED)
+        type_ids = np.full(count, _REFUSED, np.uint8)
+        status = np.full(count, REJECTED)
         events: dict[int, RecordColumns] = {}
         if is_applied.any():
             others = job_arrays.expand(run.batch, run.row, is_applied.astype(np.int64)).expanded

@@ -33,12 +33,15 @@ def apply_run(state: State, batch: Batch, row: int, stop: int, results: ResultCo
         rows = rows[: stop - row]
     if not len(rows):
         return 0
-    columns, selection = state.allocations.table.columns, slice(row, stop)
-    expires, ends = columns["expires_ms"][rows], columns["ends_ms"][rows]
+    columns = state.allocations.table.columns
+    selection = slice(row, stop)
+    expires = columns["expires_ms"][rows]
+    ends = columns["ends_ms"][rows]
     expires = np.maximum(expires, state.now_ms + columns["lease_ttl_ms"][rows])
     expires = np.where(ends > 0, np.minimum(expires, ends), expires)
     state.allocations.renew_batch(rows, expires)
-    ids, count = columns["id"][rows], len(rows)
+    ids = columns["id"][rows]
+    count = len(rows)
     tokens = columns["token"][rows]
     outcomes = OutcomeColumns(broadcast(DONE, count), ids, broadcast(1, count), tokens, state.index)
     streams = {"allocation_id": (ids,), "expires_ms": (expires,), "ends_ms": (ends,)}
@@ -54,7 +57,9 @@ def apply_run(state: State, batch: Batch, row: int, stop: int, results: ResultCo
 
 def _find_renewable(state: State, batch: Batch, selection: slice, renew_slice: slice) -> Column:
     """Return each renewal's allocation row, or -1 if the slow path must decide it."""
-    renew, find, columns = batch.renew, state.strings.fast_find, state.allocations.table.columns
+    renew = batch.renew
+    find = state.strings.fast_find
+    columns = state.allocations.table.columns
     rows = state.allocations.find_rows(renew.column("allocation_id")[renew_slice])
     valid = rows >= 0
     valid[count_new_attempts(state, batch, selection.start, selection.stop) :] = False

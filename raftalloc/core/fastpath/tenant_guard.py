@@ -15,7 +15,8 @@ from raftalloc.core.state.root import State
 
 def count_before_draw(state: State, run: Run) -> int:
     """Count the commands before the first request that a shared reservation has room for."""
-    inputs, reservations = run.inputs, state.reservations
+    inputs = run.inputs
+    reservations = state.reservations
     members: dict[int, list[int]] = {}
     for quota in work.counted(distinct(inputs.quotas)[0], 10):
         for name in state.tenant_names(state.quotas.names[quota]):
@@ -34,7 +35,8 @@ def count_before_draw(state: State, run: Run) -> int:
 
 def count_before_trigger(state: State, run: Run) -> int:
     """Count the commands before the first that might start or finish a watched workflow."""
-    watched, find = state.templates.watched, state.strings.fast_find
+    watched = state.templates.watched
+    find = state.strings.fast_find
     numbers = {name: number for number, name in enumerate(watched)}
     workflows = np.full(len(run.is_release), -1)
     workflows[~run.is_release] = run.batch.allocate.map_strings(
@@ -45,7 +47,8 @@ def count_before_trigger(state: State, run: Run) -> int:
     by_name = {find(name): number for name, number in numbers.items()}
     released = np.array([by_name.get(name, -1) for name in names], np.int64)[indices]
     workflows[run.is_release] = np.where(rows >= 0, released, -1)
-    count, by_number = len(workflows), list(watched.values())
+    count = len(workflows)
+    by_number = list(watched.values())
     for number in work.counted(distinct(workflows[workflows >= 0])[0], 10):
         for tenant, each in work.counted(by_number[number].items(), 10):
             is_counted = workflows == number

@@ -66,7 +66,9 @@ def hide_foreign_pool(blocker: str) -> str:
 
 def classify_rejection(rejection: rejections.Rejection | Refused) -> Blocker | None:
     """Return the shortage that a rejection names, or None if it has another cause."""
-    code, field, subject = rejection.code, rejection.field, rejection.subject
+    code = rejection.code
+    field = rejection.field
+    subject = rejection.subject
     kind = next((name.partition(".")[2] for name, _ in rejection.numbers if "." in name), "")
     match code:
         case rejections.QUOTA_EXCEEDED:

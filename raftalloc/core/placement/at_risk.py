@@ -25,10 +25,12 @@ def awaited_rows(state: State) -> Mask:
 
 def find_awaited_rows(state: State) -> Mask:
     """Compute `awaited_rows`: ready rows large enough to stand in for a missing supplier."""
-    fleet, capacity = state.fleet, state.fleet.matrix.capacity
+    fleet = state.fleet
+    capacity = state.fleet.matrix.capacity
     awaited = np.zeros(len(capacity), np.bool_)
     for reservation_id in work.counted(state.reservations.at_risk, 15 + len(capacity) // 200):
-        event, on_node = state.reservations.by_id[reservation_id].event, []
+        event = state.reservations.by_id[reservation_id].event
+        on_node = []
         for (kind, amount), supplier in zip(event.demand, event.suppliers, strict=True):
             if supplier:
                 continue
@@ -46,7 +48,9 @@ def find_awaited_rows(state: State) -> Mask:
 
 def watched_rows(state: State) -> Mask:
     """Return a new mask of `awaited_rows` and of the rows on which a release can affect a wait."""
-    fleet, waits, watched = state.fleet, state.waits, awaited_rows(state).copy()
+    fleet = state.fleet
+    waits = state.waits
+    watched = awaited_rows(state).copy()
     shapes = {(each.demand, each.constraints): None for each in waits.by_id.values()}
     for demand, constraints in work.counted(shapes, 15 + len(watched) // 200):
         on_node, on_providers = (

@@ -30,7 +30,8 @@ def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: 
     """
     if not (demand.is_best_fit and best_node.is_compiled):
         return None
-    fleet, spare = state.fleet, NO_SPARE
+    fleet = state.fleet
+    spare = NO_SPARE
     if capacity.planned_starts is not None and state.reservations.any_upcoming():
         if capacity.free is not fleet.matrix.free or state.planned_starts.claims:
             return None  # The table does not count tentative members or victims.
@@ -70,7 +71,8 @@ def filter_key(state: State, demand: Demand) -> Hashable:
 
 def filter_number(state: State, demand: Demand) -> int:
     """Return a demand's row in `Fleet.filters`, adding it if needed, or -1 if the table is full."""
-    filters, key = state.fleet.filters, filter_key(state, demand)
+    filters = state.fleet.filters
+    key = filter_key(state, demand)
     number = filters.numbers.get(key, -1)
     if number < 0 and not filters.is_full:
         work.spend(50 + len(state.fleet.ids) // 50)
@@ -80,7 +82,8 @@ def filter_number(state: State, demand: Demand) -> int:
 
 def _rank_nodes(state: State, demand: Demand) -> tuple[Octets, int]:
     """Return each row's tier, and the number of tiers."""
-    fleet, is_open = state.fleet, eligible_nodes(state, demand)
+    fleet = state.fleet
+    is_open = eligible_nodes(state, demand)
     if demand.throttleable:
         is_open = is_open & ~fleet.is_throttled
     tiers = np.where(is_open, np.uint8(0), np.uint8(CLOSED))

@@ -116,7 +116,8 @@ def compile_demand(
     """Return the compiled demand (cached), or the name of the first unknown kind."""
     pool = state.pools.by_name.get(spec.pool)
     if pool is not None and pool.policy:
-        policy, spec = pool.policy, replace(spec, scorers=()) if spec.scorers else spec
+        policy = pool.policy
+        spec = replace(spec, scorers=()) if spec.scorers else spec
     key = (demand, models, constraints, policy, spec, throttleable, admitted, tenant)
     compiled = state.caches.demands.get(key)
     if compiled is not None:
@@ -130,7 +131,8 @@ def compile_demand(
         parts = node_parts if kind_scope(kind) == NODE else provider_parts
         parts.append((column, amount))
     gpu = dict(demand).get(GPU, 0)
-    node, provider = tuple(node_parts), tuple(provider_parts)
+    node = tuple(node_parts)
+    provider = tuple(provider_parts)
     compiled = Demand(
         demand,
         node,

@@ -46,7 +46,8 @@ def free_without(
     state: State, node: int, rows: Iterable[int], end_ms: int
 ) -> tuple[Column, Column]:
     """Return a node's least free capacity until `end_ms`, by kind and GPU, if allocations left it."""
-    fleet, allocations = state.fleet, state.allocations
+    fleet = state.fleet
+    allocations = state.allocations
     points = [(0, fleet.matrix.free[node], fleet.device_free[node])]
     if state.reservations.any_upcoming_on(fleet.ids[node]):
         points += [each for each in capacity_profile(state, node) if not 0 < end_ms <= each[0]]

@@ -175,7 +175,8 @@ def fragmentation_delta(
     `rows` must be feasible. Both results are `(rows,)`, and the second is 0 unless the demand is
     for a fractional GPU.
     """
-    memo, placed = capacity.fragmentation_memo, capacity.members_by_node
+    memo = capacity.fragmentation_memo
+    placed = capacity.members_by_node
     if memo is None or placed is None:
         return _compute_delta(state, capacity, demand, rows)
     key = (demand.node_parts, demand.gpu, demand.models)
@@ -192,7 +193,8 @@ def fragmentation_delta(
 def _compute_delta(
     state: State, capacity: FreeCapacity, demand: Demand, rows: Column
 ) -> tuple[Column, Column]:
-    model, changed = get_fragmentation_model(state), state.fleet.matrix.row_versions
+    model = get_fragmentation_model(state)
+    changed = state.fleet.matrix.row_versions
     cached = model.cache_entry(demand)
     stale = rows[cached.version[rows] < changed[rows]]
     if len(stale):
@@ -205,7 +207,8 @@ def _compute_delta(
     if len(stale):
         model.current[stale] = _measure_current(model, FreeCapacity(state), stale)
         model.current_version[stale] = changed[stale]
-    delta, level = cached.after[rows] - model.current[rows], cached.level[rows]
+    delta = cached.after[rows] - model.current[rows]
+    level = cached.level[rows]
     modified = _modified_rows(state, capacity, rows)
     if modified is not None and modified.any():
         # Rows changed by a tentative plan must bypass the shared cache.
@@ -281,7 +284,8 @@ def _free_after(
 def _measure_after(
     state: State, model: FragmentationModel, capacity: FreeCapacity, demand: Demand, rows: Column
 ) -> tuple[Column, Column]:
-    free, devices = _free_after(model, capacity, demand, rows), _gather_device_free(capacity, rows)
+    free = _free_after(model, capacity, demand, rows)
+    devices = _gather_device_free(capacity, rows)
     zeros = np.zeros(len(rows), np.int64)
     if not demand.gpu:
         return model.measure(free, devices), zeros

@@ -47,7 +47,8 @@ def place_gang(
         candidates = np.flatnonzero(feasible_nodes(state, capacity, demand))
         if members_per_node(state, capacity, demand, candidates).sum() < min_members:
             return None
-    planner, capacity = _GangPlanner(state, demand), capacity.copy()
+    planner = _GangPlanner(state, demand)
+    capacity = capacity.copy()
     capacity.fragmentation_memo = {}
     placements: list[Placement] = []
     while len(placements) < members:
@@ -66,7 +67,8 @@ class _GangPlanner:
 
     def __init__(self, state: State, demand: Demand) -> None:
         """Number the domains by their earliest registered node, which breaks ties."""
-        self.state, self.demand = state, demand
+        self.state = state
+        self.demand = demand
         self.layout = demand.spec.gang_layout
         self.domains: Column = np.zeros(0, np.int64)
         self.members: Column = np.zeros(0, np.int64)

@@ -21,13 +21,15 @@ def check_reservation_caches(state: State) -> Iterator[str]:
         yield "the cached rows that could serve a reservation at risk are stale"
     if not state.reservations.any_upcoming():
         return
-    bookings, quotas = state.reservations.bookings, state.quotas
+    bookings = state.reservations.bookings
+    quotas = state.quotas
     cells = np.ones(quotas.used.shape, np.bool_)
     cached = bookings.quota_peaks(quotas.parents, cells)
     if not np.array_equal(cached, bookings.find_quota_peaks(quotas.parents, cells)):
         yield "the cached peaks of booked quota are stale"
     spare = timeline.spare_table(state)
-    arrays, booked = spare.arrays, timeline.booked_rows(state)
+    arrays = spare.arrays
+    booked = timeline.booked_rows(state)
     in_use = arrays.rows[arrays.times < FOREVER_MS]
     if not np.array_equal(np.bincount(in_use, minlength=len(arrays.counts)), arrays.counts):
         yield "the spare capacity table has points that belong to no row"

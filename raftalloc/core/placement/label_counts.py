@@ -18,7 +18,8 @@ _WALK_COST = 32
 
 def count_by_node(state: State, label: Label, tenant: str = "") -> Column:
     """Count a tenant's live allocations with a label, as a read-only `(rows,)` array."""
-    cache, versions = state.label_index.node_counts, state.fleet.matrix.row_versions
+    cache = state.label_index.node_counts
+    versions = state.fleet.matrix.row_versions
     cached = cache.get((label, tenant))
     if cached is not None and len(cached.versions) == len(versions):
         stale = np.flatnonzero(cached.versions != versions)

@@ -43,7 +43,8 @@ def booked_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Col
 
     No later end passes `fit_for_duration`. Planned starts can rule out earlier ones as well.
     """
-    spare, fleet = spare_table(state), state.fleet
+    spare = spare_table(state)
+    fleet = state.fleet
     is_live = capacity.free is fleet.matrix.free and capacity.device_free is fleet.device_free
     if not is_live or state.planned_starts.claims:
         return _find_horizons(state, capacity, demand)
@@ -55,9 +56,12 @@ def booked_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Col
 
 
 def _find_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Column:
-    arrays, size, fleet = state.caches.spare.arrays, state.caches.spare.size, state.fleet
+    arrays = state.caches.spare.arrays
+    size = state.caches.spare.size
+    fleet = state.fleet
     work.spend(20 + size // 100)
-    rows, is_short = arrays.rows[:size], np.zeros(size, np.bool_)
+    rows = arrays.rows[:size]
+    is_short = np.zeros(size, np.bool_)
     for column, amount in demand.node_parts:
         free = arrays.free[column, :size]
         if capacity.free is not fleet.matrix.free:  # Count tentative members and victims.
@@ -78,11 +82,15 @@ def _limit_by_devices(
     state: State, capacity: FreeCapacity, demand: Demand, horizons: Column
 ) -> None:
     """Set each node's horizon to the start by which too few of its free GPUs are left."""
-    arrays, size, fleet = state.caches.spare.arrays, state.caches.spare.size, state.fleet
+    arrays = state.caches.spare.arrays
+    size = state.caches.spare.size
+    fleet = state.fleet
     work.spend(30 + size // 50)
-    units, width = min(demand.gpu, DEVICE_UNITS), fleet.device_free.shape[1]
+    units = min(demand.gpu, DEVICE_UNITS)
+    width = fleet.device_free.shape[1]
     is_usable = (capacity.device_free >= units) & fleet.model_mask(demand.models)
-    rows, free = arrays.rows[:size], arrays.device_free[:size]
+    rows = arrays.rows[:size]
+    free = arrays.device_free[:size]
     if capacity.device_free is not fleet.device_free:
         free = free + (capacity.device_free - fleet.device_free).take(rows, 0)
     cells = np.flatnonzero((free < units) & is_usable.take(rows, 0))
@@ -92,7 +100,8 @@ def _limit_by_devices(
     by_device = np.ascontiguousarray(is_usable.T) * FOREVER_MS
     np.minimum.at(by_device.reshape(-1), cells, arrays.times.take(points))
     for _ in range(min(demand.gpu // units, width) - 1):  # Drop each node's latest horizon.
-        latest, by_device = by_device[0], by_device[1:]
+        latest = by_device[0]
+        by_device = by_device[1:]
         for other in by_device:
             latest, other[:] = np.maximum(latest, other), np.minimum(latest, other)
     by_device.max(axis=0, out=horizons)
@@ -105,7 +114,8 @@ def exclude_planned(
 
     Like `exclude_booked`, this only saves `fit_for_duration` calls.
     """
-    protected, fleet = capacity.planned_starts, state.fleet
+    protected = capacity.planned_starts
+    fleet = state.fleet
     if protected is None or len(demand.scorers) > 1:
         return
     for plan in work.counted(state.planned_starts.by_id.values(), 2):
@@ -147,7 +157,8 @@ def _fits_until(
     state: State, capacity: FreeCapacity, row: int, demand: Demand, end_ms: int
 ) -> bool:
     """Check a demand without GPUs. Unlike `free_until`, read only the requested kinds."""
-    node_id, free_now = state.fleet.ids[row], state.fleet.matrix.free
+    node_id = state.fleet.ids[row]
+    free_now = state.fleet.matrix.free
     plans = capacity.planned_starts
     if capacity.free is free_now and plans is not None and not plans.on_supplier(node_id):
         if not state.reservations.any_upcoming_on(node_id):
@@ -185,7 +196,8 @@ def free_until(
 
     The arrays have shapes `(kinds,)` and `(devices,)`.
     """
-    free, device_free = capacity.free[row], capacity.device_free[row]
+    free = capacity.free[row]
+    device_free = capacity.device_free[row]
     node_id = state.fleet.ids[row]
     # Tentatively placed members also occupy the row until `end_ms`.
     taken = state.fleet.matrix.free[row] - free
@@ -193,7 +205,8 @@ def free_until(
     for free_then, devices_then, active, has_ended in _points_to_check(
         state, capacity, row, end_ms
     ):
-        remaining, devices_left = free_then.copy(), devices_then.copy()
+        remaining = free_then.copy()
+        devices_left = devices_then.copy()
         if not has_ended:
             remaining -= taken
             devices_left -= devices_taken
@@ -202,7 +215,8 @@ def free_until(
                 remaining[state.kinds.column(kind)] -= amount
             for device, units in planned.devices.get(node_id, {}).items():
                 devices_left[device] -= units
-        free, device_free = np.minimum(free, remaining), np.minimum(device_free, devices_left)
+        free = np.minimum(free, remaining)
+        device_free = np.minimum(device_free, devices_left)
     return free, device_free
 
 

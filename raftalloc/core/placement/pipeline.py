@@ -105,7 +105,9 @@ def choose_provider(
 ) -> int:
     """Return the provider row for a kind, or -1. Providers are few, so a loop suffices."""
     work.spend()
-    best, best_free, policy = -1, 0, demand.policy
+    best = -1
+    best_free = 0
+    policy = demand.policy
     for row in usable_providers(state, demand, column):
         if not state.fleet.is_ready[row] or capacity.free[row, column] < amount:
             continue
@@ -114,5 +116,6 @@ def choose_provider(
             continue
         better = free > best_free if policy in (WORST_FIT, SPREAD) else free < best_free
         if best < 0 or (policy != FIRST_FIT and better):
-            best, best_free = row, free
+            best = row
+            best_free = free
     return best

@@ -60,7 +60,8 @@ class NodeTemplates:
     """
 
     def __init__(self, state: State, pools: list[PoolSet]) -> None:
-        self._fleet, self.pools = state.fleet, pools
+        self._fleet = state.fleet
+        self.pools = pools
         self.indexes = {pool.name: index for index, pool in enumerate(self.pools)}
         self.attributes = [template_attributes(pool) for pool in self.pools]
         self.capacity: dict[int, Column] = {}
@@ -191,7 +192,8 @@ def awaits_new_domain(state: State, demand: Demand, key: str) -> bool:
     """Return whether a pool that is not failing has ordered a suitable node for an empty domain."""
     if not (state.rules.adaptive_scaling and state.pools.ordering and key):
         return False
-    templates, fleet = node_templates(state), state.fleet
+    templates = node_templates(state)
+    fleet = state.fleet
     per_node = templates.members_per_node(demand)
     for name in work.counted(state.pools.ordering, 5):
         index = templates.indexes[name]

@@ -140,7 +140,8 @@ def _credit_draws_left_behind(state: State, capacity: FreeCapacity, reservation_
     """Count draws on earlier suppliers as free: the reservation absorbs them if it moves back."""
     allocations = state.allocations
     for row in work.counted(allocations.by_reservation.get(reservation_id, ()), 10):
-        reservation, node = state.reservations.by_id[reservation_id], allocations.get(row, "node")
+        reservation = state.reservations.by_id[reservation_id]
+        node = allocations.get(row, "node")
         for kind, amount, supplier in state.supplied_parts(row):
             name = state.kinds.names[kind]
             if name in reservation.held and state.fleet.ids[supplier] != reservation.supplier(name):
@@ -154,7 +155,8 @@ def charged_at(
     state: State, quota: int, column: int, at_ms: int, ended: Column | None = None
 ) -> int:
     """Return a quota's usage that remains at `at_ms`, without the allocation rows in `ended`."""
-    allocations, booked = state.allocations, state.reservations.bookings.columns
+    allocations = state.allocations
+    booked = state.reservations.bookings.columns
     work.spend(100 + allocations.table.high_water // 10)
     is_gone = release_times(state, slice(allocations.table.high_water), victims=False) <= at_ms
     if ended is not None:

@@ -54,7 +54,8 @@ def count_placeable(state: State, capacity: FreeCapacity, demand: Demand) -> int
     """Count the members that fit together now."""
     if placements := place_roles(state, capacity, demand, 0):
         return len(placements)
-    capacity, placed = capacity.copy(), 0
+    capacity = capacity.copy()
+    placed = 0
     for role, count in demand.roles:
         for placement in place_gang(state, capacity, role, count, 1, 0) or ():
             capacity.take(role, placement)

@@ -158,7 +158,8 @@ def _utilization_after(
     Both are `(rows,)`, and utilization is a 20-bit fraction. `measured` adds load above the granted
     amount, up to twice the capacity. Iterating by kind suits the column-major matrix.
     """
-    requested, fleet = dict(demand.node_parts), state.fleet
+    requested = dict(demand.node_parts)
+    fleet = state.fleet
     measured_columns = fleet.load_reports.columns if measured else ()
     for column, kind in enumerate(state.kinds.names):
         # Skip kinds that no node offers.
@@ -171,10 +172,8 @@ def _utilization_after(
             used += fleet.load_reports.excess(capacity.free.shape)[:, column].take(rows)
         if fleet.totals[column] >= _LARGE:
             large = node_total >= _LARGE
-            used, node_total = (
-                np.where(large, used >> 9, used),
-                np.where(large, node_total >> 9, node_total),
-            )
+            used = np.where(large, used >> 9, used)
+            node_total = np.where(large, node_total >> 9, node_total)
         maximum = node_total << 1 if measured else node_total
         yield (np.minimum(used, maximum) << UNIT_BITS) // np.maximum(node_total, 1), has_kind
 

@@ -38,8 +38,10 @@ def stranding_delta(state: State, capacity: FreeCapacity, demand: Demand, rows: 
     """
     work.spend(100 + len(rows) // 16)
     mix = current_mix(state, capacity)
-    requested, weights = dict(demand.node_parts), capacity.weights.tolist()
-    free, stranded = np.empty((2, len(rows)), np.int64), np.zeros((2, len(rows)), np.int64)
+    requested = dict(demand.node_parts)
+    weights = capacity.weights.tolist()
+    free = np.empty((2, len(rows)), np.int64)
+    stranded = np.zeros((2, len(rows)), np.int64)
     mix_units = np.full((2, len(rows)), np.iinfo(np.int64).max)
     for column, proportion in mix.items():
         capacity.free[:, column].take(rows, out=free[0])

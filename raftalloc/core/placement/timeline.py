@@ -49,9 +49,11 @@ class Changes(NamedTuple):
 
     def add_to(self, free: Column, device_free: Column) -> None:
         """Apply all changes to `(rows, kinds)` and `(rows, devices)` arrays."""
-        kinds, is_device = self, self.slots < 0
+        kinds = self
+        is_device = self.slots < 0
         if is_device.any():
-            kinds, devices = self.select(~is_device), self.select(is_device)
+            kinds = self.select(~is_device)
+            devices = self.select(is_device)
             np.add.at(device_free, (devices.rows, ~devices.slots), devices.amounts)
         np.add.at(free, (kinds.rows, kinds.slots), kinds.amounts)
 
@@ -74,7 +76,8 @@ def releases_of(state: State, rows: Column, times: Column) -> Changes:
     columns = state.allocations.table.columns
     held = np.arange(columns["kinds"].shape[1]) < columns["kind_count"][rows][:, None]
     for index in work.counted(columns["replaces"][rows].nonzero()[0].tolist(), 15):
-        parts, supplied = state.allocations.parts(rows[index]), state.supplied_parts(rows[index])
+        parts = state.allocations.parts(rows[index])
+        supplied = state.supplied_parts(rows[index])
         held[index, : len(parts)] = [part in supplied for part in parts]
     owners, positions = held.nonzero()
     suppliers, kinds, amounts = (
@@ -88,7 +91,8 @@ def releases_of(state: State, rows: Column, times: Column) -> Changes:
         return changes
     numbers = np.arange(state.fleet.device_free.shape[1])
     owners, devices = ((columns["devices"][rows[holders]][:, None] >> numbers) & 1).nonzero()
-    rows, times = rows[holders[owners]], times[holders[owners]]
+    rows = rows[holders[owners]]
+    times = times[holders[owners]]
     return join_changes(
         changes, Changes(columns["node"][rows], ~devices, times, columns["device_amount"][rows])
     )
@@ -127,11 +131,13 @@ def build_profile(
         changes = join_changes(changes, booking_changes(found))
     changes = changes.select(changes.rows == row)
     work.spend(50 + len(changes.rows) // 8)
-    free_now, devices_now = state.fleet.matrix.free[row], state.fleet.device_free[row]
+    free_now = state.fleet.matrix.free[row]
+    devices_now = state.fleet.device_free[row]
     # The extra step collects the changes after the last time.
     free = np.zeros((len(times) + 1, len(free_now)), np.int64)
     device_free = np.zeros((len(times) + 1, len(devices_now)), np.int64)
-    free[0], device_free[0] = free_now, devices_now
+    free[0] = free_now
+    device_free[0] = devices_now
     changes._replace(rows=times.searchsorted(changes.times)).add_to(free, device_free)
     return Profile(times, free[:-1].cumsum(axis=0), device_free[:-1].cumsum(axis=0))
 
@@ -272,10 +278,8 @@ def update_projections(
     Projections at or after its end time are unaffected. The allocation must not be a draw.
     """
     allocations = state.allocations
-    ends_ms, known_end_ms = (
-        allocations.get(allocation_row, "ends_ms"),
-        allocations.known_end_ms(allocation_row),
-    )
+    ends_ms = allocations.get(allocation_row, "ends_ms")
+    known_end_ms = allocations.known_end_ms(allocation_row)
     for row in rows:
         for free, device_free in _projections_before(state, row, ends_ms, known_end_ms):
             for kind, amount, supplier in parts:
@@ -343,7 +347,8 @@ def _free_without(state: State, has_ended: NDArray[np.bool_]) -> tuple[Column, C
     shapes = fleet.matrix.free.shape, fleet.device_free.shape
     key = fleet.matrix.version, shapes, has_ended.tobytes()
     if state.caches.released is None or state.caches.released[0] != key:
-        free, device_free = fleet.matrix.free.copy(order="F"), fleet.device_free.copy()
+        free = fleet.matrix.free.copy(order="F")
+        device_free = fleet.device_free.copy()
         rows = np.flatnonzero(has_ended)
         releases_of(state, rows, np.zeros_like(rows)).add_to(free, device_free)
         state.caches.released = key, free, device_free
@@ -421,6 +426,7 @@ class ReleaseSchedule:
         begin = max((before for before in self._cache if before <= ended), default=0)
         work.spend((ended - begin) // 16)
         free, device_free = self._cache.get(begin, (fleet.matrix.free, fleet.device_free))
-        free, device_free = free.copy(order="F"), device_free.copy()
+        free = free.copy(order="F")
+        device_free = device_free.copy()
         self._changes.select(slice(begin, ended)).add_to(free, device_free)
         return free, device_free

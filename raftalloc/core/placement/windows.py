@@ -80,7 +80,8 @@ def improving_runs(state: State, starts: Column, duration_ms: int) -> Iterator[l
 
 def _changes(state: State, ends: Column, quotas: Mask | None = None) -> Changes:
     """Return all future changes or, given a mask of quota rows, those charged to them."""
-    rows, booked = np.flatnonzero(ends < FOREVER_MS), state.reservations.bookings.columns
+    rows = np.flatnonzero(ends < FOREVER_MS)
+    booked = state.reservations.bookings.columns
     entries = booked.amount > 0
     if quotas is not None:
         rows = rows[quotas[state.allocations.table.columns["quota"][rows]]]

@@ -78,7 +78,9 @@ class CapacityTrial:
         demand = target.demand
         if not target.option.gang:
             demand = replace(demand, spec=replace(demand.spec, gang_layout=GANG_ANY))
-        self._state, self._target, self.demand = state, target, demand
+        self._state = state
+        self._target = target
+        self.demand = demand
         self.free = FreeCapacity(state).copy()
         self.free.planned_starts = None
         migrations = (state.waits.holds[each] for each in state.waits.claims.values())
@@ -108,7 +110,8 @@ class CapacityTrial:
         self._count_slots()
 
     def _select_suppliers(self, candidates: Column) -> None:
-        state, demand = self._state, self.demand
+        state = self._state
+        demand = self.demand
         self.providers = {
             kind: ready_providers(state, demand, kind) for kind, _ in demand.provider_parts
         }
@@ -126,7 +129,9 @@ class CapacityTrial:
 
     def slots_without(self, ended: Holdings | None) -> Column:
         """Return an upper bound on each node's members if these allocations also ended."""
-        state, demand, free = self._state, self.demand, self.free
+        state = self._state
+        demand = self.demand
+        free = self.free
         slots = np.zeros(len(self.domains), np.int64)
         if not demand.node_parts:
             return slots
@@ -145,7 +150,8 @@ class CapacityTrial:
         return slots
 
     def sum_by_domain(self, slots: Column) -> Column:
-        totals, nodes = np.zeros(self.domains.max(initial=0) + 1, np.int64), np.flatnonzero(slots)
+        totals = np.zeros(self.domains.max(initial=0) + 1, np.int64)
+        nodes = np.flatnonzero(slots)
         np.add.at(totals, self.domains[nodes], slots[nodes])
         return totals
 
@@ -209,7 +215,8 @@ class CapacityTrial:
             self.slots[node] = slots
 
     def _members_by_kind(self, node: int) -> list[tuple[int, int]]:
-        demand, free = self.demand, self.free.free
+        demand = self.demand
+        free = self.free.free
         counts = [(kind, free.item(node, kind) // amount) for kind, amount in demand.node_parts]
         if demand.gpu:
             models = self._state.fleet.model_mask(demand.models)[node]
@@ -220,7 +227,8 @@ class CapacityTrial:
 
     def _apply_commitments(self) -> None:
         """Set aside the capacity of reservations and planned starts on the usable rows."""
-        state, target = self._state, self._target
+        state = self._state
+        target = self._target
         committed = dict.fromkeys(state.reservations.upcoming_suppliers())
         plans: dict[int, None] = {}
         for request_id, plan in state.planned_starts.by_id.items():
@@ -239,7 +247,8 @@ class CapacityTrial:
                 self._add_timeline(row, respected + [each for each in holds if each.is_claim])
 
     def _add_timeline(self, row: int, plans: list[PlannedStart]) -> None:
-        state, target = self._state, self._target
+        state = self._state
+        target = self._target
         times = [
             each.event.start_ms for each in state.reservations.upcoming_on(state.fleet.ids[row])
         ]

@@ -115,7 +115,8 @@ def hourly_victim_counts(state: State) -> dict[str, int]:
 
 def is_under_hourly_cap(state: State) -> Mask:
     """Select the allocations whose agent type may lose more allocations this hour."""
-    cap, counts = state.queue.settings.per_hour, hourly_victim_counts(state)
+    cap = state.queue.settings.per_hour
+    counts = hourly_victim_counts(state)
     capped = [state.strings.find(name) for name, count in counts.items() if 0 < cap <= count]
     if not capped:
         return np.ones(state.allocations.table.high_water, np.bool_)
@@ -141,7 +142,8 @@ class Gangs:
     """The gangs among some allocations, by default the running ones."""
 
     def __init__(self, state: State, among: Mask | None = None) -> None:
-        self._state, self._among = state, among
+        self._state = state
+        self._among = among
 
     def any(self) -> bool:
         return bool(self._by_saved_request)
@@ -171,7 +173,8 @@ class Gangs:
     @cached_property
     def _by_saved_request(self) -> dict[int, Gang]:
         """Index by saved request, which includes the gang's ID. A gang has one for each role."""
-        state, gangs = self._state, {}
+        state = self._state
+        gangs = {}
         among = is_running(state) if self._among is None else self._among
         saved = column(state, "wish")
         rows = np.flatnonzero(among & (saved != 0))
@@ -197,7 +200,8 @@ def in_same_gangs(state: State, saved_requests: Iterable[int]) -> Mask:
     def load(key: int) -> SavedRequest:
         return decode_saved_request(state.strings.text(key))
 
-    saved, keys = column(state, "wish"), list(saved_requests)
+    saved = column(state, "wish")
+    keys = list(saved_requests)
     sizes = {each.gang_id: each.gang_size for each in map(load, keys)}
     work.spend(len(saved) // 100)
     found = np.isin(saved, keys)

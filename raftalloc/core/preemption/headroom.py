@@ -46,7 +46,8 @@ class QuotaTrial:
     """The quota that some members of a target lack. No victim helps if it `exceeds_budget`."""
 
     def __init__(self, state: State, target: Target, members: int) -> None:
-        self._state, self._target = state, target
+        self._state = state
+        self._target = target
         self._deficits: list[Deficit] = []
         # Requested amounts of the kinds that exceed a borrowing bound.
         self._borrowed: dict[int, int] = {}
@@ -84,7 +85,8 @@ class QuotaTrial:
         """Refund a victim's charge (`sign` +1) or undo that (-1)."""
         if not (self._deficits or self._borrowed):
             return
-        state, amounts = self._state, {kind: amount for kind, amount, _ in parts}
+        state = self._state
+        amounts = {kind: amount for kind, amount, _ in parts}
         quota = state.allocations.get(victim, "quota")
         for deficit in self._deficits:
             is_counted = deficit.agent is None or deficit.agent.owns_row(state, victim)
@@ -94,8 +96,11 @@ class QuotaTrial:
             self._loads.charge(quota, amounts.items(), -sign)
 
     def _to_deficit(self, shortfall: checks.Shortfall) -> Deficit:
-        state, option = self._state, self._target.option
-        quota, kind, amount = shortfall.row, shortfall.column, shortfall.requested - shortfall.free
+        state = self._state
+        option = self._target.option
+        quota = shortfall.row
+        kind = shortfall.column
+        amount = shortfall.requested - shortfall.free
         if shortfall.rule == checks.LIMIT and self._can_burst(quota):
             amount -= burst.max_limit(state, option.priority, quota, kind) - shortfall.limit
         agent = checks.limited_agent(state, option, shortfall.rule)
@@ -110,6 +115,7 @@ class QuotaTrial:
         return not runs_out and burst.burst_remaining_ms(self._state, quota) > 0
 
     def _committed_amount(self, kind: int, quota: int) -> int:
-        state, target = self._state, self._target
+        state = self._state
+        target = self._target
         claimed = claimed_quota(state, quota, kind, target.option.request_id, None, target.start_ms)
         return claimed + checks.booked_peak(state, quota, kind, state.now_ms, target.end_ms)

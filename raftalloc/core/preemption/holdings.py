@@ -23,12 +23,15 @@ class Holdings:
 
     def __init__(self, state: State, demand: Demand, rows: Column) -> None:
         work.spend(50 + len(rows) // 20)
-        self._state, self.rows = state, rows
+        self._state = state
+        self.rows = rows
         self.hosts = column(state, "node").take(rows).astype(np.int64)
         self._amounts = {kind: np.zeros(len(rows), np.int64) for kind, _ in demand.node_parts}
-        kinds, amounts = column(state, "kinds"), column(state, "amounts")
+        kinds = column(state, "kinds")
+        amounts = column(state, "amounts")
         for position in range(column(state, "kind_count").take(rows).max(initial=0)):
-            held_kinds, held = kinds[:, position].take(rows), amounts[:, position].take(rows)
+            held_kinds = kinds[:, position].take(rows)
+            held = amounts[:, position].take(rows)
             for kind, found in self._amounts.items():
                 # Unused positions hold an amount of 0.
                 if (is_kind := held_kinds == kind).any():
@@ -50,7 +53,8 @@ class Holdings:
     @cached_property
     def device_units(self) -> Column:
         """The units held of each GPU, shape `(fleet rows, devices)`."""
-        state, units = self._state, np.zeros_like(self._state.fleet.device_free)
+        state = self._state
+        units = np.zeros_like(self._state.fleet.device_free)
         rows = self.rows[column(state, "devices").take(self.rows) != 0]
         nodes, masks, each = (column(state, c)[rows] for c in ("node", "devices", "device_amount"))
         for device in range(units.shape[1] if len(rows) else 0):

@@ -41,7 +41,9 @@ class LabelTrial:
     """Maintains `FreeCapacity.label_counts` for the labels in a target's hard topology rules."""
 
     def __init__(self, state: State, target: Target, free: FreeCapacity) -> None:
-        self._state, self._demand, self._free = state, target.demand, free
+        self._state = state
+        self._demand = target.demand
+        self._free = free
         spec = target.demand.spec
         spread = [(rule.key, rule.label) for rule in spec.spread if not rule.soft]
         affinity = [rule for rule in spec.affinity if not rule.soft]
@@ -54,8 +56,10 @@ class LabelTrial:
 
     def _count(self, label: Label, target: Target) -> None:
         """Count a label on each node once the earlier claims have completed."""
-        state, claims = self._state, target.earlier_claims(self._state)
-        nodes, tenant = column(state, "node"), target.demand.tenant
+        state = self._state
+        claims = target.earlier_claims(self._state)
+        nodes = column(state, "node")
+        tenant = target.demand.tenant
         carriers = self._carriers[label] = np.zeros(len(nodes), np.bool_)
         carriers[rows_with_label(state, label, tenant)] = True
         carriers[victims_of(state, claims)] = False
@@ -97,7 +101,8 @@ class LabelTrial:
     def keeps_affinity(self, placed: list[int]) -> bool:
         """Return whether members on these nodes still have their affinity targets."""
         for key, label in self._attracting:
-            domains, counts = self._state.fleet.domains(key), self._free.label_counts[label]
+            domains = self._state.fleet.domains(key)
+            counts = self._free.label_counts[label]
             is_first = label in self._demand.spec.labels and not counts.any()
             if not is_first and not np.isin(domains[placed], domains[counts > 0]).all():
                 return False

@@ -48,6 +48,9 @@ def renew_notice(state: State, row: int) -> Iterator[Event]:
 
 def _event_ids(state: State, row: int) -> tuple[str, str, str]:
     """Return an allocation's agent, workflow and node IDs."""
-    allocations, names, node = state.allocations, state.strings, state.allocations.get(row, "node")
-    agent, workflow = allocations.get(row, "agent"), allocations.get(row, "workflow")
+    allocations = state.allocations
+    names = state.strings
+    node = state.allocations.get(row, "node")
+    agent = allocations.get(row, "agent")
+    workflow = allocations.get(row, "workflow")
     return names.text(agent), names.text(workflow), state.fleet.ids[node] if node >= 0 else ""

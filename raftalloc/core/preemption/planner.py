@@ -69,7 +69,8 @@ def find_plan(state: State, queued: Queued, remaining: int, eligible: Mask) -> P
 def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | None:
     """Plan a claim again with only these notified victims, or return None if they are too few."""
     queued = state.queue.requests[claim.request_id].queued
-    own, members_of_gangs = np.array(victims, np.int64), is_running(state)
+    own = np.array(victims, np.int64)
+    members_of_gangs = is_running(state)
     members_of_gangs[own] = True
     gangs = Gangs(state, members_of_gangs)
 
@@ -140,13 +141,15 @@ def _plan_target(state: State, target: Target, remaining: int, candidates: Colum
 
 def _largest(attempt: Callable[[int], Plan | None], low: int, high: int) -> Plan | None:
     """Bisect for the most members in `[low, high]` that have a plan, trying all of them first."""
-    best, members = None, high
+    best = None
+    members = high
     while low <= high:
         plan = attempt(members)
         if plan is None:
             high = members - 1
         else:
-            best, low = plan, members + 1
+            best = plan
+            low = members + 1
         members = (low + high) // 2
     return best
 
@@ -181,7 +184,8 @@ def _attempt(
 
 def _allowances(state: State, rows: Column) -> dict[int, int]:
     """Return how many more victims each candidate's agent type may lose this hour."""
-    cap, counts = state.queue.settings.per_hour, hourly_victim_counts(state)
+    cap = state.queue.settings.per_hour
+    counts = hourly_victim_counts(state)
     names = (
         np.flatnonzero(np.bincount(column(state, "agent_type").take(rows))).tolist() if cap else []
     )

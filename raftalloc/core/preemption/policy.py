@@ -65,7 +65,9 @@ class VictimPolicy:
     def __init__(
         self, state: State, queued: Queued, demand: Demand, members: int, mode: Mode
     ) -> None:
-        self._state, self._priority, self._mode = state, queued.priority, mode
+        self._state = state
+        self._priority = queued.priority
+        self._mode = mode
         self._grade = preemptor_grade(queued)
         self._quota = state.quotas.charged_row(queued.agent_type)
         self._kinds = list(demand.totals(members))
@@ -179,7 +181,8 @@ class VictimPolicy:
 
     def _sides(self, quota: int) -> tuple[TreePosition, TreePath]:
         """Return the request's position and another quota's path, from where they diverge."""
-        own, other = self._initial.path(self._quota), self._initial.path(quota)
+        own = self._initial.path(self._quota)
+        other = self._initial.path(quota)
         split = common_prefix_length(own, other)
         return own[split], other[split:]
 
@@ -188,7 +191,8 @@ class VictimPolicy:
 
     def _owned_kinds(self, side: TreePosition, scarce: Kinds) -> list[int]:
         """Return the kinds that the request may reclaim as their owner."""
-        nominal, owned = self._state.quotas.lending.quota, []
+        nominal = self._state.quotas.lending.quota
+        owned = []
         for kind in self._kinds:
             if self._initial.borrowed(side, kind) <= 0:
                 owned.append(kind)

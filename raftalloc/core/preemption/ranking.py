@@ -70,7 +70,8 @@ class NodeRanking:
 
     def sufficient_domains(self) -> list[int]:
         """Return the domains that could fit all members, by lowest tier, then most free room."""
-        capacity, found = self._trial.capacity, []
+        capacity = self._trial.capacity
+        found = []
         for tier in self.tiers:
             enough = capacity.sum_by_domain(tier.slots) >= self._trial.members
             domains = capacity.domains[tier.nodes]
@@ -79,8 +80,10 @@ class NodeRanking:
         return list(dict.fromkeys(found))
 
     def _build_tier(self, priority: int, rows: Column) -> Tier:
-        state, capacity = self._trial.state, self._trial.capacity
-        held, gangs = capacity.holdings, self._trial.gangs
+        state = self._trial.state
+        capacity = self._trial.capacity
+        held = capacity.holdings
+        gangs = self._trial.gangs
         if len(rows) < len(held.rows):
             held = Holdings(state, capacity.demand, rows)
         slots = capacity.slots_without(held)

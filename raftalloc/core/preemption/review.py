@@ -53,7 +53,8 @@ def _heirs(state: State, victims: list[int]) -> list[Promised]:
     """Return the claims most likely to need these victims: nearby, and with few of their own."""
     if not victims:
         return []
-    allocations, plans = state.allocations, state.planned_starts
+    allocations = state.allocations
+    plans = state.planned_starts
     suppliers = {
         state.fleet.ids[part[2]]: None for row in victims for part in allocations.parts(row)
     }

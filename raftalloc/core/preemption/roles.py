@@ -22,7 +22,8 @@ class RolesCapacity(CapacityTrial):
 
     def __init__(self, state: State, target: Target, candidates: Column) -> None:
         super().__init__(state, target, candidates)
-        self.roles, possible = target.demand.roles, 0
+        self.roles = target.demand.roles
+        possible = 0
         for role, count in self.roles:
             self.focus(role, candidates)
             possible += min(count, self.members_max)
@@ -44,7 +45,8 @@ class RolesCapacity(CapacityTrial):
     @contextmanager
     def occupied(self, members: int) -> Iterator[None]:
         """Set aside capacity for members of the role in focus, which must fit."""
-        role, placements = self.demand, super().place(members) or []
+        role = self.demand
+        placements = super().place(members) or []
         self._adjust(role, placements, -1)
         yield
         self._adjust(role, placements, +1)
@@ -68,14 +70,17 @@ class RolesSelection(Selection):
     _capacity: RolesCapacity
 
     def run(self) -> bool:
-        trial, members, candidates = self._trial, self._trial.members, self._candidates
+        trial = self._trial
+        members = self._trial.members
+        candidates = self._candidates
         roles = sorted(
             self._capacity.roles,
             key=lambda each: max_members_when_empty(self._state, each[0]) * 1000 // each[1],
         )
         for _ in roles[:ORDERS_MAX]:
             served = len(roles) if self._capacity.fits(members) else self._serve(roles)
-            trial.members, self._candidates = members, candidates
+            trial.members = members
+            self._candidates = candidates
             if served == len(roles):
                 return self._free_quota()
             trial.remove(trial.victims)
@@ -86,7 +91,8 @@ class RolesSelection(Selection):
         """Free capacity for the roles in order. Return how many were served before one failed."""
         if not roles:
             return 0
-        trial, capacity = self._trial, self._capacity
+        trial = self._trial
+        capacity = self._capacity
         role, trial.members = roles[0]
         self._candidates = self._candidates[~np.isin(self._candidates, list(trial.victims))]
         capacity.focus(role, self._candidates)

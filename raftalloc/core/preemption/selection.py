@@ -37,8 +37,12 @@ class Selection:
         self, trial: Trial, policy: VictimPolicy, candidates: Column, allowances: dict[int, int]
     ) -> None:
         """`allowances` is the maximum number of victims by interned agent type, if limited."""
-        self._state, self._trial, self._capacity = trial.state, trial, trial.capacity
-        self._policy, self._candidates, self._allowances = policy, candidates, allowances
+        self._state = trial.state
+        self._trial = trial
+        self._capacity = trial.capacity
+        self._policy = policy
+        self._candidates = candidates
+        self._allowances = allowances
         self._is_candidate = np.zeros(trial.state.allocations.table.high_water, np.bool_)
         self._is_candidate[candidates] = True
         self._refused_gangs: dict[Gang, None] = {}
@@ -59,7 +63,8 @@ class Selection:
     # Nodes
 
     def _free_nodes(self) -> bool:
-        trial, capacity = self._trial, self._capacity
+        trial = self._trial
+        capacity = self._capacity
         if not trial.labels.has_rules and capacity.members_on_nodes() >= trial.members:
             return True
         ranking = NodeRanking(trial, self._candidates)
@@ -83,8 +88,10 @@ class Selection:
 
     def _fill_by_member(self, ranking: NodeRanking, nodes: Mask) -> bool:
         """Under topology rules, each member's nodes depend on where the earlier ones went."""
-        capacity, labels = self._capacity, self._trial.labels
-        taken, obstructed = np.zeros_like(capacity.slots), labels.obstructed_nodes(self._candidates)
+        capacity = self._capacity
+        labels = self._trial.labels
+        taken = np.zeros_like(capacity.slots)
+        obstructed = labels.obstructed_nodes(self._candidates)
         self._placed = []
         for _ in range(self._trial.members):
             allowed = nodes & labels.allowed_nodes(self._placed)
@@ -132,7 +139,9 @@ class Selection:
 
     def _free_node(self, node: int, members: int, priority: int) -> list[int]:
         """Add and return minimal victims, up to `priority`, for `members` on a node, if any."""
-        trial, labels, chosen = self._trial, self._trial.labels, []
+        trial = self._trial
+        labels = self._trial.labels
+        chosen = []
         short = partial(self._capacity.short_node_kinds, node, members)
         placed = self._placed
 
@@ -156,7 +165,8 @@ class Selection:
 
     def _node_candidates(self, node: int, members: int, priority: int) -> list[int]:
         """Order a node's candidates, with the cheapest sufficient set first if there are few."""
-        state, capacity = self._state, self._capacity
+        state = self._state
+        capacity = self._capacity
         on_node = np.array(state.allocations.supplier_index.rows(node), np.int64)
         rows = self._ordered(on_node[self._is_candidate[on_node]], priority)
         is_small = self._trial.members <= COMPARED_MAX and 2 <= len(rows) <= EXACT_MAX
@@ -227,7 +237,8 @@ class Selection:
 
     def _try_add(self, row: int, short: Kinds, scarce: Kinds, node: int) -> list[int]:
         """Add and return an allocation and those that end with it, if all the rules allow it."""
-        trial, gang = self._trial, self._trial.gangs.of(row)
+        trial = self._trial
+        gang = self._trial.gangs.of(row)
         if row in trial.victims or gang in self._refused_gangs:
             return []
         rows = trial.ending_with(row)

@@ -36,7 +36,10 @@ class Trial:
         gangs: Gangs,
         policy: VictimPolicy | None = None,
     ) -> None:
-        self.state, self.members, self.capacity, self.gangs = state, members, capacity, gangs
+        self.state = state
+        self.members = members
+        self.capacity = capacity
+        self.gangs = gangs
         self.quota = QuotaTrial(state, target, members)
         self.labels = LabelTrial(state, target, capacity.free)
         self.victims: dict[int, str] = {}

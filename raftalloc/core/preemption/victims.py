@@ -60,7 +60,9 @@ class VictimSearch:
 
     def __init__(self, state: State, capacity: FreeCapacity, demand: Demand) -> None:
         """Search the plan's `capacity`. Call `invalidate` for each node that changes."""
-        self._state, self._capacity, self._demand = state, capacity, demand
+        self._state = state
+        self._capacity = capacity
+        self._demand = demand
         # Node -> (candidates, cost of the best set, indexes of its members).
         self._cache: dict[int, tuple[list[int], Cost | None, list[int]]] = {}
         self.searched = 0
@@ -103,7 +105,8 @@ class VictimSearch:
     def _build_result(self, node: int) -> VictimSet:
         rows, cost, indexes = self._cache[node]
         assert cost is not None, "the selected node has no victim set"
-        victims, devices = tuple(rows[index] for index in indexes), None
+        victims = tuple(rows[index] for index in indexes)
+        devices = None
         free = self._capacity.device_free[node].copy()
         for row in victims:
             for device in self._state.allocations.devices(row):
@@ -125,11 +128,13 @@ class _Candidates:
     def __init__(
         self, state: State, capacity: FreeCapacity, demand: Demand, nodes: list[int], rows: Column
     ) -> None:
-        columns, node_rows = state.allocations.table.columns, np.array(nodes, np.int64)
+        columns = state.allocations.table.columns
+        node_rows = np.array(nodes, np.int64)
         self.rows, self._serials = rows, state.fleet.serial[node_rows]
         self.priority, self.started = grades(state, rows), columns["granted_ms"][rows]
         on_node = columns["suppliers"][rows] == node_rows[:, None, None]
-        kinds, amounts = columns["kinds"][rows], columns["amounts"][rows]
+        kinds = columns["kinds"][rows]
+        amounts = columns["amounts"][rows]
         missing = {
             column: amount - capacity.free[node_rows, column]
             for column, amount in demand.node_parts

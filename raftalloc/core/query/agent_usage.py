@@ -106,7 +106,8 @@ def _add_reservations(state: State, subtree: dict[int, None], totals: _UsageTota
 
 
 def _build_usage(state: State, agent_id: str, row: int, holding: AgentTotals) -> AgentUsage:
-    quotas, names = state.quotas, state.kinds.names
+    quotas = state.quotas
+    names = state.kinds.names
     chain = list(quotas.chain(row))
     loosest_first = sorted(quotas.agent_usage.effective_limits(chain), key=lambda each: -each[2])
     agent_limits = {each[1]: each for each in loosest_first}.values()

@@ -111,8 +111,10 @@ class AllocationBatch:
         """Build the full record of the allocation at `position`."""
         work.spend(15)
         numbers = dict(zip(_SCALAR_COLUMNS, self._numbers[:, position].tolist(), strict=True))
-        location, count = self.locations[self.location_index.item(position)], numbers["kind_count"]
-        kinds, amounts = self._kinds[:count, position], self._amounts[:count, position]
+        location = self.locations[self.location_index.item(position)]
+        count = numbers["kind_count"]
+        kinds = self._kinds[:count, position]
+        amounts = self._amounts[:count, position]
         kind_names = map(self._kind_names.__getitem__, kinds.tolist())
         demand = tuple(zip(kind_names, amounts.tolist(), strict=True))
         return _build_record(numbers, self._names.__getitem__, demand, location)
@@ -120,7 +122,8 @@ class AllocationBatch:
 
 def read_allocation(state: State, row: int) -> Allocation:
     """Build one allocation's record directly from the table, without copying columns."""
-    columns, parts = state.allocations.table.columns, state.allocations.parts(row)
+    columns = state.allocations.table.columns
+    parts = state.allocations.parts(row)
     numbers = {name: columns[name].item(row) for name in _SCALAR_COLUMNS}
     location_key = array(
         "q", [*map(numbers.__getitem__, LOCATION_COLUMNS), *(supplier for _, _, supplier in parts)]
@@ -227,7 +230,8 @@ class Grants:
         return len(self._ends)
 
     def __getitem__(self, outcome: int) -> tuple[Allocation, ...]:
-        first, end = self._firsts.item(outcome), self._ends.item(outcome)
+        first = self._firsts.item(outcome)
+        end = self._ends.item(outcome)
         return tuple(self.batch.record(position) for position in range(first, end))
 
     def __iter__(self) -> Iterator[tuple[Allocation, ...]]:
@@ -238,7 +242,8 @@ class Grants:
 
         The position is -1 unless the outcome has exactly one allocation.
         """
-        firsts, ends = self._firsts[first:end], self._ends[first:end]
+        firsts = self._firsts[first:end]
+        ends = self._ends[first:end]
         return np.where(ends == firsts + 1, firsts, -1)
 
     def part(self, first: int, end: int) -> Grants:
@@ -297,7 +302,8 @@ def build_listing(state: State, rows: Column) -> Listing:
 def _distinct_holdings(state: State, rows: Column) -> tuple[list[Holding], Column]:
     """Return the distinct holdings and each row's index into them."""
     table = state.allocations.table.columns
-    nodes, counts = table["node"][rows], table["kind_count"][rows]
+    nodes = table["node"][rows]
+    counts = table["kind_count"][rows]
     parts = [counts]
     for index in range(int(counts.max(initial=0))):
         supplier = table["suppliers"][rows, index]
@@ -308,7 +314,9 @@ def _distinct_holdings(state: State, rows: Column) -> tuple[list[Holding], Colum
 
 
 def _read_holdings(state: State, rows: Column) -> list[Holding]:
-    names, ids, table = state.kinds.names, state.fleet.ids, state.allocations.table.columns
+    names = state.kinds.names
+    ids = state.fleet.ids
+    table = state.allocations.table.columns
     columns = ("node", "kind_count", "kinds", "amounts", "suppliers")
     holdings = []
     for node, count, kinds, amounts, suppliers in zip(

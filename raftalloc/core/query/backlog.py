@@ -29,7 +29,8 @@ def sum_backlog(state: State, view: TenantView | None = None) -> Iterator[Backlo
     """Return the totals in order of agent type and priority. O(pending)."""
     totals: dict[tuple[str, int], Backlog] = {}
     for pending in work.counted(state.queue.requests.values(), 3):
-        queued, members = pending.queued, pending.remaining
+        queued = pending.queued
+        members = pending.remaining
         if view is not None and not view.sees_request(queued):
             continue
         key = (queued.agent_type, queued.priority)

@@ -316,8 +316,10 @@ def _smallest_node_change(
     nodes: np.ndarray[tuple[int], np.dtype[np.int64]],
 ) -> list[Change]:
     """Return the smallest fix to an existing node, or else a node to add."""
-    fleet, matrix = state.fleet, state.fleet.matrix
-    fixable, count = np.ones(len(nodes), bool), np.zeros(len(nodes), np.int64)
+    fleet = state.fleet
+    matrix = state.fleet.matrix
+    fixable = np.ones(len(nodes), bool)
+    count = np.zeros(len(nodes), np.int64)
     unknown = unknown_attributes(state, demand.spec)
     attribute_filters = [f"{rule}.{key}" for rule in ("spread", "affinity") for key in unknown]
     shortfall = {
@@ -438,7 +440,8 @@ def provider_changes(state: State, demand: Demand, kinds: list[tuple[int, int]])
 
     A provider can supply several kinds, so as few as possible are made ready.
     """
-    fleet, free = state.fleet, state.fleet.matrix.free
+    fleet = state.fleet
+    free = state.fleet.matrix.free
     nearest = {column: _closest_provider(state, demand, column, amount) for column, amount in kinds}
     unready = [
         row for row in dict.fromkeys(nearest.values()) if row >= 0 and not fleet.is_ready[row]
@@ -458,10 +461,12 @@ def provider_changes(state: State, demand: Demand, kinds: list[tuple[int, int]])
 
 def _closest_provider(state: State, demand: Demand, column: int, amount: int) -> int:
     """Return the kind's provider with the fewest problems, preferring ready ones, or -1."""
-    fleet, free = state.fleet, state.fleet.matrix.free
+    fleet = state.fleet
+    free = state.fleet.matrix.free
 
     def distance(row: int) -> tuple[int, bool, int, int]:
-        unready, shortfall = not fleet.is_ready[row], int(free[row, column]) < amount
+        unready = not fleet.is_ready[row]
+        shortfall = int(free[row, column]) < amount
         return unready + shortfall, unready, -int(free[row, column]), fleet.serials[row]
 
     offering = [
@@ -475,7 +480,8 @@ def capacity_change(state: State, row: int, column: int, amount: int, shortfall:
 
     A `shortfall` of 0 is computed from the row's free capacity.
     """
-    fleet, kind = state.fleet, state.kinds.names[column]
+    fleet = state.fleet
+    kind = state.kinds.names[column]
     if row < 0:
         return Change(ADD, "", kind, amount)
     shortfall = shortfall or amount - int(fleet.matrix.free[row, column])

@@ -56,7 +56,8 @@ def explain_move(
     if row < 0:
         return None
     request = build_replacement_request(state, row)
-    source_row, node_id = state.fleet.row(source), to or source
+    source_row = state.fleet.row(source)
+    node_id = to or source
     source_is_node = source_row < 0 or bool(state.fleet.is_node[source_row])
     rejection = check_migratable(state, row, to) if source_is_node else None
     if rejection is not None:
@@ -66,10 +67,8 @@ def explain_move(
         request = replace(request, reservation_id=reservation_id)
         return MigrationExplanation(request, *_explain_draw(state, row, allowed_nodes))
     moving = build_moving_request(state, row)
-    explanation, analysis = (
-        explain_queued(state, moving, allowed_nodes=allowed_nodes),
-        find_blocker_sets(state, moving, allowed_nodes),
-    )
+    explanation = explain_queued(state, moving, allowed_nodes=allowed_nodes)
+    analysis = find_blocker_sets(state, moving, allowed_nodes)
     sets = tuple(
         tuple(_with_node_id(blocker, node_id) for blocker in blockers) for blockers in analysis.sets
     )

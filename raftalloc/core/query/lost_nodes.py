@@ -16,11 +16,9 @@ def usage_on_lost_nodes(
 
     An empty `kind` counts allocations. The root quota covers all of them.
     """
-    allocations, quota_row, column = (
-        state.allocations,
-        state.quotas.row(quota),
-        state.kinds.column(kind),
-    )
+    allocations = state.allocations
+    quota_row = state.quotas.row(quota)
+    column = state.kinds.column(kind)
     usage: Counter[str] = Counter()
     for node in sorted(state.fleet.lost_ms):
         for row in work.counted(allocations.supplier_index.rows(node), 5):

@@ -84,10 +84,12 @@ def _build_candidate(
 ) -> Candidate:
     fleet = state.fleet
     event = fleet.load_reports.by_row.get(row)
-    excess, requested = dict(event.beyond) if event else {}, dict(demand.node_parts)
+    excess = dict(event.beyond) if event else {}
+    requested = dict(demand.node_parts)
     load = []
     for column in np.flatnonzero(fleet.matrix.capacity[row]).tolist():
-        kind, capacity = state.kinds.names[column], fleet.matrix.capacity.item(row, column)
+        kind = state.kinds.names[column]
+        capacity = fleet.matrix.capacity.item(row, column)
         used = (
             capacity
             - free_capacity.free.item(row, column)

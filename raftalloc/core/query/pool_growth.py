@@ -43,7 +43,8 @@ def growth_limits(state: State, pool: PoolSet) -> dict[str, str]:
 
 def pool_blockers(state: State, demand: Demand, members: int) -> Iterator[Blocker]:
     """For each pool whose template suits a demand, say whether it can add a node."""
-    templates, pools = node_templates(state), state.pools
+    templates = node_templates(state)
+    pools = state.pools
     real = templates.members_per_node(demand)
     stated = (
         NodeTemplates(state, pools.elastic()).members_per_node(demand) if pools.machines else real
@@ -75,7 +76,8 @@ def _describe_backoff(state: State, pool: PoolSet) -> str:
 
 
 def _describe_maximum(state: State, pool: PoolSet) -> str:
-    fleet, rows = state.fleet, pool_nodes(state, pool.name)
+    fleet = state.fleet
+    rows = pool_nodes(state, pool.name)
     managed = work.counted(state.pools.managed_in(pool.name), 1)
     absent = [each for each in managed if fleet.row(each.node_id) < 0]
     if len(rows) + len(absent) < pool.max_nodes:
@@ -99,7 +101,8 @@ def _free_slot(state: State, node_id: str) -> str:
 
 
 def _describe_mismatch(stated: PoolSet, real: PoolSet) -> str:
-    capacity, attributes = dict(real.capacity), dict(real.attributes)
+    capacity = dict(real.capacity)
+    attributes = dict(real.attributes)
     differences = [
         f"{kind}={format_quantity(kind, capacity.get(kind, 0))} instead of {format_quantity(kind, amount)}"
         for kind, amount in stated.capacity

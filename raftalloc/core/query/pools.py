@@ -67,16 +67,20 @@ def pools(state: State, name: str = "") -> list[PoolView]:
 
 def misplaced(state: State, node_ids: tuple[str, ...]) -> list[Misplaced]:
     """Return the allocations that these nodes' and providers' pools exclude."""
-    found, get = [], state.allocations.get
+    found = []
+    get = state.allocations.get
     for node_id in work.counted(node_ids, 5):
-        supplier, eviction = state.fleet.row(node_id), state.pools.evictions.get(node_id)
+        supplier = state.fleet.row(node_id)
+        eviction = state.pools.evictions.get(node_id)
         for allocation_id in misplaced_ids(state, supplier) if supplier >= 0 else ():
             row = state.allocations.row(allocation_id)
             status, deadline_ms = (WAITING, eviction.deadline_ms) if eviction else (KEPT, 0)
             if get(row, "preempt_ms"):
-                status, deadline_ms = PREEMPTING, get(row, "preempt_ms")
+                status = PREEMPTING
+                deadline_ms = get(row, "preempt_ms")
             elif get(row, "replacement"):
-                status, deadline_ms = MIGRATING, get(row, "migrate_ms")
+                status = MIGRATING
+                deadline_ms = get(row, "migrate_ms")
             agent_id = state.strings.text(get(row, "agent"))
             found.append(Misplaced(allocation_id, agent_id, node_id, status, deadline_ms))
     return found
@@ -88,7 +92,8 @@ def _rows(state: State, name: str) -> list[int]:
 
 
 def _view(state: State, name: str, size: PoolSize | None) -> PoolView:
-    fleet, rows = state.fleet, _rows(state, name)
+    fleet = state.fleet
+    rows = _rows(state, name)
     work.spend(100)
     definition = state.pools.by_name.get(name, PoolSet(name, 0))
     view = PoolView(
@@ -101,7 +106,8 @@ def _view(state: State, name: str, size: PoolSize | None) -> PoolView:
     )
     if size is None:
         return view
-    is_due, retry_ms = is_scaling_due(state, definition, size), state.pools.retry_ms(definition)
+    is_due = is_scaling_due(state, definition, size)
+    retry_ms = state.pools.retry_ms(definition)
     is_waited_for = state.queue.requests or state.reservations.at_risk
     if is_waited_for and not state.pools.orders_allowed(definition, state.now_ms):
         # The failed order is still wanted, so a backoff must not silence alerts on the shortfall.

@@ -86,7 +86,8 @@ def _with_reservation(
     end_ms = state.now_ms + command.duration_ms if command.duration_ms else FOREVER_MS
     groups = work.counted(state.reservations.groups.values(), 10)
     for group in sorted(groups, key=lambda each: each.first.event.start_ms):
-        booking, is_open = group.first.event, group.first.open
+        booking = group.first.event
+        is_open = group.first.open
         amounts = group.amounts.remaining if is_open else group.amounts.reserved
         if (
             kind in amounts

@@ -24,7 +24,8 @@ class ReleaseSearch:
     """Compares the capacity that is free for a whole run with that of an emptied fleet."""
 
     def __init__(self, state: State, demand: Demand, end_ms: int) -> None:
-        self._state, self._demand = state, demand
+        self._state = state
+        self._demand = demand
         live = state.allocations.live_rows()
         # A draw would only return to its reservation.
         self._releasable = live[state.allocations.table.columns["reservation_id"][live] == 0]
@@ -45,7 +46,9 @@ class ReleaseSearch:
 
     def find_additions(self) -> list[Change]:
         """Return the new node and providers that one member needs."""
-        state, demand, free = self._state, self._demand, self._current.free
+        state = self._state
+        demand = self._demand
+        free = self._current.free
         parts = [
             (column, amount)
             for column, amount in demand.provider_parts
@@ -56,7 +59,8 @@ class ReleaseSearch:
         return [Change(ADD, "", state.kinds.names[column], amount) for column, amount in parts]
 
     def _capacity_until(self, end_ms: int, ended: Column | None) -> FreeCapacity:
-        state, capacity = self._state, FreeCapacity(self._state)
+        state = self._state
+        capacity = FreeCapacity(self._state)
         capacity.planned_starts = None
         capacity.free, capacity.device_free = min_free_during(
             state, state.now_ms, end_ms or FOREVER_MS, ended=ended
@@ -88,8 +92,10 @@ class ReleaseSearch:
 
     def _to_changes(self, needs: Column, device_needs: Column) -> list[Change]:
         """Count on no allocation to end by itself, so that it does not matter which are released."""
-        state, rows = self._state, self._releasable
-        amounts, devices = needs - self._emptied.free, device_needs - self._emptied.device_free
+        state = self._state
+        rows = self._releasable
+        amounts = needs - self._emptied.free
+        devices = device_needs - self._emptied.device_free
         releases_of(state, rows, np.zeros_like(rows)).add_to(amounts, devices)
         amounts *= needs > np.maximum(self._current.free, 0)
         if self._demand.gpu:

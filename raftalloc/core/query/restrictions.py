@@ -27,7 +27,8 @@ class Restriction:
 
 
 def closed_pools(state: State, agent_type: str) -> list[str]:
-    admitted, pools = state.admitted_pools(agent_type), state.pools.by_name
+    admitted = state.admitted_pools(agent_type)
+    pools = state.pools.by_name
     return sorted(name for name in pools if pools[name].dedicated_to and name not in admitted)
 
 
@@ -35,8 +36,10 @@ def restrictions(
     state: State, principal: str, cluster: str, agent_type: str, end_ms: int
 ) -> Iterator[Restriction]:
     """Yield the restricted nodes of a cluster, whose name is also its workflow ID."""
-    fleet, allocations = state.fleet, state.allocations
-    owner, live = map(state.strings.find, (principal, cluster)), allocations.live_rows()
+    fleet = state.fleet
+    allocations = state.allocations
+    owner = map(state.strings.find, (principal, cluster))
+    live = allocations.live_rows()
     work.spend(len(live) // 50)
     is_own = np.zeros(allocations.table.high_water, np.bool_)
     is_own[live] = in_workflow(state, live, *owner)
@@ -52,7 +55,8 @@ def restrictions(
         assert node is not None, "only a registered node matches a constraint"
         overridden = [key.partition(".")[0] for key, _ in node.settings]
         is_closed = not is_open[row] or "taints" in overridden or _is_closed_by_operator(state, row)
-        is_avoided, limit = node.node_id in planned or row in fleet.throttled, None
+        is_avoided = node.node_id in planned or row in fleet.throttled
+        limit = None
         is_resized = "capacity" in overridden or DEVICES in overridden
         if not is_closed and (is_shared[row] or node.node_id in booked or is_resized):
             own = filter(is_own.item, allocations.supplier_index.rows(row))

@@ -79,7 +79,10 @@ class _Contest:
     def __init__(
         self, state: State, queued: Queued, demand: Demand, changes: tuple[Change, ...]
     ) -> None:
-        self._state, self._queued, self._demand, self._changes = state, queued, demand, changes
+        self._state = state
+        self._queued = queued
+        self._demand = demand
+        self._changes = changes
         self._fleet_changes = [each for each in changes if each.what in records.FLEET_CHANGES]
         self._members = feasibility.required_members(state, queued)
         self._buckets = buckets = state.queue.buckets
@@ -103,7 +106,8 @@ class _Contest:
 
     def find_rivals(self) -> tuple[Column, Column]:
         """Return the sorted IDs of the rivals ahead, and of those that could overtake."""
-        state, request_id = self._state, self._queued.request_id
+        state = self._state
+        request_id = self._queued.request_id
         ids = state.queue.columns.fields().request_id
         is_rival = self._by_request(self._shares_quota()) & (ids != request_id)
         others = self._by_request(self._shares_nodes() | self._shares_providers())
@@ -143,7 +147,8 @@ class _Contest:
         return found
 
     def _under_quotas(self, rows: list[int]) -> Mask:
-        quotas, wanted = self._state.quotas, dict.fromkeys(rows)
+        quotas = self._state.quotas
+        wanted = dict.fromkeys(rows)
         numbers, inverse = np.unique(self._buckets.agent_type[self._slots], return_inverse=True)
         names = map(self._buckets.agent_type_name, work.counted(numbers.tolist(), 3))
         chains = (quotas.chain(quotas.charged_row(name)) for name in names)
@@ -153,7 +158,9 @@ class _Contest:
 
     def _shares_quota(self) -> Mask:
         """Select the buckets under a rule that could not admit the whole queue."""
-        state, queued, members = self._state, self._queued, self._all_members
+        state = self._state
+        queued = self._queued
+        members = self._all_members
         end_ms = feasibility.end_time_ms(state, queued)
         own = feasibility.build_charge(queued, self._demand, self._members, end_ms)
         whole = replace(own, parts=tuple(self._all_needs.items()), members=members, is_total=True)
@@ -172,7 +179,8 @@ class _Contest:
         return found
 
     def _shares_providers(self) -> Mask:
-        state, free = self._state, self._state.fleet.matrix.free
+        state = self._state
+        free = self._state.fleet.matrix.free
         scarce = [
             column
             for column, _ in self._demand.provider_parts
@@ -183,7 +191,9 @@ class _Contest:
         return self._needs_any(scarce)
 
     def _shares_nodes(self) -> Mask:
-        state, fleet, demand = self._state, self._state.fleet, self._demand
+        state = self._state
+        fleet = self._state.fleet
+        demand = self._demand
         columns = [column for column, _ in demand.node_parts]
         found = self._needs_any(columns)
         nodes = feasible_nodes(state, FreeCapacity(state), demand)
@@ -210,7 +220,8 @@ class _Contest:
         return found
 
     def _has_room_for_all(self, nodes: Mask) -> bool:
-        demand, free = self._demand, self._state.fleet.matrix.free
+        demand = self._demand
+        free = self._state.fleet.matrix.free
         if self._state.reservations.any_upcoming() or self._members > 1:
             return False
         is_ample = nodes & (not (demand.gpu or self._is_opaque.any()))
@@ -220,7 +231,9 @@ class _Contest:
 
     def _depends_on_plans(self, leaving: Column) -> bool:
         """Return whether planned starts block the request, or change when `leaving` do."""
-        state, queued, members = self._state, self._queued, self._members
+        state = self._state
+        queued = self._queued
+        members = self._members
         for change in self._changes:
             if change.what == records.FEWER:
                 members -= change.amount
@@ -235,7 +248,8 @@ class _Contest:
         owners = [*state.planned_starts.by_id, *(each.request_id for each in plans)]
         if not owners:
             return False
-        capacity, extra = FreeCapacity(state), tuple(map(build_planned_start, plans))
+        capacity = FreeCapacity(state)
+        extra = tuple(map(build_planned_start, plans))
         capacity.planned_starts = ranking.ProtectedStarts(state, queued, extra)
         end_ms = feasibility.end_time_ms(state, queued)
         fits = feasibility.place_members(state, capacity, queued, self._demand, end_ms, members)
@@ -245,7 +259,8 @@ class _Contest:
 
     def _takes_several_steps(self) -> bool:
         """Return whether a smaller request could start while the change is partly made."""
-        state, changes = self._state, self._changes
+        state = self._state
+        changes = self._changes
         if any(each.what != FREE or each.subject != changes[0].subject for each in changes):
             return len(changes) > 1
         for change in changes:
@@ -260,7 +275,8 @@ class _Contest:
 
     def _needs_as_much(self) -> Mask:
         """Select the buckets that cannot use the change any sooner than the request can."""
-        state, buckets = self._state, self._buckets
+        state = self._state
+        buckets = self._buckets
         own = state.queue.requests[self._queued.request_id].slot
         found: Mask = ~self._is_opaque
         if state.reservations.any_upcoming() or state.has_plans or state.has_budgets:
@@ -276,17 +292,18 @@ class _Contest:
 
     def _gains_rank(self) -> Mask:
         """Select the buckets whose fair share the change may bring below the request's."""
-        state, quotas, types = self._state, self._state.quotas, self._buckets.agent_type
+        state = self._state
+        quotas = self._state.quotas
+        types = self._buckets.agent_type
         if not state.queue.uses_shares():
             return np.zeros(len(self._slots), np.bool_)
-        own, classes = (
-            state.queue.requests[self._queued.request_id].slot,
-            ranking.slot_classes(state),
-        )
+        own = state.queue.requests[self._queued.request_id].slot
+        classes = ranking.slot_classes(state)
         peers: Mask = ((classes == classes[own]) & (types != types[own]))[self._slots]
         if any(each.what != FREE for each in self._fleet_changes):
             return peers  # New capacity changes every share.
-        top, teams = (quotas.row(ROOT), quotas.row(DEFAULT)), []
+        top = (quotas.row(ROOT), quotas.row(DEFAULT))
+        teams = []
         for change in work.counted(self._fleet_changes):
             holders = allocations_on(state, state.fleet.row(change.subject))
             for row in np.unique(state.allocations.table.columns["quota"][holders]).tolist():

@@ -126,7 +126,8 @@ def limit_statuses(
     copies = provider.copies() if with_copies else {}
 
     def status(scope: str) -> LimitStatus:
-        configured, included = throttle.split_tenant(scope)[1], (scope, *copies.get(scope, ()))
+        configured = throttle.split_tenant(scope)[1]
+        included = (scope, *copies.get(scope, ()))
         return LimitStatus(
             name,
             most_used(state, provider, included, now_ms)._replace(scope=configured),

@@ -32,7 +32,8 @@ def unready_for_request(state: State, queued: Queued) -> tuple[UnreadyNode, ...]
     if queued.reservation_id or not has_unready(state):
         return ()
     members = (queued.terms.gang_min or queued.count) if queued.gang else 1
-    capacity, end_ms = FreeCapacity(state), end_time_ms(state, queued)
+    capacity = FreeCapacity(state)
+    end_ms = end_time_ms(state, queued)
     if end_ms and state.reservations.any_upcoming():
         capacity = window_capacity(state, state.now_ms, end_ms)
     for _, demand in known_options(state, queued):
@@ -100,25 +101,32 @@ def _needed_rows(
 
     `counts` has the members that fit on each row. `demand` supplies a gang's layout.
     """
-    fleet, layout = state.fleet, demand.spec.gang_layout if demand else 0
+    fleet = state.fleet
+    layout = demand.spec.gang_layout if demand else 0
     domains = fleet.domains(demand.spec.gang_key)[rows] if demand and layout else rows * 0
-    is_useful, is_ready = (counts > 0) & (domains >= 0), fleet.is_ready[rows]
+    is_useful = (counts > 0) & (domains >= 0)
+    is_ready = fleet.is_ready[rows]
     for index in work.counted(np.flatnonzero(is_useful & ~is_ready).tolist(), 1):
         is_useful[index] = not state.pools.is_retired(fleet.ids[rows[index]])
-    rows, counts, domains = rows[is_useful], counts[is_useful], domains[is_useful]
+    rows = rows[is_useful]
+    counts = counts[is_useful]
+    domains = domains[is_useful]
     is_ready = is_ready[is_useful]
     ready, total = np.zeros((2, int(domains.max(initial=0)) + 1), np.int64)
     np.add.at(ready, domains, counts * is_ready)
     np.add.at(total, domains, counts)
     helps = ~is_ready
     if layout == GANG_STRICT_PACK:
-        now, possible = ready.max(), total.max()
+        now = ready.max()
+        possible = total.max()
         helps &= total[domains] >= members
     elif layout == GANG_STRICT_SPREAD:
-        now, possible = (ready > 0).sum(), (total > 0).sum()
+        now = (ready > 0).sum()
+        possible = (total > 0).sum()
         helps &= ready[domains] == 0
     else:
-        now, possible = ready.sum(), total.sum()
+        now = ready.sum()
+        possible = total.sum()
     if possible < members:
         return None
     return sorted(rows[helps].tolist(), key=fleet.serials.__getitem__) if now < members else []

@@ -87,7 +87,8 @@ def live_rows(
     view: TenantView | None = None,
 ) -> Column:
     """Return the rows of allocations that match all filters, in ID order after `after`."""
-    table, names = state.allocations.table, state.strings
+    table = state.allocations.table
+    names = state.strings
     columns = {name: column[: table.high_water] for name, column in table.columns.items()}
     mask = columns["id"] > after  # Free rows have ID 0.
     for column, text in (
@@ -110,18 +111,21 @@ def live_rows(
         mask &= np.isin(columns["quota"], list(subtree))
     rows = np.flatnonzero(mask)
     if search:
-        agents, workflows = columns["agent"][rows], columns["workflow"][rows]
+        agents = columns["agent"][rows]
+        workflows = columns["workflow"][rows]
         rows = rows[_contains(state, agents, search) | _contains(state, workflows, search)]
     ids = columns["id"][rows]
     if len(ids) > limit:  # Sort about one page instead of every match.
         first = _smallest_ids_mask(ids, limit)
-        rows, ids = rows[first], ids[first]
+        rows = rows[first]
+        ids = ids[first]
     return rows[np.argsort(ids, kind="stable")[:limit]]
 
 
 def _contains(state: State, string_ids: Column, search: str) -> Mask:
     """Mask the interned strings that contain a text, testing each distinct one once."""
-    is_match, wanted = np.bincount(string_ids) > 0, search.casefold()
+    is_match = np.bincount(string_ids) > 0
+    wanted = search.casefold()
     for string_id in work.counted(np.flatnonzero(is_match).tolist(), 1):
         is_match[string_id] = wanted in state.strings.text(string_id).casefold()
     mask: Mask = is_match[string_ids]
@@ -323,8 +327,10 @@ def node_rows(
 
 def _node_record(state: State, row: int) -> Node:
     work.spend()
-    fleet, kinds = state.fleet, state.kinds
-    event, measured = fleet.registered[row], fleet.load_reports.by_row.get(row)
+    fleet = state.fleet
+    kinds = state.kinds
+    event = fleet.registered[row]
+    measured = fleet.load_reports.by_row.get(row)
     assert event is not None, "a fleet row in use has no registration"
     return Node(
         node_id=event.node_id,
@@ -360,7 +366,8 @@ def quota(state: State, name: str) -> Quota | None:
 
 def quotas(state: State, *, with_implicit: bool = False, under: str = "") -> list[Quota]:
     """Return quotas in creation order, optionally only the subtree rooted at `under`."""
-    tree, top = state.quotas, state.quotas.row(under)
+    tree = state.quotas
+    top = state.quotas.row(under)
     rows = [
         row
         for row in tree.rows_in_order()
@@ -376,7 +383,8 @@ def _quota_record(state: State, row: int) -> Quota:
     parent = tree.parents[row]
     configured = tree.configured_values(row)
     used = (tree.used[row] + tree.held[row]).tolist()
-    chain, lending_active = list(tree.chain(row)), tree.lending.active
+    chain = list(tree.chain(row))
+    lending_active = tree.lending.active
     nominal = tree.lending.quota[row].tolist()[: len(state.kinds)]
     return Quota(
         name=tree.names[row],
@@ -451,7 +459,8 @@ def _workflow_records(state: State, row: int) -> tuple[BudgetUse, ...]:
 
 def workflow_budgets(state: State, quota_name: str, workflow_id: str) -> tuple[BudgetUse, ...]:
     """Describe a quota's budgets for one workflow, and for each tenant's workflow of that name."""
-    row, of_tenant = state.quotas.row(quota_name), f"{workflow_id} (tenant "
+    row = state.quotas.row(quota_name)
+    of_tenant = f"{workflow_id} (tenant "
     return tuple(
         _budget_record(state, row, account, name)
         for name, accounts in work.counted(state.budgets.workflows.get(row, {}).items(), 1)
@@ -461,8 +470,10 @@ def workflow_budgets(state: State, quota_name: str, workflow_id: str) -> tuple[B
 
 
 def _budget_record(state: State, row: int, account: Account, workflow: str = "") -> BudgetUse:
-    now_ms, budget = state.now_ms, account.budget
-    spent, left = account.spent_at(now_ms) // SECOND_MS, account.remaining_at(now_ms) // SECOND_MS
+    now_ms = state.now_ms
+    budget = account.budget
+    spent = account.spent_at(now_ms) // SECOND_MS
+    left = account.remaining_at(now_ms) // SECOND_MS
     committed = held_for_calls(state, row, workflow, budget.kind) // SECOND_MS
     if not workflow:
         committed += left - commitments.uncommitted_balance(state, row, account) // SECOND_MS
@@ -485,7 +496,8 @@ def _nonzero_amounts(state: State, amount: Callable[[int], int]) -> Vector:
 
 def _available(state: State, chain: list[int]) -> Vector:
     """Return the leaf's headroom for each bounded kind, negative if it is over quota."""
-    tree, found = state.quotas, {}
+    tree = state.quotas
+    found = {}
     hard_quotas = [row for row in chain if row not in tree.soft]
     for kind, name in enumerate(state.kinds.names):
         free = tree.lending.available(chain, kind).amount if tree.lending.active else NO_LIMIT
@@ -498,7 +510,8 @@ def _available(state: State, chain: list[int]) -> Vector:
 
 def usage_by_kind(state: State, rows: list[int]) -> tuple[KindUse, ...]:
     """Return the totals of some fleet rows."""
-    matrix, kinds = state.fleet.matrix, []
+    matrix = state.fleet.matrix
+    kinds = []
     selection = np.array(rows, np.intp)
     ready = selection[state.fleet.is_ready[selection]]
     measured = _measured_usage(state, rows)

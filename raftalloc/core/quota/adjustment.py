@@ -76,7 +76,8 @@ def due_ms(state: State, row: int, rule: Adjustment) -> int:
         if at_ms >= until_ms:
             return 0
         begins_ms, ends_ms = _condition_interval(state, row, condition)
-        at_ms, until_ms = max(at_ms, begins_ms), min(until_ms, ends_ms)
+        at_ms = max(at_ms, begins_ms)
+        until_ms = min(until_ms, ends_ms)
     if at_ms >= until_ms:
         return 0
     extends = (
@@ -98,7 +99,8 @@ def rule_statuses(state: State, row: int) -> tuple[AdjustmentStatus, ...]:
 
 def end_expired(state: State, name: str) -> Iterator[Event]:
     """End a quota's active adjustments that have expired."""
-    row, adjustments = state.quotas.row(name), state.quotas.adjustments
+    row = state.quotas.row(name)
+    adjustments = state.quotas.adjustments
     for rule in adjustments.rules[row]:
         active = adjustments.activation(row, rule.name)
         if active and active.steps and 0 < active.until_ms <= state.now_ms:
@@ -107,10 +109,8 @@ def end_expired(state: State, name: str) -> Iterator[Event]:
 
 def build_end_event(state: State, row: int, rule: Adjustment, reason: str) -> AdjustmentEnded:
     """Build the event that reverts a rule's adjustment."""
-    current, updated = (
-        effective_amounts(state, row, rule.target),
-        effective_amounts(state, row, rule.target, {rule.name: 0}),
-    )
+    current = effective_amounts(state, row, rule.target)
+    updated = effective_amounts(state, row, rule.target, {rule.name: 0})
     name = state.quotas.names[row]
     return AdjustmentEnded(name, rule.name, reason, rule.target, *changed_amounts(current, updated))
 
@@ -132,7 +132,8 @@ def effective_amounts(
 
 def configured_amounts(state: State, row: int, target: int) -> dict[str, int]:
     """Return the value of `target` before adjustments, by kind."""
-    quotas, names = state.quotas, state.kinds.names
+    quotas = state.quotas
+    names = state.kinds.names
     spec = quotas.specs.get(row, NO_QUOTA_SPEC)
     if target in (NOMINAL, BORROWING):
         return dict(spec.nominal if target == NOMINAL else spec.borrowing)
@@ -149,10 +150,8 @@ def _build_adjusted_event(state: State, row: int, rule: Adjustment) -> QuotaAdju
     if active and not _next_step_has_effect(state, row, rule):
         steps = active.steps  # Only extend the expiry.
     until_ms = _expiry_ms(rule, state.now_ms)
-    current, updated = (
-        effective_amounts(state, row, rule.target),
-        effective_amounts(state, row, rule.target, {rule.name: steps}),
-    )
+    current = effective_amounts(state, row, rule.target)
+    updated = effective_amounts(state, row, rule.target, {rule.name: steps})
     reasons = tuple(_build_reason(state, row, condition) for condition in rule.conditions)
     name = state.quotas.names[row]
     changed = changed_amounts(current, updated)
@@ -211,7 +210,8 @@ def _measure(state: State, row: int, condition: Condition) -> tuple[int, str]:
         return _pending_stats(state, row)[1], ""
     names = state.kinds.names
     columns = (state.kinds.column(condition.kind),) if condition.kind else range(len(names))
-    fullest, fullest_kind = -1, ""
+    fullest = -1
+    fullest_kind = ""
     for column in columns:
         total = _denominator(state, row, condition.measure, column) if column >= 0 else -1
         if total < 0:
@@ -221,7 +221,8 @@ def _measure(state: State, row: int, condition: Condition) -> tuple[int, str]:
         )
         share = used * PERMILLE // total if total else PERMILLE
         if share > fullest:
-            fullest, fullest_kind = share, names[column]
+            fullest = share
+            fullest_kind = names[column]
     return fullest, fullest_kind
 
 
@@ -262,7 +263,8 @@ def _compute_pending_stats(state: State) -> dict[int, tuple[int, int]]:
 
 def find_violations(state: State) -> Iterator[str]:
     """Check that effective quota values equal configured values plus active adjustments."""
-    quotas, adjustments = state.quotas, state.quotas.adjustments
+    quotas = state.quotas
+    adjustments = state.quotas.adjustments
     for row, active_rules in adjustments.activations.items():
         known = [rule.name for rule in adjustments.rules.get(row, ())]
         if any(name not in known for name in active_rules):

@@ -74,7 +74,8 @@ def update_bursts(state: State) -> Iterator[QuotaBurst]:
     """Emit events for bursts that have started or finished."""
     quotas = state.quotas
     for row in sorted({**quotas.burstable, **quotas.bursts}):  # Same order after a restore.
-        name, burst = quotas.names[row], quotas.bursts.get(row)
+        name = quotas.names[row]
+        burst = quotas.bursts.get(row)
         over_limit = any(
             quotas.charged(row, column) > limit
             for column, limit in quotas.effective_limits(row).items()

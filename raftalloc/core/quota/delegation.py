@@ -42,13 +42,15 @@ def delegate(state: State, command: DelegateBudget, principal: str) -> Decision:
         return Rejection(rejections.UNKNOWN_DELEGATION, "parent_token")
     expires_ms = state.now_ms + command.ttl_ms
     if parent is not None:
-        quota, expires_ms = parent.event.quota, min(expires_ms, parent.event.expires_ms)
+        quota = parent.event.quota
+        expires_ms = min(expires_ms, parent.event.expires_ms)
     else:
         quota = command.quota or _nearest_budget_quota(state, command)
     rejection = _check_balance(state, command, parent, quota)
     if rejection is not None:
         return rejection
-    delegation_id, parent_id = state.next_id, parent.event.delegation_id if parent else 0
+    delegation_id = state.next_id
+    parent_id = parent.event.delegation_id if parent else 0
     owner = command.agent_id, principal
     yield BudgetDelegated(
         delegation_id, command.token, parent_id, quota, *owner, command.amounts, expires_ms
@@ -70,13 +72,15 @@ def _check_balance(
     state: State, command: DelegateBudget, parent: Delegation | None, quota: str
 ) -> Rejection | None:
     """Reject amounts that exceed the parent delegation or any budget from `quota` up."""
-    quotas, row = state.quotas, state.quotas.row(quota)
+    quotas = state.quotas
+    row = state.quotas.row(quota)
     leaf = quotas.charged_row(command.agent_type)
     if parent is None and (row < 0 or not quotas.in_subtree(leaf, row)):
         return Rejection(rejections.UNKNOWN_DELEGATION, "quota", quota or command.agent_type)
     for kind, amount in command.amounts:
         if parent is not None:
-            remaining, quota_names = parent.remaining.get(kind, 0) // SECOND_MS, [quota]
+            remaining = parent.remaining.get(kind, 0) // SECOND_MS
+            quota_names = [quota]
         else:
             column = state.kinds.column(kind)
             free = {
@@ -115,12 +119,16 @@ def undelegated_balance(state: State, row: int, account: Account, workflow: str 
     uncommitted = commitments.uncommitted_balance(state, row, account)
     if not state.delegations.by_id:
         return uncommitted
-    quotas, below, pending = state.quotas, dict[str, None](), [row]
+    quotas = state.quotas
+    below = dict[str, None]()
+    pending = [row]
     while pending:
         current = pending.pop()
         below[quotas.names[current]] = None
         pending += quotas.child_rows.get(current, ())
-    kind, now_ms, delegations = account.budget.kind, state.now_ms, state.delegations
+    kind = account.budget.kind
+    now_ms = state.now_ms
+    delegations = state.delegations
     balance = account.remaining_at(now_ms) - sum(delegations.unspent_amounts(below, kind, now_ms))
     if not commitments.applies(state, kind):
         return balance

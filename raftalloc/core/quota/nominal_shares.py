@@ -25,7 +25,8 @@ def divide_nominal(quotas: Quotas, rows: Iterable[int]) -> dict[int, dict[str, i
         below = quotas.child_rows.get(row, {})
         candidates = work.counted(below if len(below) < len(shares) else shares, 1)
         children = [each for each in candidates if each in shares and quotas.parents[each] == row]
-        available, total = dict(left[row]), Counter[str]()
+        available = dict(left[row])
+        total = Counter[str]()
         for child in children:
             left[child] = _requested(quotas, child)
             total.update(left[child])

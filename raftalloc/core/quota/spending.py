@@ -94,7 +94,8 @@ def least_cost(state: State, parts: Iterable[tuple[int, int]], member_ms: int) -
     lowest = highest = 0
     for column, amount in parts:
         low, high = state.budgets.prices.resources.cost_range(state.kinds.names[column])
-        lowest, highest = lowest + low * amount, highest + high * amount
+        lowest = lowest + low * amount
+        highest = highest + high * amount
     return max(1, lowest * member_ms // (SCALED_PER_PICO * SECOND_MS)) if highest else 0
 
 
@@ -105,7 +106,8 @@ def subtree_allocations(state: State, quota: int) -> Column:
     subtree = [quota]
     for row in subtree:
         subtree += state.quotas.child_rows.get(row, ())
-    live, columns = state.allocations.live_rows(), state.allocations.table.columns
+    live = state.allocations.live_rows()
+    columns = state.allocations.table.columns
     work.spend(20 + len(live) // 50)
     rows = live[np.isin(columns["quota"][live], subtree)]
     ordered: Column = rows[np.argsort(columns["id"][rows], kind="stable")]

@@ -27,7 +27,8 @@ def prune_oversized(state: State, candidates: SlotMask) -> None:
     """Remove and block the buckets that need more of some kind than any node has free."""
     if np.count_nonzero(candidates) < GROUP_MIN:
         return
-    fleet, buckets = state.fleet, state.queue.buckets
+    fleet = state.fleet
+    buckets = state.queue.buckets
     most_free = fleet.matrix.free[np.flatnonzero(fleet.is_ready)].max(axis=0, initial=0)
     fitting = buckets.filter_fitting(most_free, candidates.copy())
     slots = np.flatnonzero(candidates & ~fitting & (buckets.has_alternatives == 0))
@@ -42,7 +43,8 @@ def prune_family(state: State, candidates: SlotMask, failed: Queued, keep: list[
     so is the whole group. Otherwise it is halved. `failed` must rank ahead of all candidates, so
     that they respect every planned start that it does. The slots in `keep` are left alone.
     """
-    terms, buckets = failed.terms, state.queue.buckets
+    terms = failed.terms
+    buckets = state.queue.buckets
     if terms.unplaced:
         return  # The buckets do not list these amounts.
     if failed.behind or (failed.gang and (terms.gang_layout or terms.is_placement_sensitive)):
@@ -71,7 +73,8 @@ def prune_family(state: State, candidates: SlotMask, failed: Queued, keep: list[
 
 def _common_blocker(state: State, smallest: Queued, slots: Column) -> tuple[int, int] | None:
     """Return a status and quota row if `smallest` is blocked for every duration in the slots."""
-    buckets, demand = state.queue.buckets, compile_request(state, smallest)
+    buckets = state.queue.buckets
+    demand = compile_request(state, smallest)
     assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
     shortest_ms = int(buckets.shortest_ms[slots].min())
     # Budgets and reservations can admit a request without a duration but no request with one.

@@ -26,7 +26,8 @@ from raftalloc.core.state.root import State
 
 def restore_blockers(state: State) -> None:
     """Block the buckets that could start on refilled burst time, since a retry would have started them."""
-    quotas, buckets = state.quotas, state.queue.buckets
+    quotas = state.quotas
+    buckets = state.queue.buckets
     rows = [
         row for row, each in quotas.bursts.items() if each.full_ms and not _is_retry_due(state, row)
     ]

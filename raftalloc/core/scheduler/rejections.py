@@ -32,7 +32,8 @@ from raftalloc.core.state.root import State
 
 def quota_rejection(state: State, row: int, column: int, requested: int, used: int) -> Rejection:
     """Build `QUOTA_EXCEEDED`. `used` includes held amounts and the peak booked amount."""
-    quotas, kind = state.quotas, state.kinds.names[column]
+    quotas = state.quotas
+    kind = state.kinds.names[column]
     numbers = (
         (f"asked.{kind}", min(requested, NUMBER_MAX)),
         (f"limit.{kind}", int(quotas.limit[row, column])),
@@ -113,7 +114,8 @@ def _dedicated_pool_in_the_way(state: State, demand: Demand, members: int) -> st
 
 def _check_pool_and_taints(state: State, demand: Demand) -> Rejection | None:
     """Return `UNSATISFIABLE` if the pool is empty or taints exclude every matching node."""
-    fleet, pool = state.fleet, demand.spec.pool
+    fleet = state.fleet
+    pool = demand.spec.pool
     candidates = fleet.is_node & fleet.constraint_mask(demand.constraints_and_pool)
     candidates &= fleet.access_mask(demand.admitted)
     numbers = (("nodes_matching", int(candidates.sum())),)
@@ -201,7 +203,8 @@ def find_throttled_node(
     """
     if not throttling_applies(state, demand):
         return -1
-    fleet, capacity = state.fleet, FreeCapacity(state)
+    fleet = state.fleet
+    capacity = FreeCapacity(state)
     capacity.planned_starts = None
     exempt = replace(demand, throttleable=False)
     feasible = feasible_nodes(state, capacity, exempt)

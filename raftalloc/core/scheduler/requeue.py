@@ -34,7 +34,8 @@ def build_requeue_spec(state: State, queued: Queued, waited_ms: int) -> RequeueS
 
 def _members_to_requeue(state: State, row: int) -> int:
     """Return 1, unless a whole gang is ending. Its last member then requeues all of it."""
-    columns, saved_id = state.allocations.table.columns, state.allocations.get(row, "wish")
+    columns = state.allocations.table.columns
+    saved_id = state.allocations.get(row, "wish")
     size = decode_saved_request(state.strings.text(saved_id)).gang_size
     if not size:
         return 1
@@ -46,7 +47,8 @@ def _members_to_requeue(state: State, row: int) -> int:
 
 def build_requeued_request(state: State, row: int) -> Queued | None:
     """Build a victim's new request, or return None if it opted out or the queue is full."""
-    allocations, names = state.allocations, state.strings
+    allocations = state.allocations
+    names = state.strings
     spec_id = allocations.get(row, "again")
     if not spec_id or state.pending_count() >= queue.PENDING_MAX:
         return None

@@ -237,7 +237,8 @@ class Sessions:
 
         `rejected` has the complete outcomes of its rejections, by ascending sequence.
         """
-        session, start = self.sessions[batch.session], 0
+        session = self.sessions[batch.session]
+        start = 0
         for sequence, outcome in rejected.items():
             position = batch.find(sequence)
             if start < position:

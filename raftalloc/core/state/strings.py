@@ -119,7 +119,8 @@ class StringPool:
         del references  # An exported buffer would prevent the array from growing.
         for string_id in unreferenced[unreferenced[:1] == [0] :]:  # Never free the empty string.
             del self._ids[self._texts[string_id]]
-            self._texts[string_id], self._references[string_id] = "", _FREE
+            self._texts[string_id] = ""
+            self._references[string_id] = _FREE
             self._free.append(string_id)
         self._cursor = end if end < len(self._texts) else 0
         self._released = 0

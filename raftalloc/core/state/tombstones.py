@@ -54,7 +54,8 @@ class Tombstones:
             segment = self._ring[:, first : first + len(ids)]
             count = segment.shape[1]
             segment[0], segment[1], segment[2], segment[3] = ids[:count], reasons[:count], at_ms, 0
-            ids, reasons = ids[count:], reasons[count:]
+            ids = ids[count:]
+            reasons = reasons[count:]
             self._count += count
 
     def get(self, ended_id: int) -> EndedRecord | None:

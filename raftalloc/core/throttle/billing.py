@@ -53,7 +53,8 @@ def read_meter(
     state: State, route: Route | Rejection, command: DrawRate, renewed: RateDrawn
 ) -> Iterator[CallsBilled]:
     """Charge a draw's usage to the payer of its earlier grants, and keep only the holds that it renews."""
-    meter, reading = _find_meter(state, route, command, renewed), command.billing
+    meter = _find_meter(state, route, command, renewed)
+    reading = command.billing
     if meter is None or command.sequence <= meter.sequence:
         return
     if isinstance(route, Rejection) and renewed.fresh:  # There will be no holder to keep a hold.
@@ -79,7 +80,8 @@ def _find_meter(
 ) -> CallsBilled | None:
     if not state.rules.billed_calls:
         return None
-    meter, reading = state.meters.find(record.name, record.holder), command.billing
+    meter = state.meters.find(record.name, record.holder)
+    reading = command.billing
     if meter is None or meter.principal != record.principal:
         if isinstance(route, Rejection):
             return None
@@ -107,18 +109,20 @@ class Order:
     def __init__(
         self, state: State, route: Route, command: DrawRate | AcquirePermit, principal: str
     ) -> None:
-        self._state, self._route = state, route
+        self._state = state
+        self._route = route
         if isinstance(command, DrawRate):
-            need, self.want = command.need, max_costs(command.need, command.want)
-            needed, wanted = command.billing.need, command.billing.want
+            need = command.need
+            self.want = max_costs(command.need, command.want)
+            needed = command.billing.need
+            wanted = command.billing.want
         else:
-            need, self.want, needed, wanted = (
-                command.cost,
-                command.cost,
-                command.usage,
-                command.usage,
-            )
-        self.rejection, self.blocked = None, None
+            need = command.cost
+            self.want = command.cost
+            needed = command.usage
+            wanted = command.usage
+        self.rejection = None
+        self.blocked = None
         if not (state.rules.billed_calls and self.want):
             return
         extra = subtract_costs(self.want, need)
@@ -130,7 +134,8 @@ class Order:
         if isinstance(funding, Rejection):
             self.rejection = funding
             return
-        self.blocked, self._margin = funding.blocked, funding.margin
+        self.blocked = funding.blocked
+        self._margin = funding.margin
         self.want = add_costs(need, _scale(extra, funding.calls, self._calls))
 
     def hold(self, command: DrawRate, record: RateDrawn) -> Iterator[CallsBilled]:
@@ -173,7 +178,8 @@ class Order:
 
 def settle_permit(state: State, command: SettlePermit) -> Iterator[CallsBilled]:
     """Replace an open permit's estimate with its bill."""
-    meter, feedback = state.meters.active.get((command.name, command.permit_id)), command.feedback
+    meter = state.meters.active.get((command.name, command.permit_id))
+    feedback = command.feedback
     if meter is None:
         return
     estimate = add_costs(meter.estimated_total, meter.held)
@@ -182,11 +188,14 @@ def settle_permit(state: State, command: SettlePermit) -> Iterator[CallsBilled]:
         bill = max_costs(command.usage, requests) if command.usage else ()
         is_estimated = command.usage_estimated
     elif feedback.rate_limited or feedback.billing_error:
-        bill, is_estimated = (), False
+        bill = ()
+        is_estimated = False
     elif command.measured:
-        bill, is_estimated = max_costs(cost_to_bill(command.used), requests), False
+        bill = max_costs(cost_to_bill(command.used), requests)
+        is_estimated = False
     else:
-        bill, is_estimated = estimate, estimate != requests
+        bill = estimate
+        is_estimated = estimate != requests
     reported, estimated = ((), bill) if is_estimated else (bill, ())
     yield advance_meter(meter, reported, estimated, (), state.now_ms, 0)
 

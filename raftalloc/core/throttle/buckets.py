@@ -57,7 +57,8 @@ def _is_as_configured(provider: Provider, limit: Limit) -> bool:
 
 
 def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limit:
-    scope, elapsed_ms = limit.scope, now_ms - limit.updated_ms
+    scope = limit.scope
+    elapsed_ms = now_ms - limit.updated_ms
     if scope == UNRESERVED_SCOPE:
         buckets = _unreserved_buckets(state, provider, limit, now_ms)
         return limit._replace(updated_ms=now_ms, buckets=buckets)
@@ -125,10 +126,12 @@ def settle_hold(
 ) -> Limit:
     """Replace the hold of `old` with that of `new`, and subtract `charged` from the levels."""
     held = add_costs(subtract_costs(limit.held, occupied(old)), occupied(new))
-    paid, paying = old.prepaid if old else (), new.prepaid if new else ()
+    paid = old.prepaid if old else ()
+    paying = new.prepaid if new else ()
     if not charged and paid == paying:
         return limit._replace(held=held)
-    debit, credit = dict(add_costs(charged, paying)), dict(paid)
+    debit = dict(add_costs(charged, paying))
+    credit = dict(paid)
     buckets = tuple(
         bucket.charge(debit.get(bucket.dimension, 0) - credit.get(bucket.dimension, 0))
         for bucket in limit.buckets
@@ -152,7 +155,8 @@ def lower_levels(limit: Limit, remaining: Vector, age_ms: int) -> Limit:
 
 def earliest_ms(limits: Iterable[Limit], cost: Vector) -> int:
     """Return the wait for `cost` if all holds were refunded and the full rate were restored."""
-    amounts, longest = dict(cost), 0
+    amounts = dict(cost)
+    longest = 0
     for limit in limits:
         if limit.scope == UNRESERVED_SCOPE:
             continue  # It grows whenever an allocation ends.

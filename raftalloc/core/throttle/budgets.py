@@ -54,7 +54,9 @@ def fund(
     """Check the estimate `need`, and `calls` further calls whose estimates sum to `extra`."""
     if rejection := _check_zero_limit(state, meter):
         return rejection if need else Funding(0)
-    funded, margin, blocked = calls, COST_MAX, None
+    funded = calls
+    margin = COST_MAX
+    blocked = None
     is_price_checked = False
     for quota, workflow, account, weights in _hard_accounts(state, meter):
         kind = account.budget.kind
@@ -106,7 +108,8 @@ def _check_zero_limit(state: State, meter: CallsBilled) -> Rejection | None:
 
 
 def _check_priced(state: State, meter: CallsBilled, estimate: Vector) -> Rejection | None:
-    table, counts = state.budgets.prices, dict(estimate)
+    table = state.budgets.prices
+    counts = dict(estimate)
     prices = table.of_model(meter.name, meter.model)
     missing = [each for each in (INPUT, OUTPUT) if each not in prices]
     if not missing:

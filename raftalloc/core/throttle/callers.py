@@ -115,7 +115,8 @@ def check_cost(name: str, limits: Sequence[Limit], cost: Vector) -> Rejection | 
 def _allocation_route(
     state: State, provider: Provider, caller: Caller, principal: str
 ) -> Route | Rejection:
-    table, allocation_id = state.allocations, caller.allocation_id
+    table = state.allocations
+    allocation_id = caller.allocation_id
     row = table.row(allocation_id)
     if row < 0:
         return not_live_rejection(state, allocation_id)

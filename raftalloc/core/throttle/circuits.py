@@ -54,7 +54,8 @@ class Membership:
 
     def healths(self) -> list[tuple[Circuit, Health]]:
         """Return the recorded health of each circuit that binds the caller, narrowest first."""
-        provider, own = self.provider, self.own
+        provider = self.provider
+        own = self.own
         is_separate = provider.spec(self.account_scope).own_account
         shared = [] if is_separate else [(WHOLE_PROVIDER, provider.health)]
         if not provider.circuits:
@@ -64,7 +65,8 @@ class Membership:
             quotas.append("")
         elif self.account.quota in quotas:
             del quotas[quotas.index(self.account.quota) + 1 :]
-        path, found = self.path, []
+        path = self.path
+        found = []
         for quota, agent in (own[:2], *((name, "") for name in quotas)):
             for model in dict.fromkeys((own.model, "")):
                 circuit = Circuit(quota, agent, model)

@@ -81,7 +81,8 @@ def _lift(report: Report) -> Iterator[HealthEvent]:
 
 
 def _block(report: Report) -> Iterator[HealthEvent]:
-    provider, circuit = report.provider, _scoped_circuit(report)
+    provider = report.provider
+    circuit = _scoped_circuit(report)
     if report.feedback.scope == throttle.STOPS_LIMIT:
         # A quota with a limit of its own may well pay its own bill.
         limited = (
@@ -93,13 +94,17 @@ def _block(report: Report) -> Iterator[HealthEvent]:
     circuit, suspect = _confine(report, circuit, circuit.model)
     is_new = circuit in report.probed or not provider.health_of(circuit).billing_error
     if is_new and _has_room(provider, circuit):
-        error, probe_ms = report.feedback.billing_error, report.now_ms + PROBE_MS
+        error = report.feedback.billing_error
+        probe_ms = report.now_ms + PROBE_MS
         yield ProviderBlocked(provider.name, error, report.principal, *circuit, probe_ms, suspect)
 
 
 def _pause(report: Report) -> Iterator[HealthEvent]:
-    provider, circuit, now_ms = report.provider, _scoped_circuit(report), report.now_ms
-    until_ms, probe_ms = now_ms + health.pause_ms(report.feedback), 0
+    provider = report.provider
+    circuit = _scoped_circuit(report)
+    now_ms = report.now_ms
+    until_ms = now_ms + health.pause_ms(report.feedback)
+    probe_ms = 0
     suspect: tuple[str, ...] = ()
     if until_ms > now_ms + PROBE_MS:
         circuit, suspect = _confine(report, circuit, report.member.own.model)
@@ -113,7 +118,8 @@ def _pause(report: Report) -> Iterator[HealthEvent]:
 
 
 def _scoped_circuit(report: Report) -> Circuit:
-    own, scope = report.member.own, report.feedback.scope
+    own = report.member.own
+    scope = report.feedback.scope
     if scope == throttle.STOPS_LIMIT:
         return report.member.account
     if scope == throttle.STOPS_QUOTA:
@@ -146,7 +152,8 @@ def _is_in_force(report: Report, circuit: Circuit) -> bool:
 
 
 def _update_breakers(report: Report) -> Iterator[HealthEvent]:
-    member, provider = report.member, report.provider
+    member = report.member
+    provider = report.provider
     successes = report.feedback.successes + (report.probe == throttle.PROBE_SUCCEEDED)
     failures = report.feedback.failures + (report.probe == throttle.PROBE_FAILED)
     if not (successes or failures):
@@ -183,7 +190,8 @@ def _open(
 
 
 def _lower_levels(state: State, report: Report) -> Iterator[LevelsLowered]:
-    provider, feedback = report.provider, report.feedback
+    provider = report.provider
+    feedback = report.feedback
     # Providers count each model apart, so one model's figures do not describe a shared limit.
     if tallies.serves_other_models(provider, report.member.own.model):
         return

@@ -98,7 +98,8 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
 def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -> Decision:
     """Admit one call. If it is throttled, `throttled_by` reads the reason from the outcome."""
     name = provider_name(state, command.caller, command.permit_id)
-    provider, cost = state.throttle.provider(name), command.cost
+    provider = state.throttle.provider(name)
+    cost = command.cost
     if rejection := _check_holder(provider, command.permit_id, principal):
         return rejection
     previous = provider.holders.get(command.permit_id)
@@ -115,7 +116,8 @@ def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -
     if rejection := check_cost(name, limits, cost) or order.rejection:
         return rejection
 
-    expires_ms, tag = now_ms + (command.hold_ms or HOLD_MS), previous.tag if previous else 0
+    expires_ms = now_ms + (command.hold_ms or HOLD_MS)
+    tag = previous.tag if previous else 0
     record = RateDrawn(
         name, command.permit_id, principal, 0, expires_ms, metered=state.rules.billed_calls
     )
@@ -203,7 +205,9 @@ def throttled_by(outcome: Outcome) -> Throttled | None:
 
 def settle(state: State, command: SettlePermit, principal: str) -> Decision:
     """Charge a permit's actual cost. The outcome's count is 1 if the permit was still open."""
-    name, permit_id, now_ms = command.name, command.permit_id, state.now_ms
+    name = command.name
+    permit_id = command.permit_id
+    now_ms = state.now_ms
     provider = state.throttle.providers.get(name)
     if provider is None:
         return Rejection(rejections.UNKNOWN_RATE_LIMIT, "name", name)
@@ -308,10 +312,12 @@ def _extend(
     command: DrawRate | AcquirePermit,
 ) -> RateDrawn:
     """Add a grant to a record, or the reason for none."""
-    route, now_ms = member.route, limits[0].updated_ms
+    route = member.route
+    now_ms = limits[0].updated_ms
     probing = bool(member.awaiting_probe(now_ms))
     blocked = health.check(member, record.holder, now_ms, may_probe=bool(need) and not record.probe)
-    blocked, want = blocked or order.blocked, order.want
+    blocked = blocked or order.blocked
+    want = order.want
     paused_ms = blocked.retry_after_ms if blocked and blocked.reason == throttle.PAUSED else 0
     may_sleep = command.sleep and command.wait and bool(need)
     if blocked or not want:

@@ -83,7 +83,9 @@ class Line:
         in_tenant: Callable[[str], bool] = lambda _: True,
     ) -> None:
         """`tag` is ignored for a new holder. `in_tenant` tests the agent type of another waiter."""
-        self._route, self._limits, self._now_ms = route, limits, now_ms
+        self._route = route
+        self._limits = limits
+        self._now_ms = now_ms
         others = [each for each in route.provider.claimants.values() if each.holder != holder]
         self._has_place = sum(each.rank == route.rank for each in others) < CLAIMS_MAX
         self._rivals = [
@@ -193,7 +195,8 @@ class Line:
         supplies = []
         for depth, limit in enumerate(self._limits, 1):
             for bucket in limit.buckets:
-                held, dimension = limit.held_in(bucket), cost_dimension(bucket.dimension)
+                held = limit.held_in(bucket)
+                dimension = cost_dimension(bucket.dimension)
                 taken = held + claimed.get((limit.scope, dimension), 0)
                 taken += self._sleepers.claimed_before(place, limit.scope, dimension, self._holder)
                 supplies.append(_Supply(depth, bucket, held, taken))
@@ -207,7 +210,8 @@ class Line:
         return tie_breaker is None or rival.holder < tie_breaker
 
     def _explain(self, supply: _Supply, amount: int) -> Throttled:
-        bucket, scope = supply.bucket, self._limits[supply.depth - 1].scope
+        bucket = supply.bucket
+        scope = self._limits[supply.depth - 1].scope
         if bucket.dimension == throttle.SLOTS:  # No one knows when a call will end.
             return Throttled(throttle.CONCURRENCY, ROUND_MS, scope, bucket.dimension)
         if amount > bucket.burst:
@@ -241,14 +245,17 @@ def _fit(need: Vector, want: Vector, caps: Iterable[tuple[str, int]]) -> Vector:
 
     One fraction for all dimensions keeps a holder from hoarding requests that it has no tokens for.
     """
-    base, extra = dict(need), dict(subtract_costs(want, need))
+    base = dict(need)
+    extra = dict(subtract_costs(want, need))
     numerator = denominator = 1
     for dimension, cap in caps:
         room = max(0, cap - base.get(dimension, 0))
         if room * denominator < extra.get(dimension, 0) * numerator:
-            numerator, denominator = room, extra[dimension]
+            numerator = room
+            denominator = extra[dimension]
     if calls := extra.get(throttle.REQUESTS):
         # Part of a call cannot be spent, but would advance the clock and so skew the shares.
-        numerator, denominator = calls * numerator // denominator, calls
+        numerator = calls * numerator // denominator
+        denominator = calls
     scaled = ((name, amount * numerator // denominator) for name, amount in extra.items())
     return add_costs(need, tuple(pair for pair in scaled if pair[1]))

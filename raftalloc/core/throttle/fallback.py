@@ -17,7 +17,8 @@ def share(spec: LimitSpec) -> tuple[Rate, ...]:
     """Return one client's buckets. The period is stretched to keep the amount whole."""
     if not spec.fallback_percent:
         return ()
-    percent, divisor = spec.fallback_percent, 100 * spec.fallback_clients
+    percent = spec.fallback_percent
+    divisor = 100 * spec.fallback_clients
     return tuple(
         Rate(
             rate.dimension,

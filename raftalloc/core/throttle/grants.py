@@ -48,7 +48,9 @@ def granted_rates(state: State, allocation_id: int) -> dict[str, int]:
 
 def reserved_rate(state: State, name: str) -> int:
     """Return the total rate that allocations hold on a limit."""
-    total, fleet, quotas = 0, state.fleet, state.quotas
+    total = 0
+    fleet = state.fleet
+    quotas = state.quotas
     suppliers = dict.fromkeys(map(fleet.row, (name, name.removesuffix(_QUERIES_SUFFIX))))
     for kind, periods in _PERIODS_PER_MINUTE.items():
         if (subtype := state.kinds.column(f"{kind}.{name}")) >= 0:

@@ -146,7 +146,8 @@ def pause_ms(feedback: Feedback) -> int:
 
 def cut_rate(provider: Provider, until_ms: int, now_ms: int) -> Iterator[HealthEvent]:
     """Lower the rate once for an episode of 429s whose pause ends at `until_ms`."""
-    spec, health = provider.spec(), provider.health
+    spec = provider.spec()
+    health = provider.health
     adapts = spec.rates and not spec.adaptive.disabled
     if adapts and now_ms >= health.episode_until_ms:
         lowered = health.percent * (100 - spec.adaptive.decrease_percent) // 100

@@ -22,7 +22,8 @@ from raftalloc.core.throttle.circuits import circuits_within
 
 
 def set_limit(state: State, command: SetRateLimit) -> Decision:
-    name, scope = command.name, command.scope
+    name = command.name
+    scope = command.scope
     quota = scope.removeprefix(QUOTA_PREFIX)
     is_new = not state.throttle.provider(name).spec(scope).rates
     if is_new and scope.startswith(QUOTA_PREFIX) and state.quotas.row(quota) < 0:

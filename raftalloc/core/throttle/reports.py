@@ -22,7 +22,8 @@ from raftalloc.core.throttle.containment import Report, apply_report
 def report_draw(
     state: State, provider: Provider, route: Route | Rejection, command: DrawRate, principal: str
 ) -> Iterator[ThrottleEvent]:
-    now_ms, holder = state.now_ms, command.holder
+    now_ms = state.now_ms
+    holder = command.holder
     if not state.rules.contained_errors:
         yield from health.report(provider, command.feedback, principal, now_ms)
         yield from health.report_probe(provider, holder, command.probe, now_ms)
@@ -45,11 +46,9 @@ def report_draw(
 def report_settlement(
     state: State, provider: Provider, command: SettlePermit, principal: str
 ) -> Iterator[ThrottleEvent]:
-    now_ms, feedback, permit = (
-        state.now_ms,
-        command.feedback,
-        provider.holders.get(command.permit_id),
-    )
+    now_ms = state.now_ms
+    feedback = command.feedback
+    permit = provider.holders.get(command.permit_id)
     probe = throttle.PROBE_SUCCEEDED if feedback.successes else NO_PROBE
     probe = throttle.PROBE_FAILED if feedback.failures else probe
     if not state.rules.contained_errors:

@@ -25,7 +25,8 @@ DEADLINE_SLACK_MS: Final = 1_000
 
 def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
     """Return the expected time until a draw would change a sleeper's state, or 0 if it would now."""
-    route, need = current_route(state, record), record.sleeps_for
+    route = current_route(state, record)
+    need = record.sleeps_for
     if isinstance(route, Rejection) or route.scopes != record.scopes:
         return 0
     limits = route.limits(state, now_ms)

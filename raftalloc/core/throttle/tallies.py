@@ -22,8 +22,10 @@ _HEALTHY_MS: Final = attrgetter("healthy_ms")
 
 def count(provider: Provider, event: CallsReported, now_ms: int) -> None:
     """Add reported outcomes to the tallies."""
-    policy, tallies = provider.spec().breaker, provider.tallies
-    path, witness = breaker_path(circuit_of(event), event.team), None
+    policy = provider.spec().breaker
+    tallies = provider.tallies
+    path = breaker_path(circuit_of(event), event.team)
+    witness = None
     for circuit in dict.fromkeys((*path, WHOLE_PROVIDER)):
         counts, witnesses, _ = tallies.pop(circuit, _EMPTY)
         counts = counts.slide(policy.window_ms, now_ms)
@@ -62,10 +64,12 @@ def serves_other_models(provider: Provider, model: str) -> bool:
 
 def find_failing(member: Membership, now_ms: int) -> tuple[Circuit, bool] | None:
     """Return the breaker to open after a caller's report, and whether no one else failed in it."""
-    provider, policy = member.provider, member.provider.spec().breaker
+    provider = member.provider
+    policy = member.provider.spec().breaker
     if is_succeeding(provider, member.own, now_ms):
         return None
-    found, is_alone = None, True
+    found = None
+    is_alone = True
     for circuit in member.path:
         # Lifting a block removes a provider that has no other state, and its tallies with it.
         tally = provider.tallies.get(circuit, _EMPTY)

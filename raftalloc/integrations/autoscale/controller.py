@@ -72,8 +72,12 @@ class Autoscaler:
         hook_timeout: float,
         report: Callable[[Report], None],
     ) -> None:
-        self._pools, self._hook, self._names = client.pools, hook, names
-        self._interval, self._hook_timeout, self._report = interval, hook_timeout, report
+        self._pools = client.pools
+        self._hook = hook
+        self._names = names
+        self._interval = interval
+        self._hook_timeout = hook_timeout
+        self._report = report
         self._ordering, self._deleting = _Backoff(interval), _Backoff(interval)
         self._slots = asyncio.Semaphore(HOOKS_MAX)
         self._in_progress: dict[str, asyncio.Task[None]] = {}
@@ -111,7 +115,8 @@ class Autoscaler:
                     self._report(Report(f"cannot scale: {error}", pool.spec.name, failed=True))
 
     async def _scale(self, pool: pools_pb2.Pool) -> None:
-        spec, size = pool.spec, pool.size
+        spec = pool.spec
+        size = pool.size
         if (
             size.retry_ms
         ):  # From rules version 3 the cluster backs off, so a second delay is not needed.

@@ -55,7 +55,8 @@ class CommandHook:
     def __init__(self, command: str, endpoints: Sequence[str]) -> None:
         if not command.strip():
             raise InvalidRequest("command", "is empty", "give a shell command")
-        self._command, self._endpoints = command, endpoints
+        self._command = command
+        self._endpoints = endpoints
 
     async def __call__(self, change: NodeChange) -> None:
         # Files instead of pipes, which a node agent left in the background would hold open.

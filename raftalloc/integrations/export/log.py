@@ -102,7 +102,8 @@ class LogReader:
     async def read_latest(self, count: int, head: int, hidden: Collection[str]) -> Page:
         """Return the last `count` events up to `head`, looking back `LOOKBACK_ENTRIES` at most."""
         events: list[events_pb2.Event] = []
-        end, size = head + 1, 1
+        end = head + 1
+        size = 1
         lowest = max(1, end - LOOKBACK_ENTRIES)
         while len(events) < count and end > lowest:
             start = max(lowest, end - size)
@@ -112,7 +113,8 @@ class LogReader:
                 lowest = error.lowest_index
                 continue
             events[:0] = [event for event in window if event.type not in hidden]
-            end, size = start, min(2 * size, _WINDOW_ENTRIES_MAX)
+            end = start
+            size = min(2 * size, _WINDOW_ENTRIES_MAX)
         return Page(events[max(0, len(events) - count) :], await self.cursor_at(head))
 
     async def _read_range(self, start: int, end: int) -> list[events_pb2.Event]:

@@ -97,10 +97,13 @@ async def sync_secrets(api: Api, plan: SecretPlan, now_s: int) -> list[IssueResu
 
 class _Issuer:
     def __init__(self, api: Api, plan: SecretPlan, authority: CertificateAuthority) -> None:
-        self._api, self._plan, self._authority = api, plan, authority
+        self._api = api
+        self._plan = plan
+        self._authority = authority
 
     async def sync(self) -> list[IssueResult]:
-        plan, authority = self._plan, self._authority
+        plan = self._plan
+        authority = self._authority
         results = [await self._sync_ca()]
         issue_replica = partial(authority.issue_replica, extra_hosts=plan.extra_hosts)
         replicas = [
@@ -140,7 +143,8 @@ class _Issuer:
         data = {ca_entry: self._file("ca.pem").read_bytes()}
         results = []
         for leaf in leaves:
-            certificate, key = self._file(f"{leaf.file}.pem"), self._file(f"{leaf.file}-key.pem")
+            certificate = self._file(f"{leaf.file}.pem")
+            key = self._file(f"{leaf.file}-key.pem")
             entries = {leaf.certificate_entry: certificate, leaf.key_entry: key}
             stored = CertificateAndKey(*(secret.data.get(entry, b"") for entry in entries))
             certificate.write_bytes(stored.certificate)

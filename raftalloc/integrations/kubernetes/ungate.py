@@ -71,7 +71,8 @@ async def apply_changes(api: Api, changes: list[Change]) -> list[str]:
 
 
 def _plan_job(plan: Plan, name: str, path: str, job: Object) -> None:
-    status, is_queued = job.get("status", {}), _is_queued(job)
+    status = job.get("status", {})
+    is_queued = _is_queued(job)
     conditions = {each["type"] for each in status.get("conditions", ()) if each["status"] == "True"}
     if conditions & {"Complete", "Failed"}:
         return

@@ -30,7 +30,8 @@ class MeteredBody:
         return self
 
     def __next__(self) -> bytes:
-        chunk, self._ahead = self._ahead or self._read(), b""
+        chunk = self._ahead or self._read()
+        self._ahead = b""
         if not chunk:
             raise StopIteration
         return chunk
@@ -64,7 +65,8 @@ class AsyncMeteredBody:
         return self
 
     async def __anext__(self) -> bytes:
-        chunk, self._ahead = self._ahead or await self._read(), b""
+        chunk = self._ahead or await self._read()
+        self._ahead = b""
         if not chunk:
             raise StopAsyncIteration
         return chunk

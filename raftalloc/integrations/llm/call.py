@@ -86,7 +86,8 @@ class Exchange(ABC):
 
     def on_headers(self, status: int, headers: Mapping[str, str]) -> None:
         """Start the response. `headers` must ignore case."""
-        self._status, self._headers = status, headers
+        self._status = status
+        self._headers = headers
         self._reader = ResponseReader(headers.get("content-type", "") if status < 300 else "")
 
     def on_chunk(self, chunk: bytes) -> None:
@@ -166,7 +167,8 @@ class Call(Exchange):
         self._on_settled(self, reader)
 
     def _cost(self, reader: ResponseReader, *, is_free: bool) -> dict[str, Any]:
-        estimate, counting = self.plan.estimate, self.plan.counting
+        estimate = self.plan.estimate
+        counting = self.plan.counting
         is_free |= reader.is_refusal or (self._status >= 300 and not reader.reported)
         self._is_final = is_free or reader.has_final_usage
         if is_free or not (any(estimate) or reader.reported):

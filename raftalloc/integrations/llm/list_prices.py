@@ -53,7 +53,8 @@ def list_prices(provider_id: str, models: Sequence[str], at_ms: int) -> ListPric
     if provider is None:
         remedy = f"pass --provider with one of: {', '.join(each.id for each in providers)}"
         raise InvalidRequest("provider", f"{SOURCE} does not list {quote(provider_id)}", remedy)
-    day, result = datetime.fromtimestamp(at_ms / 1000, UTC), ListPrices({}, [])
+    day = datetime.fromtimestamp(at_ms / 1000, UTC)
+    result = ListPrices({}, [])
     listed = (name for each in provider.models for name in (each.id, *_aliases(each.match)))
     for name in dict.fromkeys(models or listed):
         model = provider.find_model(name.lower(), all_providers=providers)

@@ -72,7 +72,8 @@ def classify(status: int, error: JsonObject, headers: Mapping[str, str]) -> Feed
     """Classify a response by its status, its error object, which may be empty, and its headers."""
     if status < 300 and not error:
         return Feedback(CallOutcome.SUCCESS)
-    message, details = as_text(error.get("message")), as_object(error.get("details"))
+    message = as_text(error.get("message"))
+    details = as_object(error.get("details"))
     codes = (error.get("code"), details.get("error_code"), error.get("type"))
     delay = parse_retry_after(headers) or _delay_in_body(error)
     if status < 300:

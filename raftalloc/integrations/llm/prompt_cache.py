@@ -39,7 +39,8 @@ class PromptCache:
             blocks[-1]["cache_control"] = body["cache_control"]
         if not any(block.get("cache_control") for block in blocks):
             return Prediction()
-        now, digest = self._clock(), hashlib.sha256(model.encode())
+        now = self._clock()
+        digest = hashlib.sha256(model.encode())
         total = known = cached = 0
         breakpoints = []
         for block in blocks:

@@ -80,8 +80,10 @@ class ResponseReader:
         return self.reported.resolve(estimate, is_final=self._has_final_usage)
 
     def _read_event(self, event: JsonObject) -> None:
-        kind, choices = as_text(event.get("type")), as_list(event.get("choices"))
-        response, message = as_object(event.get("response")), as_object(event.get("message"))
+        kind = as_text(event.get("type"))
+        choices = as_list(event.get("choices"))
+        response = as_object(event.get("response"))
+        message = as_object(event.get("message"))
         self._has_events = True
         is_preamble = kind == "ping" or "prompt_filter_results" in event
         self._is_known_stream |= (

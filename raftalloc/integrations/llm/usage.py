@@ -74,25 +74,32 @@ class ReportedUsage:
     def resolve(self, fallback: Tokens, *, is_final: bool) -> TokenUsage:
         """Return the usage. Missing, malformed and provisional counts make it an estimate."""
         counts = self._counts if self else {}
-        prompt, output, total = counts.get("input"), counts.get("output"), counts.get("total")
-        read, written = counts.get("cache_read", 0), counts.get("cache_write", 0)
+        prompt = counts.get("input")
+        output = counts.get("output")
+        total = counts.get("total")
+        read = counts.get("cache_read", 0)
+        written = counts.get("cache_write", 0)
         is_exact = is_final and not self._is_malformed
         if output is None and not fallback.output:  # an embedding
             output = 0
         if prompt is None and total and output is not None and total > output:
             prompt = max(total - output - read - written, 0)
         elif prompt is None:
-            prompt, is_exact = max(fallback.input - read - written, 0), False
+            prompt = max(fallback.input - read - written, 0)
+            is_exact = False
             total = None
         elif self._input_includes_cache:
             if read + written > prompt:  # An impossible count earns no discount.
-                read, written, is_exact = 0, 0, False
+                read = 0
+                written = 0
+                is_exact = False
             prompt -= read + written
         if total and (rest := total - prompt - read - written) >= (output or 0):
             output = rest  # Gemini and xAI report thinking only in the total.
         if output is None or not is_final or (self._is_malformed and output <= 1):
             # Anthropic's first event reports one output token, whatever follows.
-            output, is_exact = max(output or 0, fallback.output), False
+            output = max(output or 0, fallback.output)
+            is_exact = False
         written += counts.get("extra_cache_write", 0)
         written_1h = counts.get("cache_write_1h", 0) + counts.get("extra_cache_write_1h", 0)
         return TokenUsage(

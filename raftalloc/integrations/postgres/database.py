@@ -46,7 +46,8 @@ class Transaction:
     """Runs statements on the exporter's schema, each with a time limit."""
 
     def __init__(self, connection: psycopg.AsyncConnection[DictRow], timeout: float) -> None:
-        self._connection, self._timeout = connection, timeout
+        self._connection = connection
+        self._timeout = timeout
 
     async def execute(self, statement: str, *values: object) -> list[dict[str, Any]]:
         """Run a statement and return its rows, if it has any."""
@@ -76,12 +77,14 @@ class Database:
         if not re.fullmatch(r"(?!pg_)[a-z_][a-z0-9_]{0,62}", schema):
             remedy = "use up to 63 lowercase letters, digits and underscores, not starting with a digit or pg_"
             raise InvalidRequest("schema", "is not a valid schema name", remedy)
-        self.schema, self._timeout = schema, timeout
+        self.schema = schema
+        self._timeout = timeout
         self._options = _parse_dsn(dsn)
         self._connection: psycopg.AsyncConnection[DictRow] | None = None
 
     async def close(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             await connection.close()
 

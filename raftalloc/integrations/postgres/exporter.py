@@ -78,7 +78,8 @@ class PostgresExporter:
 
     def __init__(self, client: Client, dsn: str, *, schema: str, timeout: float) -> None:
         self._client, self._log = client, LogReader(client, allocations.EVENT_TYPES)
-        self._database, self._schema = Database(dsn, schema, timeout), schema
+        self._database = Database(dsn, schema, timeout)
+        self._schema = schema
         self._timeout = timeout
         self._usage_due = float("-inf")
         self._usage_error: RaftallocError | None = None

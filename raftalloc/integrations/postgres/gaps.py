@@ -14,7 +14,8 @@ async def record_gap(
     transaction: Transaction, table: str, from_ms: int, until_ms: int, is_restored: bool = False
 ) -> list[str]:
     """Add a row to `export_gaps`, and return a message if it is new. `from_ms` is 0 at first."""
-    start, end = format_time(from_ms), format_time(until_ms)
+    start = format_time(from_ms)
+    end = format_time(until_ms)
     insert = "INSERT INTO export_gaps VALUES (%s, %s, %s) ON CONFLICT DO NOTHING RETURNING 1"
     if not await transaction.execute(insert, table, start, end):
         return []

@@ -127,8 +127,10 @@ class Account:
                 f"administrator can run `raftalloc auth bind {identity.principal} --role agent "
                 "--scope QUOTA`"
             )
-        self.principal, self._ceilings = identity.principal, ceilings
-        self._verified_at, self._error = self._now(), None
+        self.principal = identity.principal
+        self._ceilings = ceilings
+        self._verified_at = self._now()
+        self._error = None
 
 
 class Accounts:

@@ -58,7 +58,8 @@ def _inspect_model_call(path: str, content: bytes, meter: Meter) -> Body:
     for name, value in body.items():
         if name.casefold() in _METERED_FIELDS:
             body[name] = _check_field(name, value)
-    with_usage, options = b"", as_object(body.get("stream_options"))
+    with_usage = b""
+    options = as_object(body.get("stream_options"))
     if (
         body.get("stream")
         and path.endswith("/completions")

@@ -49,7 +49,8 @@ class Capacity:
 
     def take(self, principal: str, amount: int = 1) -> None:
         """Take an amount, or raise `ProxyError`."""
-        own, share = self._by_principal.get(principal, 0) + amount, self.limit // PRINCIPAL_SHARE
+        own = self._by_principal.get(principal, 0) + amount
+        share = self.limit // PRINCIPAL_SHARE
         if own > share:
             raise overloaded(f"principal {principal} is at its limit of {share:,} {self._unit}")
         if self.used + amount > self.limit:

@@ -28,15 +28,18 @@ def overloaded(problem: str) -> ProxyError:
 def to_response(error: RaftallocError) -> ErrorResponse:
     """Build the response. Unlike the SDK wrapper's, it invites a retry if one may soon succeed."""
     status, headers, body = error_response(error)
-    is_temporary, delay = status == 503, 1
+    is_temporary = status == 503
+    delay = 1
     match error:
         case ProxyError():
-            status, is_temporary = error.status, error.is_temporary
+            status = error.status
+            is_temporary = error.is_temporary
         case RateLimited():
             delay = max(math.ceil(error.retry_after), 1)
             is_temporary = delay <= RETRY_SECONDS_MAX and error.code != "PROVIDER_BLOCKED"
         case Unauthenticated():
-            status, headers["www-authenticate"] = 401, "Bearer"
+            status = 401
+            headers["www-authenticate"] = "Bearer"
         case Forbidden():
             status = 403
     return ErrorResponse(status, {"retry-after": str(delay)} if is_temporary else headers, body)

@@ -28,7 +28,8 @@ class SecretFilter:
         secret = self._secret
         if len(secret) < SECRET_LENGTH_MIN:
             return chunk
-        data, self._held = mask(self._held + chunk, secret), b""
+        data = mask(self._held + chunk, secret)
+        self._held = b""
         start = -1 if is_last else data.find(secret[0], max(len(data) - len(secret), 0))
         while start >= 0:
             if secret.startswith(data[start:]):
@@ -46,7 +47,8 @@ class UsageFilter:
         self._follows_usage = False
 
     def feed(self, chunk: bytes, *, is_last: bool) -> bytes:
-        lines, self._held = (self._held + chunk).splitlines(keepends=True), b""
+        lines = (self._held + chunk).splitlines(keepends=True)
+        self._held = b""
         if lines and not (is_last or lines[-1].endswith(b"\n") or len(lines[-1]) > _LINE_BYTES_MAX):
             self._held = lines.pop()
         return b"".join([line for line in lines if self._keeps(line)])

@@ -80,7 +80,8 @@ class Gateway:
 
     async def _start(self, request: _Request) -> Relay:
         """Return once the response has started. The body is in memory only until then."""
-        route, principal = request.route, request.account.principal
+        route = request.route
+        principal = request.account.principal
         content = mask(await self._read_body(request.http, principal), request.token.encode())
         try:
             meter = self._meters[route.upstream.name]
@@ -104,7 +105,8 @@ class Gateway:
         """Return the body, whose size the caller must release from `buffered`."""
         if request.headers.get("expect", "").lower() == "100-continue" and request.transport:
             request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        stream, content = request.content, bytearray()
+        stream = request.content
+        content = bytearray()
         try:
             async with (
                 contextlib.nullcontext() if stream.is_eof() else asyncio.timeout(BODY_SECONDS)
@@ -139,7 +141,9 @@ class Gateway:
     async def _admit(self, request: _Request, plan: Plan | None) -> Exchange:
         if request.route.purpose is Purpose.FREE:
             return CountedRequest(None)
-        name, account, headers = request.route.upstream.name, request.account, request.http.headers
+        name = request.route.upstream.name
+        account = request.account
+        headers = request.http.headers
         limiter = account.limiter(name, headers)
         arguments = plan.acquire_arguments() if plan else {}
         self.waiting.take(account.principal)

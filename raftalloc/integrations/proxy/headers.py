@@ -63,7 +63,8 @@ def find_credential(headers: Mapping[str, str], upstream: Upstream) -> Credentia
 
 def to_upstream(headers: Mapping[str, str], route: Route, credential: Credential) -> Headers:
     """Return the headers to send. Raises `InvalidRequest` for a misspelled header of the proxy's."""
-    upstream, is_json = route.upstream, route.purpose is Purpose.MODEL
+    upstream = route.upstream
+    is_json = route.purpose is Purpose.MODEL
     dropped = [upstream.key_header, *_connection_options(headers)]
     sent = [("accept-encoding", "identity")]
     if is_json:  # The provider must read the body as the proxy did.
@@ -88,7 +89,8 @@ def to_upstream(headers: Mapping[str, str], route: Route, credential: Credential
 
 def to_caller(headers: Mapping[str, str], upstream: Upstream, origin: str) -> Headers:
     """Return the response headers to pass on. `origin` is the proxy's own, as the caller sees it."""
-    dropped, has_secret = _connection_options(headers), len(upstream.key) >= SECRET_LENGTH_MIN
+    dropped = _connection_options(headers)
+    has_secret = len(upstream.key) >= SECRET_LENGTH_MIN
     returned = []
     for spelling, value in headers.items():
         name = spelling.lower()

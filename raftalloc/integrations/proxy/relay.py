@@ -140,7 +140,8 @@ class Relay:
 
     async def respond(self, request: web.BaseRequest, call: OpenCall) -> web.StreamResponse:
         """Pass on the response. Raises `ProxyError`, or `ConnectionError` if the caller has gone."""
-        status, received = self._response.status, self._response.headers
+        status = self._response.status
+        received = self._response.headers
         origin = f"{request.scheme}://{request.headers.get('host', '')}"
         headers = to_caller(received, self._route.upstream, origin)
         if "content-length" in received and not (self._usage or "content-encoding" in received):
@@ -154,7 +155,8 @@ class Relay:
         call.has_responded = True
         await stream.prepare(request)
         while not self._has_ended:
-            chunk, self._ahead = self._ahead or await self._read(), b""
+            chunk = self._ahead or await self._read()
+            self._ahead = b""
             async with asyncio.timeout(STALL_SECONDS):
                 await stream.write(chunk)
         return stream
@@ -166,14 +168,17 @@ class Relay:
             self._response.close()
 
     def _check_response(self) -> None:
-        response, name = self._response, self._route.upstream.name
+        response = self._response
+        name = self._route.upstream.name
         if response.status in _REDIRECTS:  # The caller would follow it, with its token.
-            code, problem = "UPSTREAM_REDIRECT", "sent a redirect; check the path and its URL"
+            code = "UPSTREAM_REDIRECT"
+            problem = "sent a redirect; check the path and its URL"
         elif response.status == 401:  # The body may quote a part of the key.
             code = "UPSTREAM_UNAUTHENTICATED"
             problem = "rejected the proxy's key; check --api-key-env and --api-key-header"
         elif response.headers.get("content-encoding", "identity").lower() not in _DECODED:
-            code, problem = "UPSTREAM_ENCODING", "sent a content encoding that was not requested"
+            code = "UPSTREAM_ENCODING"
+            problem = "sent a content encoding that was not requested"
         else:
             return
         raise ProxyError(502, code, f"upstream {name} {problem}")

@@ -117,7 +117,9 @@ class ProxyServer(web.Server):
                 call.interrupt(_stopping())
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        call, status, code = OpenCall(asyncio.timeout(None)), _CALLER_GONE, ""
+        call = OpenCall(asyncio.timeout(None))
+        status = _CALLER_GONE
+        code = ""
         self._idle.pop(request.protocol, None)
         self._calls.add(call)
         try:

@@ -88,7 +88,8 @@ def find_route(upstreams: Mapping[str, Upstream], method: str, target: str) -> R
             "INVALID_PATH",
             "remove dot segments, extra slashes and backslashes, and percent-encode the URL once",
         )
-    base, path = upstream.url, path.rstrip("/")
+    base = upstream.url
+    path = path.rstrip("/")
     url = base.build(
         scheme=base.scheme,
         authority=base.raw_authority,

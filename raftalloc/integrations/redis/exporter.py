@@ -59,7 +59,8 @@ class RedisExporter:
     ) -> None:
         self._client, self._log = client, LogReader(client)
         self._keyspace = Keyspace(url, prefix, timeout)
-        self._events_max, self._hidden = events_max, hidden
+        self._events_max = events_max
+        self._hidden = hidden
         self._fresh_seconds = max(FRESH_SECONDS_MIN, FRESH_INTERVALS * interval)
 
     async def close(self) -> None:
@@ -79,7 +80,8 @@ class RedisExporter:
             problem = f"the keys belong to cluster {owner!r}, not to {cluster_id!r}"
             raise InvalidRequest("prefix", problem, f"{OTHER_PREFIX}, or delete the keys")
         now = asyncio.get_running_loop().time
-        stale_at, read_ms = now() + self._fresh_seconds, SystemClock().wall_ms()
+        stale_at = now() + self._fresh_seconds
+        read_ms = SystemClock().wall_ms()
         fleet = await self._client.usage.utilization()
         pools = map(availability.describe_pool, (await self._client.pools.list_pools()).pools)
         quotas, head = await availability.read_quotas(self._client)
@@ -118,7 +120,8 @@ class RedisExporter:
 
     async def _read_events(self, transaction: Transaction, head: int) -> tuple[Page, str]:
         """Return the next events, or else the latest ones, and the reason for any break in the stream."""
-        cursor, reason = _parse_cursor(transaction), "EMPTY"
+        cursor = _parse_cursor(transaction)
+        reason = "EMPTY"
         if cursor is not None:
             try:
                 page = await self._log.read_after(cursor, head)

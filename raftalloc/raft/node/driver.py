@@ -116,7 +116,8 @@ class Driver:
             self._is_deferred = True
             self.schedule_tick()
             return
-        was_stalled, self._is_deferred = self._is_deferred, False
+        was_stalled = self._is_deferred
+        self._is_deferred = False
         try:
             seconds = self._tick(was_stalled)
         except Exception as error:  # noqa: BLE001 - reported to on_error, which stops the node

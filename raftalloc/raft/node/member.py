@@ -285,7 +285,8 @@ class RaftNode:
         self.driver.stop()
         for task in list(self._tasks):
             task.cancel()
-        core, self._core = self._core, None
+        core = self._core
+        self._core = None
         if core is not None:
             core.close()
         fail_futures(self._pending, OutcomeUnknown("this replica has stopped"))
@@ -448,11 +449,13 @@ class RaftNode:
             self._leaderless_since = None
         elif self._leaderless_since is None:
             self._leaderless_since = self.clock.monotonic()
-        was_leader, self._was_raft_leader = self._was_raft_leader, core.raft.is_leader
+        was_leader = self._was_raft_leader
+        self._was_raft_leader = core.raft.is_leader
         if was_leader and not self._was_raft_leader:
             lost = OutcomeUnknown("leadership was lost before the entry was applied")
             fail_futures(self._pending, lost)
-        was_leader, self._was_ready_leader = self._was_ready_leader, core.raft.is_ready_leader
+        was_leader = self._was_ready_leader
+        self._was_ready_leader = core.raft.is_ready_leader
         if self._was_ready_leader and not was_leader:
             self.on_leader_ready()
         if core.has_pending_work:

@@ -236,7 +236,8 @@ class Adapter:
 
     def draw_election_timeout(self) -> float:
         """Draw from the injected generator, so that simulations are repeatable."""
-        low, high = self.election_min_seconds, self.election_max_seconds
+        low = self.election_min_seconds
+        high = self.election_max_seconds
         return low + (high - low) * self._random()
 
     def reset_election_timeout(self) -> None:

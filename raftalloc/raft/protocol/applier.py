@@ -86,11 +86,9 @@ class Applier:
         """
         if not (self.is_blocked or self._unfinished):
             return False
-        timing, commit, applied = (
-            self._host.timing,
-            self._raft.commit_index,
-            self._raft.applied_index,
-        )
+        timing = self._host.timing
+        commit = self._raft.commit_index
+        applied = self._raft.applied_index
         return commit > applied and applied + 1 < self._journal.find_tail_start(
             commit, timing.unapplied_entries_max, timing.unapplied_bytes_max
         )
@@ -124,7 +122,9 @@ class Applier:
         """Apply committed, durable entries until `APPLY_SECONDS` have passed."""
         if self.is_paused or self._unfinished:
             return
-        raft, now, may_apply = self._raft, self._host.clock.monotonic, self._host.hooks.may_apply
+        raft = self._raft
+        now = self._host.clock.monotonic
+        may_apply = self._host.hooks.may_apply
         self._yield_at = now() + APPLY_SECONDS
         for index in range(raft.applied_index + 1, self._ready_index() + 1):
             self.is_blocked = not may_apply(index)
@@ -144,7 +144,8 @@ class Applier:
 
     def execute(self, command: bytes) -> object:
         """Apply a proposal, a configuration or a no-op. Any other type means corruption."""
-        index, kind = self._raft.applied_index + 1, command[0]
+        index = self._raft.applied_index + 1
+        kind = command[0]
         if kind == REGULAR:
             return self._execute_proposal(index, command[1:])
         if kind == MEMBERSHIP[0]:
@@ -176,7 +177,8 @@ class Applier:
             return
         self._unfinished = None
         self._raft.applied_index = index
-        callbacks, self._unfinished_callbacks = self._unfinished_callbacks, []
+        callbacks = self._unfinished_callbacks
+        self._unfinished_callbacks = []
         for callback in callbacks:
             callback(future.result(), None)
         self._host.driver.schedule_tick()

@@ -88,8 +88,10 @@ class ConfChanger:
 
     def reconcile(self) -> None:
         """Promote a caught-up learner, or step down if removed. Leader only."""
-        raft, configurations = self._raft, self._configurations
-        members, voter_ids = configurations.members, configurations.voter_ids
+        raft = self._raft
+        configurations = self._configurations
+        members = configurations.members
+        voter_ids = configurations.voter_ids
         if self._is_change_pending():
             return
         if membership.find_member(members, raft.self_node) is None:
@@ -116,7 +118,8 @@ class ConfChanger:
         """Return whether a learner finished a catch-up round within one election timeout."""
         if node.id not in self._configurations.reported_incarnations:
             return False
-        now, match = self._raft.now(), self._raft.match_index[node]
+        now = self._raft.now()
+        match = self._raft.match_index[node]
         current = self._catch_up_rounds.get(node)
         if current is None or match >= current.target_index:
             if current is not None and now - current.started_at < self._raft.election_min_seconds:

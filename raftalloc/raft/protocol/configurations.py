@@ -119,7 +119,8 @@ class Configurations:
 
     def responsive_peers(self, seconds: float) -> list[Peer]:
         """Return the peers that responded to this leader within the last `seconds`."""
-        since, responded_at = self._raft.now() - seconds, self._raft.responded_at
+        since = self._raft.now() - seconds
+        responded_at = self._raft.responded_at
         return [node for node in self.peers.values() if responded_at[node] > since]
 
     def may_campaign(self) -> bool:
@@ -198,7 +199,8 @@ class Configurations:
         self._was_removed = self._replica_id not in members and any(
             self._is_member_of(known) for _, known in self._history
         )
-        before, self.voter_ids = self._incarnations, membership.voter_ids(self.members)
+        before = self._incarnations
+        self.voter_ids = membership.voter_ids(self.members)
         self._incarnations = {name: member.incarnation for name, member in members.items()}
         old_peers = self.peers
         self.peers = {
@@ -214,7 +216,8 @@ class Configurations:
         self._host.driver.set_alone(not self.peers)
 
     def _publish(self) -> None:
-        nodes, voter_ids = self.peers.values(), self.voter_ids
+        nodes = self.peers.values()
+        voter_ids = self.voter_ids
         self._raft.set_peers(
             [node for node in nodes if node in voter_ids],
             [node for node in nodes if node not in voter_ids],

@@ -150,7 +150,8 @@ class RaftCore:
 
     def progress(self) -> dict[str, tuple[int, float]]:
         """Return (match index, seconds since last response) for each peer."""
-        raft, now = self.raft, self.raft.now()
+        raft = self.raft
+        now = self.raft.now()
         return {
             name: (raft.match_index[node], now - raft.responded_at[node])
             for name, node in self.configurations.peers.items()
@@ -249,7 +250,8 @@ class RaftCore:
 
     def tick(self) -> None:
         """Perform the work that is due and start a WAL sync, without blocking."""
-        raft, reads = self.raft, self.reads
+        raft = self.raft
+        reads = self.reads
         now = raft.now()
         is_upkeep_due = now >= self._upkeep_at or now >= raft.due_at
         if is_upkeep_due:
@@ -299,7 +301,8 @@ class RaftCore:
         Heartbeats and their responses need no tick. A follower that is writing defers applying
         until the write is durable and acknowledged.
         """
-        raft, applier = self.raft, self.applier
+        raft = self.raft
+        applier = self.applier
         if applier.is_paused or applier.is_blocked or self.reads.pending or raft.queued_proposals:
             return True
         has_unapplied = raft.commit_index != raft.applied_index

@@ -106,7 +106,8 @@ class Election:
             return
         self._pre_votes.add(node)
         if self._configurations.is_quorum(self._pre_votes):
-            self._won_pre_vote_term, self._pre_vote_term = self._pre_vote_term, 0
+            self._won_pre_vote_term = self._pre_vote_term
+            self._pre_vote_term = 0
             raft.election_deadline = 0
 
     def on_vote_response(self, node: Peer, message: Message) -> None:
@@ -169,7 +170,8 @@ class Election:
 
     def has_active_leader(self) -> bool:
         """Return whether a leader was active within the minimum election timeout."""
-        raft, configurations = self._raft, self._configurations
+        raft = self._raft
+        configurations = self._configurations
         if raft.is_leader:
             responsive = configurations.responsive_peers(raft.election_min_seconds)
             return configurations.is_quorum(responsive)
@@ -232,7 +234,8 @@ class Election:
 
         The durability gate holds back this replica's vote requests until the disk recovers.
         """
-        raft, durable = self._raft, self._journal.durable_sequence
+        raft = self._raft
+        durable = self._journal.durable_sequence
         now, (last_durable, since) = raft.now(), self._disk_progress
         if durable != last_durable or durable == self._journal.change_sequence:
             self._disk_progress = (durable, now)

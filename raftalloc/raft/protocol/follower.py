@@ -113,7 +113,8 @@ class Follower:
         for _, index, term in entries:
             if journal.term_at(index) != term:
                 break
-            previous, held = (index, term), held + 1
+            previous = (index, term)
+            held = held + 1
         return previous, entries[held:]
 
     def _must_truncate(self, previous: tuple[int, int], new_entries: list[Entry]) -> bool:
@@ -135,7 +136,8 @@ class Follower:
 
     def _start_of_conflict(self, index: int) -> int:
         """Move the index to retry from back to the first uncommitted entry of its term."""
-        journal, commit = self._journal, self._raft.commit_index
+        journal = self._journal
+        commit = self._raft.commit_index
         if index > journal.last_index:
             return index
         term = journal.term_at(index)

@@ -95,8 +95,11 @@ class ReadIndex:
         """Complete reads that are confirmed and applied, or fail them if leadership was lost."""
         if not self.pending:
             return
-        reads, self.pending = self.pending, []
-        is_leader, term, applied = self._raft.is_leader, self._raft.term, self._raft.applied_index
+        reads = self.pending
+        self.pending = []
+        is_leader = self._raft.is_leader
+        term = self._raft.term
+        applied = self._raft.applied_index
         confirmed = self._confirmed_round() if is_leader else 0
         for read in reads:
             if not is_leader or read.term != term:

@@ -84,7 +84,8 @@ class Inflights:
 
     def become_probe(self) -> None:
         """Treat all messages in flight as lost and start probing."""
-        self.probing, self.probe_sent = True, False
+        self.probing = True
+        self.probe_sent = False
         self.sent.clear()
         self.size = 0
 
@@ -119,7 +120,8 @@ class Replicator:
     def broadcast(self) -> None:
         """Start a read round and send each follower entries, or a heartbeat if one is due."""
         self._reads.begin_round()
-        now, connected = self._raft.now(), self._raft.connected
+        now = self._raft.now()
+        connected = self._raft.connected
         for node in self._configurations.peers.values():
             if node in connected:
                 self._select(node, now)
@@ -129,7 +131,8 @@ class Replicator:
 
     def _select(self, node: Peer, now: float) -> None:
         """Make a follower a recipient if the library has something that it may be sent."""
-        journal, inflights = self._journal, self._get_inflights(node)
+        journal = self._journal
+        inflights = self._get_inflights(node)
         next_index = self._raft.next_index[node]
         is_behind = next_index <= journal.last_index
         is_compacted = next_index < journal.first_index
@@ -163,7 +166,8 @@ class Replicator:
     def send_append(self, node: Peer, message: Message) -> None:
         """Send the library's message, and stop it from sending more once the window is full."""
         if entries := message["entries"]:
-            first, inflights = entries[0][1], self._get_inflights(node)
+            first = entries[0][1]
+            inflights = self._get_inflights(node)
             if inflights.probing:
                 inflights.probe_sent = True
                 self._raft.next_index[node] = first
@@ -180,7 +184,8 @@ class Replicator:
 
     def on_large_entry_applied(self) -> None:
         """Let the followers apply it soon after the reply, and tolerate their silence meanwhile."""
-        raft, now = self._raft, self._raft.now()
+        raft = self._raft
+        now = self._raft.now()
         heartbeat_at = now + COMMIT_DELAY_SECONDS
         assumed_response_at = now + (BUSY_ELECTION_TIMEOUTS - 1) * raft.election_max_seconds
         raft.broadcast_by(heartbeat_at)
@@ -227,13 +232,15 @@ class Replicator:
 
     def _update_progress(self, node: Peer, next_index: int, *, success: bool) -> None:
         """Update the progress and the window, then send more entries or the next probe."""
-        raft, last_index = self._raft, self._journal.last_index
+        raft = self._raft
+        last_index = self._journal.last_index
         old_next = raft.next_index[node]
         self._record_progress(node, min(next_index, last_index + 1), success=success)
         self._snapshots.on_progress(node)
         if node not in raft.connected:
             return
-        inflights, new_next = self._get_inflights(node), raft.next_index[node]
+        inflights = self._get_inflights(node)
+        new_next = raft.next_index[node]
         if success:
             inflights.acknowledge(raft.match_index[node])
         elif inflights.probing and new_next == old_next:
@@ -265,7 +272,8 @@ class Replicator:
             raft.next_index[node] = max(lowest, min(old_next, next_index))
 
     def _get_inflights(self, node: Peer) -> Inflights:
-        inflights, term = self._inflights.get(node), self._raft.term
+        inflights = self._inflights.get(node)
+        term = self._raft.term
         if inflights is None or inflights.term != term:
             inflights = self._inflights[node] = Inflights(term)
         return inflights

@@ -72,7 +72,8 @@ class SnapshotReceiver:
         Raises `DataDirectoryError` if the state is ahead of the log, or if there is a gap between
         them and no peer to send a snapshot.
         """
-        journal, machine = self._journal, self._host.machine
+        journal = self._journal
+        machine = self._host.machine
         remove_stale_spool(self._host.log_disk, self._host.directory)
         snapshot = machine.installed_snapshot()
         if (
@@ -154,7 +155,8 @@ class SnapshotReceiver:
 
     def discard_spool(self) -> None:
         """Discard the incoming snapshot, if any."""
-        spool, self._spool = self._spool, None
+        spool = self._spool
+        self._spool = None
         if spool is not None:
             spool.discard()
 
@@ -236,8 +238,10 @@ class SnapshotReceiver:
         self._journal.setRaftCommitIndex(self._raft.commit_index)
         self._configurations.restore(snapshot.index, snapshot.members)
         self._raft.abandon_subscribers(snapshot.index)
-        spool, self._spool = self._spool, None
-        self._applier.is_installing, self._applier.needed_snapshot_index = False, 0
+        spool = self._spool
+        self._spool = None
+        self._applier.is_installing = False
+        self._applier.needed_snapshot_index = 0
         leader = self._raft.leader
         if spool is not None:
             spool.discard()

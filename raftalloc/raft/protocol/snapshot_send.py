@@ -131,7 +131,8 @@ class SnapshotSender:
 
     def compact(self, index: int) -> None:
         """Discard entries up to a durable snapshot's index, keeping a tail for slow followers."""
-        journal, timing = self._journal, self._host.timing
+        journal = self._journal
+        timing = self._host.timing
         pinned = [transfer.index for transfer in self.transfers.values() if transfer.index]
         last = min(index, self._raft.applied_index, journal.durable_index, *pinned)
         first = journal.find_tail_start(last, timing.tail_entries, timing.tail_bytes)
@@ -205,7 +206,8 @@ class SnapshotSender:
         self, node: Peer, transfer: SnapshotTransfer, encoded: EncodedSnapshot
     ) -> None:
         """Fill the send window, retransmitting after a timeout."""
-        now, size = self._raft.now(), len(encoded.content)
+        now = self._raft.now()
+        size = len(encoded.content)
         if not transfer.is_verified:
             transfer.responded_at = now
             transfer.is_verified = self._host.machine.can_send_snapshot(encoded.index)
@@ -249,7 +251,8 @@ class SnapshotSender:
             return
         transfer.responded_at = now
         if message["taken"]:
-            transfer.catch_up_index, transfer.encoded = self._journal.last_index, None
+            transfer.catch_up_index = self._journal.last_index
+            transfer.encoded = None
         else:
             self._record_chunk_ack(transfer, message["offset"], now)
             self._fill_chunk_window(node, transfer, encoded)
@@ -264,7 +267,8 @@ class SnapshotSender:
             if now < transfer.rewound_at + REWIND_SECONDS:
                 # Probably a reordered response. Resending a window for each would amplify traffic.
                 return
-            transfer.sent, transfer.rewound_at = offset, now
+            transfer.sent = offset
+            transfer.rewound_at = now
         transfer.confirmed = offset
 
     def on_request(self, node: Peer, needed_index: int) -> None:

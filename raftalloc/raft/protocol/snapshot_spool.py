@@ -134,7 +134,8 @@ class SnapshotSpool:
         """Write all pending chunks together, unless a write is in progress."""
         if self._is_writing or not self._pending or self._is_discarded:
             return
-        content, self._pending = b"".join(self._pending), []
+        content = b"".join(self._pending)
+        self._pending = []
         at = self._piece_ends[-1]
         self._is_writing = True
 

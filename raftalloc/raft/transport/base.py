@@ -36,7 +36,9 @@ class Transport:
         on_error: Callable[[Exception], None],
     ) -> None:
         """Join the network, or raise `OSError`. `outgoing` may add fields to sent messages."""
-        self._outgoing, self._on_event, self._on_error = outgoing, on_event, on_error
+        self._outgoing = outgoing
+        self._on_event = on_event
+        self._on_error = on_error
 
     def pack(self, message: Message) -> Any:
         """Encode a message for a later `send_packed`."""

@@ -264,7 +264,8 @@ class PeerConnection:
 
     def _drain_queue(self) -> None:
         """Send queued data until the stream's buffer is full."""
-        queue, stream = self._queue, self._stream
+        queue = self._queue
+        stream = self._stream
         assert stream is not None
         while queue and not stream.is_full:
             piece = queue[0][:PIECE_BYTES]

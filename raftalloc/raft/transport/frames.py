@@ -66,7 +66,8 @@ class Encoder:
             self._last_frames = [
                 self._encode_entries(header, part) for part in _split_entries(entries)
             ]
-            self._last_header, self._last_entries = header, entries
+            self._last_header = header
+            self._last_entries = entries
         return self._last_frames
 
     def encode_frame(self, header: Message, body: Sequence[bytes] = ()) -> bytes:
@@ -99,7 +100,8 @@ class Encoder:
             return self.encode_frame({**header, "entries": _NO_ENTRIES})
         commands = [entry[0] for entry in entries]
         lengths = struct.pack(f"<{len(commands)}I", *map(len, commands))
-        first, last = entries[0][2], entries[-1][2]
+        first = entries[0][2]
+        last = entries[-1][2]
         # Terms never decrease, so equal endpoints mean a single run.
         terms = [first, len(commands)] if first == last else _encode_terms(entries)
         return self.encode_frame({**header, "entries": [lengths, terms]}, commands)
@@ -133,8 +135,10 @@ class Assembler:
             self._partial += piece
             if len(self._partial) < self._needed:
                 return
-            data, self._partial = memoryview(self._partial), bytearray()
-        offset, end = 0, len(data)
+            data = memoryview(self._partial)
+            self._partial = bytearray()
+        offset = 0
+        end = len(data)
         while end - offset >= LENGTHS.size:
             header_bytes, body_bytes = LENGTHS.unpack_from(data, offset)
             if header_bytes > self._header_bytes_max or body_bytes > self._body_bytes_max:
@@ -191,7 +195,9 @@ def _split_entries(
     for entry in entries:
         if part and (size + len(entry[0]) > FRAME_BODY_BYTES or len(part) == FRAME_ENTRIES_MAX):
             yield before, part
-            before, part, size = part[-1], [], 0
+            before = part[-1]
+            part = []
+            size = 0
         part.append(entry)
         size += len(entry[0])
     yield before, part

@@ -41,7 +41,8 @@ class LocalNetwork:
 
     def heal(self) -> None:
         """Remove all partitions."""
-        cut, self._cut = self._cut, set()
+        cut = self._cut
+        self._cut = set()
         for link in cut:
             one, other = sorted(link)
             if one in self._transports and other in self._transports:

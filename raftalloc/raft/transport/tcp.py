@@ -77,7 +77,9 @@ class TcpTransport(Transport):
         self.cluster_id = cluster_id
         self.body_bytes_max = body_bytes_max
         self._address = address
-        self._net, self._clock, self._rng = net, clock, rng
+        self._net = net
+        self._clock = clock
+        self._rng = rng
         self._security = security
         self._count = count
         self._term = term

@@ -55,7 +55,8 @@ class SystemLogFile:
     def close(self) -> None:
         """Close without syncing. Idempotent."""
         if self._descriptor >= 0:
-            descriptor, self._descriptor = self._descriptor, -1
+            descriptor = self._descriptor
+            self._descriptor = -1
             os.close(descriptor)
 
 

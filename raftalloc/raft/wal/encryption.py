@@ -44,7 +44,8 @@ class OutgoingBatch:
     __slots__ = ("_keyring", "_packed", "_records", "length")
 
     def __init__(self, records: list[Record], keyring: Keyring) -> None:
-        self._records, self._keyring = records, keyring
+        self._records = records
+        self._keyring = keyring
         if keyring.is_enabled:
             self._packed: bytes = msgpack.packb(records)
             self.length = batch_bytes([(ENCRYPTED, 0, 0, self._packed)]) + OVERHEAD_BYTES

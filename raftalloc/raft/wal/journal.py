@@ -233,9 +233,11 @@ class Journal:
 
     def find_tail_start(self, last_index: int, entries_max: int, bytes_max: int) -> int:
         """Return the start of the longest range that ends at `last_index` within both limits."""
-        entries, start = self._state.entries, self._state.start
+        entries = self._state.entries
+        start = self._state.start
         position = last_index + 1 - start
-        lowest, size = max(0, position - entries_max), 0
+        lowest = max(0, position - entries_max)
+        size = 0
         while position > lowest:
             size += len(entries[position - 1][0])
             if size > bytes_max:
@@ -292,7 +294,8 @@ class Journal:
         self._unlock()
 
     def _prepare_write(self) -> BatchWrite:
-        records, self._pending = self._pending, []
+        records = self._pending
+        self._pending = []
         if self._state.commit != self._commit_written and records[-1][0] != COMMIT:
             # The commit index is only a hint, so piggyback it on this batch.
             records.append((COMMIT, self._state.commit, 0, b""))

@@ -81,7 +81,8 @@ class LogState:
                 if a != expected or b < term:
                     raise Impossible(f"entry {a} of term {b} follows {expected - 1} of term {term}")
                 entries.append((payload, a, b))
-                expected, term = a + 1, b
+                expected = a + 1
+                term = b
             else:
                 self._apply_metadata_record(kind, a, b, payload)
                 expected = self.start + len(entries)
@@ -101,7 +102,8 @@ class LogState:
         elif kind == SKIP:
             if a >= self.next_index:
                 raise Impossible(f"cannot skip entry {a}: the log ends at {self.next_index - 1}")
-            self.skips[a], self.skipped_ms[a] = payload.decode(), b
+            self.skips[a] = payload.decode()
+            self.skipped_ms[a] = b
         elif kind == INCARNATION:
             self.incarnation = payload
         elif kind == PROMISE:
@@ -127,7 +129,9 @@ class LogState:
         """Discard entries before `first_index`, which may be beyond the end of the log."""
         if first_index < self.base:
             raise Impossible(f"the first index decreased from {self.base} to {first_index}")
-        self.base, self.base_term, self.base_members = first_index, term_before, members
+        self.base = first_index
+        self.base_term = term_before
+        self.base_members = members
         self._keep_skips(first_index, self.next_index)
         if first_index >= self.next_index:
             self.entries.clear()

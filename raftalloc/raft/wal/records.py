@@ -96,7 +96,8 @@ def encode_batch(
     length = length or batch_bytes(records)
     parts = [encode_record((BATCH, number, length, nonce), seed)]
     # `encode_record` is inlined because this is the hot loop.
-    pack_crc, pack_body = _CRC.pack, _BODY.pack
+    pack_crc = _CRC.pack
+    pack_body = _BODY.pack
     for kind, a, b, payload in records:
         body = pack_body(len(payload), kind, a, b) + payload
         parts += (pack_crc(extend(seed, body)), body)
@@ -130,7 +131,8 @@ def decode_records(
         raise Damage(offset, "a batch extends past the end of the file")
     records: list[Record] = []
     position = offset + BATCH_HEADER_BYTES
-    unpack, size = _RECORD_HEADER.unpack_from, RECORD_HEADER_BYTES
+    unpack = _RECORD_HEADER.unpack_from
+    size = RECORD_HEADER_BYTES
     while position + size <= end:
         crc, length, kind, a, b = unpack(data, position)
         record_end = position + size + length

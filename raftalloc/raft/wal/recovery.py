@@ -133,7 +133,8 @@ def read_log(
         incarnation=first.incarnation,
         promise=first.promise,
     )
-    number, seal_offset = first.batch, 0
+    number = first.batch
+    seal_offset = 0
     for segment, next_segment in zip(segments, [*segments[1:], None], strict=True):
         scan = _SegmentScanner(segment, contents, number, visit, keyring)
         try:
@@ -219,8 +220,10 @@ class _SegmentScanner:
             raise Damage(self.end, f"the next segment, {following}, is missing")
 
     def _read_batch(self, data: bytes) -> None:
-        offset, header = self.end, self._segment.header
-        seed, nonce = header.seed, header.nonce
+        offset = self.end
+        header = self._segment.header
+        seed = header.seed
+        nonce = header.nonce
         number, length = decode_batch_header(data, offset, seed=seed, nonce=nonce)
         records = decode_records(data, offset, length, seed=seed, nonce=nonce)
         if number != self.number + 1:

@@ -55,7 +55,8 @@ def _batches(contents: LogState) -> Iterator[list[Record]]:
         size += len(command)
         if size >= _BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     batch += [
         (SKIP, index, contents.skipped_ms[index], reason.encode())
         for index, reason in contents.skips.items()

@@ -163,7 +163,8 @@ def check_torn(data: bytes, offset: int, number: int, header: Header) -> None:
     itself contains a sector of zeros, bit rot in the last batch is indistinguishable from a torn
     write.
     """
-    seed, nonce = header.seed, header.nonce
+    seed = header.seed
+    nonce = header.nonce
     nonce_offset = data.find(nonce, offset)
     while nonce_offset >= 0:
         start = nonce_offset - (BATCH_HEADER_BYTES - NONCE_BYTES)

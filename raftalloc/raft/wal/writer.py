@@ -128,7 +128,9 @@ class SegmentWriter:
         self._disk.sync_directory(self._directory)
         if recovered.seal_offset:
             self._reseal(recovered.segments[-2], recovered.seal_offset)
-        self._offset, self._size, self.batch = recovered.end, recovered.size, recovered.last_batch
+        self._offset = recovered.end
+        self._size = recovered.size
+        self.batch = recovered.last_batch
         self._save_header_state(recovered.contents)
 
     def _reseal(self, segment: Segment, offset: int) -> None:
@@ -145,14 +147,16 @@ class SegmentWriter:
         outgoing = OutgoingBatch(records, self._keyring)
         length = outgoing.length
         new_segment: Segment | None = None
-        seal, seal_offset = b"", self._offset
+        seal = b""
+        seal_offset = self._offset
         if self._offset + length + SEAL_BYTES > self._size:
             seal = encode_seal(self.segments[-1].header) if self.segments else b""
             new_segment = self._next_segment(length)
         header = self.segments[-1].header
         self.batch += 1
         if header is not self._seed_header:
-            self._seed_header, self._seed = header, header.seed
+            self._seed_header = header
+            self._seed = header.seed
         stored = outgoing.stored_records(header, self.batch)
         content = encode_batch(
             self.batch, stored, seed=self._seed, nonce=header.nonce, length=length
@@ -168,7 +172,8 @@ class SegmentWriter:
         kept = 0
         while kept + 1 < len(self.segments) and self.segments[kept + 1].header.next_index <= index:
             kept += 1
-        dropped, self.segments = self.segments[:kept], self.segments[kept:]
+        dropped = self.segments[:kept]
+        self.segments = self.segments[kept:]
         return dropped
 
     @property
@@ -213,7 +218,8 @@ class SegmentWriter:
         self._file = file
 
     def _next_segment(self, length: int) -> Segment:
-        state, identity = self._header_state, self._identity
+        state = self._header_state
+        identity = self._identity
         sequence = self.segments[-1].header.sequence + 1 if self.segments else 1
         header = Header(
             cluster_id=identity.cluster_id,

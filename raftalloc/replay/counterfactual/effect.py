@@ -160,11 +160,13 @@ async def replay_relief(
     if blocker.kind == GPU and blocker.type in CAPACITY_CAUSES and amount % DEVICE_UNITS:
         raise InvalidRequest("increase", "is not a whole number of GPUs", "round it up")
     relief = Relief(blocker, amount, bottleneck.like_node, bottleneck.add_nodes)
-    before, after = _Outcomes(bottleneck), _Outcomes(bottleneck)
+    before = _Outcomes(bottleneck)
+    after = _Outcomes(bottleneck)
     start = await _find_start(source, from_ms)
     before.follow_pending(start.state)
     if before.first_queued_ms:  # An increase can only help these if it is there when they arrive.
-        from_ms, before = before.first_queued_ms - 1, _Outcomes(bottleneck)
+        from_ms = before.first_queued_ms - 1
+        before = _Outcomes(bottleneck)
         start = await _find_start(source, from_ms)
         before.follow_pending(start.state)
         after.follow_pending(start.state)

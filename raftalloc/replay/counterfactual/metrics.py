@@ -59,7 +59,8 @@ class RunMetrics:
     def summarize(self, state: State) -> dict[str, object]:
         """Return JSON statistics for the final `state`: times in seconds, shares in 0..1."""
         rows = views.pending_requests(state, limit=UNLIMITED)
-        tally, usage = self._tally, self._tally.usage
+        tally = self._tally
+        usage = self._tally.usage
         dominant = self._shares.dominant_ppm(usage.capacity_ms())
         return {
             "granted": tally.placed,

@@ -105,7 +105,8 @@ class QuotaMetrics:
 
     def summarize(self, state: State) -> dict[str, Any]:
         """Return JSON statistics: times in seconds, mean usage in whole units."""
-        span_ms, waits = max(1, self._now_ms - self._since_ms), self._waits
+        span_ms = max(1, self._now_ms - self._since_ms)
+        waits = self._waits
         row = state.quotas.row(self._quota)
         pending = [
             request

@@ -34,7 +34,8 @@ class Relief:
 
     def __init__(self, blocker: Blocker, amount: int, like_node: str = "", nodes: int = 0) -> None:
         """Add capacity as copies of `like_node`. A quota's increase comes with `nodes` of them."""
-        self.blocker, self.amount = blocker, amount
+        self.blocker = blocker
+        self.amount = amount
         self._like_node = like_node
         self._extra_nodes = nodes if blocker.type in QUOTA_CAUSES else 0
         self.applied = ""
@@ -68,7 +69,8 @@ class Relief:
 
     def _find_template(self, state: State) -> NodeRegistered | None:
         """Return the given node, or else that with the most of the kind in the pool or open to all."""
-        fleet, kind = state.fleet, self.blocker.kind
+        fleet = state.fleet
+        kind = self.blocker.kind
         if self._like_node:
             given = fleet.find(self._like_node)
             return given if given and kind in dict(given.capacity) else None

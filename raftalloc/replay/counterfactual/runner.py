@@ -245,7 +245,8 @@ class CounterfactualRun:
         """Apply missing queue and quota overrides ahead of requests; return whether any were."""
         if not any(isinstance(envelope.command, Allocate) for envelope in entry.envelopes):
             return False
-        settings, wanted = self.state.queue.settings, self._overrides.queue_settings()
+        settings = self.state.queue.settings
+        wanted = self._overrides.queue_settings()
         queue_matches = all(getattr(settings, name) == value for name, value in wanted.items())
         rule = self._overrides.trial.install_command(self.state) if self._overrides.trial else None
         relief = self._overrides.relief
@@ -373,7 +374,8 @@ class CounterfactualRun:
         occurrence = self._baseline.occurrence(first_id)
         if occurrence is None:
             return self._from_baseline.get(first_id, 0)
-        template_id, end_ms = self._translate_reservation(occurrence[0]), occurrence[1]
+        template_id = self._translate_reservation(occurrence[0])
+        end_ms = occurrence[1]
         template = self.state.templates.by_id.get(template_id)
         if template is None or not template.event.cron:
             return template_id  # The id of a conditional reservation stands for its booking.
@@ -493,8 +495,10 @@ async def evaluate(
         Rejected: The trial's quota never exists in the log.
     """
     start = start or await history.start(index, time_ms)
-    first_index, first_ms = start.state.index, start.state.now_ms
-    baseline_index, last = BaselineIndex(), 0
+    first_index = start.state.index
+    first_ms = start.state.now_ms
+    baseline_index = BaselineIndex()
+    last = 0
     async for block in history.blocks(first_index):
         baseline_index.add_block(block)
         last = block.index

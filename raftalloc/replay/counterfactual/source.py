@@ -160,7 +160,8 @@ class ClusterSource:
 
     async def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
         """Yield blocks up to the head index reported with the first page."""
-        position, head = after_index + 1, INDEX_MAX
+        position = after_index + 1
+        head = INDEX_MAX
         while position <= head:
             request = events_pb2.ReadBlocksRequest(from_index=position, page_size=PAGE_BLOCKS)
             page = await self._client.events.read_blocks(request)

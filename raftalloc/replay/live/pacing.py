@@ -86,7 +86,8 @@ class Pacer:
 
     def _batch_end(self, first: int, now_ms: float) -> int:
         """Return the end of the batch at `first`, bounded by due time and the size limits."""
-        end, members = first, 0
+        end = first
+        members = 0
         while end < len(self._submissions) and end - first < COMMANDS_MAX:
             submission = self._submissions[end]
             members += submission.command.count

@@ -100,7 +100,8 @@ class MeteredReplay(OfflineReplay):
         events = [record.event for record in applied.events]
         # Timers of requests that can never start must not lengthen the metered period.
         if counts or any(isinstance(each, Granted | Ended | PoolNodeChanged) for each in events):
-            span_ms, self._metered_ms = at_ms - self._metered_ms, at_ms
+            span_ms = at_ms - self._metered_ms
+            self._metered_ms = at_ms
             self._totals["nodes"] += len(self._machines) * span_ms
             self._totals["gpus"] += self._gpus * span_ms
             self._totals["allocated"] += allocated * span_ms
@@ -163,7 +164,8 @@ class ElasticReplay(MeteredReplay):
         """Scale until nothing is due. A removal can make room for an order."""
         while due := self._due_pools():
             self._apply_all(self.at_ms, [ScalePool(name) for name in due])
-            retired, self._retired = self._retired, []
+            retired = self._retired
+            self._retired = []
             self._apply_all(self.at_ms, retired)
 
     def _due_pools(self) -> list[str]:

@@ -150,7 +150,8 @@ def inflate_workload(pods: Sequence[Task], capacity: int, rng: _SplitMix64) -> l
 def find_typical_demands(pods: Iterable[Task]) -> tuple[TypicalDemand, ...]:
     """Return the most frequent demands that cover 95% of tasks, as in the published FGD."""
     counts = Counter(pod.demand for pod in pods)
-    frequent, covered = [], 0
+    frequent = []
+    covered = 0
     for demand, count in sorted(counts.items(), key=lambda item: (-item[1], item[0])):
         if covered * 100 >= _COVERED_PERCENT * counts.total():
             break

@@ -195,7 +195,8 @@ class OfflineReplay:
     def verify(self) -> list[str]:
         """Check the invariants and that the blocks reproduce the state; return violations."""
         violations = invariants.check(self.state)
-        folded, chain = State.genesis(), entries.CHAIN_START
+        folded = State.genesis()
+        chain = entries.CHAIN_START
         for data in self.blocks:
             block = entries.decode_block(data)
             chain = entries.next_chain(chain, block.index, block.entry, block.events)
@@ -259,7 +260,8 @@ class OfflineReplay:
 
     def _step(self, due_ms: int) -> None:
         """Resubmit victims if there are any; otherwise release finished tasks and fire the timers."""
-        resubmissions, self._resubmissions = self._resubmissions, []
+        resubmissions = self._resubmissions
+        self._resubmissions = []
         at_ms = max(due_ms, self.at_ms)
         commands: Sequence[Command] = [each.command for each in resubmissions]
         commands = commands or self.jobs.take_releases(at_ms, COMMANDS_MAX) or [Tick()]

@@ -34,7 +34,8 @@ def read_table(
     header = find_header(path, sample[:HEADER_LINES_MAX], schemas, warn)
     del sample[: header.line]
     table = Table(path, header.columns, header.separator, _find_decimal_mark(header, sample))
-    spans, rest = _column_spans(header, sample), chain(sample, lines)
+    spans = _column_spans(header, sample)
+    rest = chain(sample, lines)
     rows = _slice_rows(table, header, rest, spans) if spans else _split_rows(table, header, rest)
     data = (row for row in rows if _is_data(row, header))
     return header.schema, table, _check_last(_without_totals(data, header.schema), header.schema)
@@ -53,7 +54,8 @@ def _find_decimal_mark(header: Header, sample: Sequence[str]) -> str:
 
 def _split_rows(table: Table, header: Header, lines: Iterable[str]) -> Iterator[Row]:
     """Split lines into rows. After a stray quote, continue from the line that follows it."""
-    rest, line = iter(lines), header.line
+    rest = iter(lines)
+    line = header.line
     returned: deque[str] = deque()
     record: list[str] = []
 
@@ -103,7 +105,8 @@ def _slice_rows(
 
 def _is_data(row: Row, header: Header) -> bool:
     """Return False for blank rows, rules, repeated headers and notes. Reject malformed rows."""
-    cells, width = row.cells, len(header.cells)
+    cells = row.cells
+    width = len(header.cells)
     if cells == header.cells or not "".join(cells).strip("-=+:\x1a"):
         return False
     is_comment = cells[0].startswith("#")
@@ -139,14 +142,17 @@ def _without_totals(rows: Iterable[Row], schema: Schema) -> Iterator[Row]:
                 subtotal = 0
                 continue
             row.note("is named like a total but was read as data")
-        total, subtotal = total + amount, subtotal + amount
+        total = total + amount
+        subtotal = subtotal + amount
         yield row
 
 
 def _check_last(rows: Iterable[Row], schema: Schema) -> Iterator[Row]:
     """Warn if the last row adds up the others. A total's label can be any text in any language."""
     columns = schema.numeric[:2]
-    sums, count, last = [0] * len(columns), 0, None
+    sums = [0] * len(columns)
+    count = 0
+    last = None
     for last in rows:
         count += 1
         for index, column in enumerate(columns):

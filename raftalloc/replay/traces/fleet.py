@@ -99,7 +99,8 @@ def _parse_uniform(source: str) -> list[NodeSpec]:
     count_text, *pairs = source[len(UNIFORM) :].split(",")
     count = _parse_count(source, "the number of nodes", count_text, NODES_MAX)
     amounts: dict[str, int] = {}
-    model, device_count = MODEL_UNKNOWN, 0
+    model = MODEL_UNKNOWN
+    device_count = 0
     for pair in pairs:
         name, equals, value = map(str.strip, pair.partition("="))
         kind = find_keyword(name, ["gpu_model"]) or parse_kind(name, source)

@@ -32,10 +32,13 @@ def read_trace(path: str, *, limit: int | None = None, warn: Warn = log_warning)
             parse = task_csv.parse_task
             if schema != task_csv.SCHEMA:
                 sacct.check_columns(table, warn)
-                rows, parse = sacct.without_steps(rows), sacct.parse_task
-        first_ms, last_ms = MILLISECONDS_MAX, 0
+                rows = sacct.without_steps(rows)
+                parse = sacct.parse_task
+        first_ms = MILLISECONDS_MAX
+        last_ms = 0
         for task in islice(table.parse_valid(rows, parse), limit):
-            first_ms, last_ms = min(first_ms, task.submit_ms), max(last_ms, task.submit_ms)
+            first_ms = min(first_ms, task.submit_ms)
+            last_ms = max(last_ms, task.submit_ms)
             yield task
     table.report(warn)
     if (

@@ -75,7 +75,8 @@ class Table:
 
     def report(self, warn: Warn) -> None:
         """Report each kind of warning once. Raise InvalidRequest if the format was misunderstood."""
-        count, total = self.invalid_count, self.invalid_count + self.valid_count
+        count = self.invalid_count
+        total = self.invalid_count + self.valid_count
         if count > min(self.valid_count, max(ODD_ROWS_MAX, total // 10)):
             first = self.invalid[0]
             share = f" ({count} of {total} rows are invalid)" if count > 1 else ""

@@ -56,7 +56,8 @@ def _rejoin_text(header: list[str], cells: list[str]) -> list[str]:
     """Rejoin a text cell such as a100|v100, which sacct cannot quote, if only one reading fits."""
     if (extra := len(cells) - len(header)) <= 0:
         return cells
-    names, readings = [each.lower() for each in header], {}
+    names = [each.lower() for each in header]
+    readings = {}
     used = {each.lower() for each in ("Submit", *_OPTIONAL)}
     for at in (at for at, name in enumerate(names) if _FREE_TEXT.fullmatch(name)):
         joined = [*cells[:at], "|".join(cells[at : at + extra + 1]), *cells[at + extra + 1 :]]
@@ -136,7 +137,8 @@ def _parse_duration(row: Row) -> int | None:
     elif row.text("End").lower() in _NO_TIME:
         return 0
     else:
-        column, elapsed_ms = "End", row.timestamp_ms("End") - row.timestamp_ms("Start")
+        column = "End"
+        elapsed_ms = row.timestamp_ms("End") - row.timestamp_ms("Start")
     unallocated = "AllocTRES" in row.table.columns and not row.text("AllocTRES")
     if not elapsed_ms and (unallocated or state.startswith("CANCELLED")):
         return None

@@ -66,7 +66,8 @@ def scale_to_load(tasks: Sequence[Task], fleet: Sequence[NodeSpec], percent: flo
     if max_load < percent:
         problem = f"{percent:g}% cannot be reached: this trace offers at most {max_load:.1f}%"
         raise InvalidRequest("load", problem, "use fewer nodes (--nodes-every) or a lower load")
-    low, high = 1, _FACTOR_MAX
+    low = 1
+    high = _FACTOR_MAX
     while high - low > 1:
         middle = (low + high) // 2
         if offered_load(tasks, fleet, middle) * 100 >= percent:

@@ -117,7 +117,8 @@ def _to_hourly(
     path: str, times: NDArray[np.float64], values: NDArray[np.float64], warn: Warn
 ) -> HourlySeries:
     hours, positions = np.unique(times // HOUR_MS, return_inverse=True)
-    span, step = int(hours[-1] - hours[0]) + 1, int(_usual_step(hours))
+    span = int(hours[-1] - hours[0]) + 1
+    step = int(_usual_step(hours))
     remedy = "give Unix or ISO 8601 times, in regular steps of at most a week"
     if span > HOURS_MAX:
         raise InvalidRequest(path, "spans more than three years", f"shorten it; {remedy}")

@@ -37,7 +37,8 @@ _RECORD: Final = re.compile(r"\s*(-?[0-9.]+\s+){17}-?[0-9]")
 def is_swf(path: str, sample: Iterable[str]) -> bool:
     """Decide by the file name, or by the first lines that are not comments."""
     lines = (line for line in sample if line.partition(";")[0].strip())
-    first, second = next(lines, ""), next(lines, "")
+    first = next(lines, "")
+    second = next(lines, "")
     # The first may name the columns, but so does the header of a space-separated table.
     has_records = _RECORD.match(first) or (_RECORD.match(second) and "cpu_milli" not in first)
     return path.lower().removesuffix(".gz").endswith(".swf") or bool(has_records)

@@ -61,7 +61,8 @@ class Workload:
                 count = submission.command.count
                 if batch and (len(batch) == commands_max or members + count > members_max):
                     yield batch
-                    batch, members = [], 0
+                    batch = []
+                    members = 0
                 batch.append(submission)
                 members += count
             yield batch

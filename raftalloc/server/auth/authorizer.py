@@ -42,8 +42,10 @@ class Authorizer:
     def __init__(
         self, *, engine: Engine, policy: AccessPolicy, clock: Clock, cluster_clock: ClusterClock
     ) -> None:
-        self._engine, self._policy = engine, policy
-        self._clock, self._cluster_clock = clock, cluster_clock
+        self._engine = engine
+        self._policy = policy
+        self._clock = clock
+        self._cluster_clock = cluster_clock
         self._version = 0, 0
         self._cache: dict[tuple[str, str, bool], Authority] = {}
         self._streams: Counter[tuple[str, str]] = Counter()
@@ -79,7 +81,8 @@ class Authorizer:
             authority.scope = authority.scope.with_lineage(state)
         if rpc.permission != access.AUTHENTICATED:
             _check_permission(rpc, authority)
-        call.authority, call.is_token = authority, is_token
+        call.authority = authority
+        call.is_token = is_token
         if rpc.is_scoped:
             call.scope = authority.scope
 
@@ -183,7 +186,8 @@ class Authorizer:
 
 
 def _check_permission(rpc: Rpc, authority: Authority) -> None:
-    principal, permission = authority.principal, authority.permission
+    principal = authority.principal
+    permission = authority.permission
     if not authority.grants:
         lacks = "a role" if permission == access.ANY_ROLE else f"the permission {permission}"
         where = " for the whole cluster" if permission in access.CLUSTER_PERMISSIONS else ""

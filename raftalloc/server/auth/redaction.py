@@ -93,7 +93,8 @@ def _redact_blocker(view: TenantView, blocker: allocator_pb2.Blocker) -> None:
     if not subject:
         return
     if blocker.code == rejections.POOL_DEDICATED:
-        blocker.subject, blocker.message = "", _OTHER_POOL
+        blocker.subject = ""
+        blocker.message = _OTHER_POOL
     elif (blocker.code, blocker.rule) == (PREEMPTION, "hourly_cap"):
         if not view.sees_quota(subject):
             _hide_subject(blocker, "agent type")

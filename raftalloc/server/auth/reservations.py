@@ -36,7 +36,8 @@ def _check_duration(principal: str, command: Reserve) -> None:
         field = "duration_ms" if command.duration_ms else "standing"
         limit = f"{PROTECTED_DAYS_MAX} days"
     elif command.cron and 2 * command.duration_ms > cron.shortest_gap_ms(command.cron):
-        field, limit = "cron", "half the time between two occurrences"
+        field = "cron"
+        limit = "half the time between two occurrences"
     else:
         return
     raise Forbidden(

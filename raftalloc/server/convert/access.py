@@ -52,7 +52,8 @@ def parse_unbind(request: pb.UnbindRequest) -> access.Unbind:
 def parse_set_role(request: pb.SetRoleRequest) -> access.SetRole:
     reject_unknown_fields(request)
     reject_unknown_fields(request.role)
-    name, listed = _parse_custom_role(request.role.name), request.role.permissions
+    name = _parse_custom_role(request.role.name)
+    listed = request.role.permissions
     if not listed:
         raise InvalidRequest("permissions", "is empty", f"use: {', '.join(access.PERMISSIONS)}")
     validation.max_items("permissions", listed, 4 * len(access.PERMISSIONS))

@@ -86,7 +86,8 @@ def parse(request: Message, principal: str, cache: RequestCache, check: Check) -
     if columnar is not None:
         return columnar
     requests = parse_message(AllocateBatchRequest, request.SerializeToString()).requests
-    envelopes, row_numbers = cache.parse_batch(requests, principal), range(len(requests))
+    envelopes = cache.parse_batch(requests, principal)
+    row_numbers = range(len(requests))
     commands = [cast("Allocate", envelope.command) for envelope in envelopes]
     for row, command in enumerate(commands):
         try:
@@ -152,7 +153,8 @@ def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
 
 def _encode_prefixes(applied: ApplyResponse, suffix_sizes: Column) -> list[bytes]:
     """Encode each AllocateResponse up to its shared suffix. The prefix is all varints."""
-    columns, size = unparsed.as_type(unparsed.ApplyResponse, applied), suffix_sizes.copy()
+    columns = unparsed.as_type(unparsed.ApplyResponse, applied)
+    size = suffix_sizes.copy()
     numbers: list[Column] = []
 
     def prepend(tag: int, values: Column) -> None:

@@ -200,7 +200,8 @@ def parse_columnar(
         and _is_valid_idempotency(session, sequence)
     ):
         return None
-    numbers, by_type = _COMMAND_BY_SIGN[np.sign(kinds)].tobytes(), {}
+    numbers = _COMMAND_BY_SIGN[np.sign(kinds)].tobytes()
+    by_type = {}
     for command_type, kind in ((_RELEASE, RELEASE), (_RENEW, RENEW)):
         if command_type in numbers:
             command_columns = _release_or_renew_columns(

@@ -89,8 +89,10 @@ def build_response(
     table = _ResponseColumns(rows.count)
     others = {row: _failed_row(row, error) for row, error in rows.failures.items()}
     if result is not None:
-        message.index, message.at_ms = result.index, result.at_ms
-        offset, outcomes = 0, result.outcomes
+        message.index = result.index
+        message.at_ms = result.at_ms
+        offset = 0
+        outcomes = result.outcomes
         row_numbers = (
             np.arange(rows.count)
             if rows.row_numbers == range(rows.count)
@@ -120,7 +122,8 @@ def _classify_outcomes(
 ) -> tuple[Mask, Mask, Mask]:
     """Return masks of candidate single grants, simple releases and brief renewals."""
     if isinstance(part, OutcomeColumns):
-        is_done, has_token = part.status == DONE, part.token != 0
+        is_done = part.status == DONE
+        has_token = part.token != 0
         return (
             (part.status == GRANTED) & (part.count == 1),
             is_done & ~has_token,
@@ -181,7 +184,8 @@ class _ResponseColumns:
             )
             for name in _TRANSITION_COLUMNS:
                 is_simple &= allocations.column(name)[sources] == 0
-            selected, sources = selected[is_simple], sources[is_simple]
+            selected = selected[is_simple]
+            sources = sources[is_simple]
             self._places, targets = allocations.locations, rows[selected]
             self._place[targets] = (1 + allocations.location_index[sources]) * is_grant[selected]
             for name, column in zip(_GRANT_COLUMNS, self._columns, strict=True):
@@ -191,7 +195,8 @@ class _ResponseColumns:
 
     def serialize(self) -> bytes:
         """Serialize the columns and their placements, in order of first reference."""
-        message, place = unparsed.ApplyResponse(), self._place.copy()
+        message = unparsed.ApplyResponse()
+        place = self._place.copy()
         if self._places:
             (grants,) = (place > 0).nonzero()
             unique, inverse = distinct(place[grants] - 1)
@@ -249,7 +254,8 @@ def _row_outcome(
 ) -> allocator_pb2.RowOutcome:
     """Build the message that a single call would have returned for this row."""
     work.spend(10)
-    outcome, command = result.outcomes[offset], envelope.command
+    outcome = result.outcomes[offset]
+    command = envelope.command
     message = allocator_pb2.RowOutcome(row=row)
     if isinstance(command, Allocate):
         response = allocate_response(state, envelope, result, offset)

@@ -121,7 +121,9 @@ def event_to_proto(
     """Convert an event and its log position. Pass an empty `message` to fill it in place."""
     work.spend(20)
     message = events_pb2.Event() if message is None else message
-    message.index, message.sequence, message.at_ms = record.index, record.sequence, record.at_ms
+    message.index = record.index
+    message.sequence = record.sequence
+    message.at_ms = record.at_ms
     message.type, message.subject, message.agent_id, message.workflow_id, message.node_id = (
         event_attributes(record.event)
     )

@@ -173,7 +173,8 @@ def _format_amount(change: records.Change) -> str:
         _, unit = budget_unit(kind)
         amount = f"{format_unit_seconds(kind, change.amount)} {unit}".rstrip()
         return f"{amount} of {kind}"
-    number, unit = format_quantity(kind, change.amount), display_unit(kind)
+    number = format_quantity(kind, change.amount)
+    unit = display_unit(kind)
     if kind in ("cpu", "gpu"):
         return f"{number} {unit.removesuffix('s') if number == '1' else unit}"
     return f"{number} {unit} of {kind}"
@@ -210,7 +211,8 @@ def _change_to_proto(change: records.Change) -> allocator_pb2.Change:
 
 
 def _decision_to_proto(record: Decision) -> allocator_pb2.Decision:
-    event, request = record.event, record.request
+    event = record.event
+    request = record.request
     subject = getattr(event, "allocation_id", 0) or getattr(event, "request_id", 0)
     chosen, runner_up = (*map(_candidate_to_proto, record.candidates), None, None)[:2]
     return allocator_pb2.Decision(

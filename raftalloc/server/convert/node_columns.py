@@ -22,7 +22,8 @@ PAGE_MAX: Final = 10_000
 
 def build_page(state: State, rows: list[int], limit: int) -> fleet_pb2.ListNodesResponse:
     """Return the first `limit` of these fleet rows."""
-    fleet, page = state.fleet, rows[:limit]
+    fleet = state.fleet
+    page = rows[:limit]
     selection = np.array(page, np.intp)
     response = fleet_pb2.ListNodesResponse(
         next_page_after=fleet.ids[page[-1]] if len(rows) > limit else "", index=state.index
@@ -36,7 +37,8 @@ def build_page(state: State, rows: list[int], limit: int) -> fleet_pb2.ListNodes
     columns.allocations_count.extend([fleet.allocations[row] for row in page])
     matrix = fleet.matrix
     for column, kind in enumerate(state.kinds.names):
-        capacity, used = matrix.capacity[selection, column], matrix.used[selection, column]
+        capacity = matrix.capacity[selection, column]
+        used = matrix.used[selection, column]
         if capacity.any() or used.any():
             work.spend(len(page) // 4)
             reserved = matrix.held[selection, column]

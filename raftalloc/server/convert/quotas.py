@@ -314,7 +314,8 @@ def _parse_adjustment(field: str, message: quotas_pb2.Adjustment) -> Adjustment:
         raise InvalidRequest(f"{field}.target", "is missing or invalid", f"use one of: {choices}")
     validation.max_items(f"{field}.conditions", message.conditions, CONDITIONS_MAX)
     if not message.conditions:
-        problem, remedy = "is empty", "add a condition, such as waits>5m"
+        problem = "is empty"
+        remedy = "add a condition, such as waits>5m"
         raise InvalidRequest(f"{field}.conditions", problem, remedy)
     lasts_ms = _parse_duration(f"{field}.lasts_ms", message.lasts_ms)
     cooldown_ms = _parse_duration(f"{field}.cooldown_ms", message.cooldown_ms)
@@ -464,9 +465,12 @@ def usage_to_proto(record: records.Quota) -> quotas_pb2.QuotaUsage:
     """Convert a quota's usage, listing each kind that it uses or that it or an ancestor limits."""
     work.spend(100)
     limits, limits_now, used = map(dict, (record.limits, record.effective_limits, record.used))
-    nominal, borrowed = dict(record.own), dict(record.borrowed)
-    lent, available = dict(record.lent), dict(record.available)
-    entitlement, historical = dict(record.entitlement), dict(record.past)
+    nominal = dict(record.own)
+    borrowed = dict(record.borrowed)
+    lent = dict(record.lent)
+    available = dict(record.available)
+    entitlement = dict(record.entitlement)
+    historical = dict(record.past)
     fair_share_kinds = {
         kind
         for kind in (*entitlement, *historical)
@@ -574,7 +578,9 @@ def _if_adjusted(effective: int | None, configured: int | None) -> int | None:
 
 def agent_usage_to_proto(record: AgentUsage) -> quotas_pb2.AgentUsage:
     """Convert an agent's usage, listing each kind that it holds or has a limit for."""
-    used, limits, limited_by = dict(record.used), dict(record.limits), dict(record.limited_by)
+    used = dict(record.used)
+    limits = dict(record.limits)
+    limited_by = dict(record.limited_by)
     message = quotas_pb2.AgentUsage(
         agent_id=record.agent_id,
         quota=record.quota,

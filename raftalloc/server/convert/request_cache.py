@@ -67,7 +67,9 @@ class RequestCache:
         if versions != self._versions:
             self._commands.clear()
             self._lists.clear()
-        self._state, self._versions, self._within = state, versions, within
+        self._state = state
+        self._versions = versions
+        self._within = within
         return self
 
     def parse_list(self, key: tuple[bytes, ...]) -> CommandList:

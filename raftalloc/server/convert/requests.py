@@ -99,7 +99,9 @@ def infer_agent_type(agent_id: str) -> str:
 def parse_origin(principal: str, idempotency: types_pb2.Idempotency) -> commands.Origin:
     """Combine the principal with the request's validated idempotency fields."""
     reject_unknown_fields(idempotency)
-    session, sequence, key = idempotency.session, idempotency.sequence, idempotency.key
+    session = idempotency.session
+    sequence = idempotency.sequence
+    key = idempotency.key
     if not (session or sequence or key):
         return commands.Origin(principal)
     if key:
@@ -599,7 +601,8 @@ def parse_measurements(request: fleet_pb2.HeartbeatRequest) -> dict[str, dict[st
     if total > SHARES_MAX:
         remedy = f"send at most {SHARES_MAX} per heartbeat"
         raise InvalidRequest("measured", f"has too many shares ({total})", remedy)
-    reporting_nodes, parsed = frozenset(request.node_ids), {}
+    reporting_nodes = frozenset(request.node_ids)
+    parsed = {}
     for index, load in enumerate(request.measured):
         field = f"measured[{index}]"
         if load.node_id not in reporting_nodes or load.node_id in parsed:

@@ -192,7 +192,9 @@ def _describe_template(state: State, view: views.TemplateView) -> reservations_p
     window = None if defined.cron else views.reservation(state, defined.reservation_id)
     message = reservation_to_proto(window) if window else template_to_proto(view)
     if defined.name:
-        message.id, message.template_id, message.name = defined.reservation_id, 0, defined.name
+        message.id = defined.reservation_id
+        message.template_id = 0
+        message.name = defined.name
         message.definition.CopyFrom(definition_to_proto(to_command(defined)))
     return message
 

@@ -201,9 +201,11 @@ def ended_member_to_proto(
 ) -> types_pb2.Allocation:
     """Reconstruct an ended member of an earlier grant from the retried request."""
     work.spend(25)
-    demand, end_id = command.demand, outcome.subject
+    demand = command.demand
+    end_id = outcome.subject
     for each, count in member_demands(demand, command.count, command.terms.roles):
-        demand, end_id = each if allocation_id >= end_id else demand, end_id + count
+        demand = each if allocation_id >= end_id else demand
+        end_id = end_id + count
     return types_pb2.Allocation(
         id=allocation_id,
         request_id=outcome.subject,
@@ -362,10 +364,8 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
         budget = "workflow's budget" if record.rule == WORKFLOW_BUDGET else "budget"
         message = f"{subject}: {requested} of {record.kind} requested, {left} left in the {budget}"
     elif record.kind:
-        requested, available = (
-            format_quantity(record.kind, record.requested),
-            format_quantity(record.kind, record.available),
-        )
+        requested = format_quantity(record.kind, record.requested)
+        available = format_quantity(record.kind, record.available)
         message = (
             f"{subject}: not enough {record.kind}: {requested} requested, "
             f"{available} {display_unit(record.kind)} available"

@@ -27,13 +27,16 @@ class AccessServicer:
     def __init__(
         self, *, engine: Engine, writer: Writer, policy: AccessPolicy, clock: ClusterClock
     ) -> None:
-        self._engine, self._policy, self._clock = engine, policy, clock
+        self._engine = engine
+        self._policy = policy
+        self._clock = clock
         writer.add_handlers(self, "Access")
 
     async def ListAccess(self, request: pb.ListAccessRequest, call: Call) -> pb.ListAccessResponse:
         reject_unknown_fields(request)
         only = validation.optional_name("principal", request.principal)
-        tables, now_ms = self._engine.state.access, self._clock.now_ms()
+        tables = self._engine.state.access
+        now_ms = self._clock.now_ms()
         bindings = sorted(tables.all_bindings(), key=lambda each: each.principal)
         return pb.ListAccessResponse(
             bindings=[

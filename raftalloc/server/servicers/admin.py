@@ -98,8 +98,11 @@ class AdminServicer(ReplicasServicer):
         at_ms = validation.time_ms("digest_at_ms", request.digest_at_ms)
         digest = await self._digest_at(at_ms) if request.with_digest else None
         # Do not await below: all values must come from the same state.
-        engine, state, consensus = self._engine, self._engine.state, self._consensus
-        leadership, digests = self._leadership, self._gossip.digests
+        engine = self._engine
+        state = self._engine.state
+        consensus = self._consensus
+        leadership = self._leadership
+        digests = self._gossip.digests
         response = admin_pb2.StatusResponse(
             replica_id=leadership.replica_id,
             cluster_id=self._config.cluster_id,

@@ -118,7 +118,8 @@ class AllocatorServicer:
     async def Release(
         self, request: allocator_pb2.ReleaseRequest, call: Call
     ) -> allocator_pb2.ReleaseResponse:
-        command, idempotency = requests.parse_release(request), request.idempotency
+        command = requests.parse_release(request)
+        idempotency = request.idempotency
         if self._notices is not None:
             self._notices.unfollow(call.principal, idempotency.session, request.allocation_id)
         outcome = await self._writer.execute(command, idempotency, call)
@@ -220,7 +221,8 @@ class AllocatorServicer:
             raise InvalidRequest(
                 "request_id", problem, "set exactly one of request_id, request and event_index"
             )
-        state, index = self._engine.state, self._engine.index
+        state = self._engine.state
+        index = self._engine.index
         if is_set[0]:
             command = requests.parse_allocate(request.request, self._default_policy)
             command = match_agent_type(
@@ -376,7 +378,8 @@ def list_page(
     # A partly started request shares its id with its first member. Keep both on one page.
     while end < len(order) and ids[order[end]] == ids[order[end - 1]]:
         end += 1
-    more, order = end < len(order), order[:end]
+    more = end < len(order)
+    order = order[:end]
     response = allocator_pb2.ListResponse(
         next_page_after=ids.item(order[-1]) if more else 0, index=state.index
     )
@@ -395,7 +398,8 @@ def list_page(
 def _messages(
     state: State, rows: Column, waiting: list[tuple[int, PendingRequestView]]
 ) -> Iterator[types_pb2.Allocation]:
-    allocations, pending_rows = AllocationBatch(state, rows[rows >= 0]), iter(waiting)
+    allocations = AllocationBatch(state, rows[rows >= 0])
+    pending_rows = iter(waiting)
     positions = iter(range(len(allocations)))
     for row in rows.tolist():
         if row < 0:

@@ -47,7 +47,9 @@ class AnalyticsServicer:
     def __init__(
         self, *, engine: Engine, writer: Writer, clock: ClusterClock, rollups: RollupReads
     ) -> None:
-        self._engine, self._clock, self._rollups = engine, clock, rollups
+        self._engine = engine
+        self._clock = clock
+        self._rollups = rollups
         writer.add_handlers(self, "Analytics")
 
     async def Trends(
@@ -83,7 +85,8 @@ class AnalyticsServicer:
         requests.reject_unknown_fields(request)
         _check_kind(request.kind)
         forecast.check_horizon(request.horizon_ms or HOUR_MS)
-        state, scope = self._engine.state, call.scope
+        state = self._engine.state
+        scope = call.scope
         view = _select_view(state, scope, request.quota)
         if view.level == UNKNOWN_LEVEL:
             raise _unknown_quota(view)
@@ -158,7 +161,8 @@ def _check_kind(kind: str) -> None:
 def _check_pool(state: State, call: Call, pool: str) -> str:
     """Check that a pool exists. One that is hidden from the caller looks like one that is missing."""
     if validation.optional_name("pool", pool):
-        view, exists = call.view(state), pool in state.pools.by_name or state.fleet.members(pool)
+        view = call.view(state)
+        exists = pool in state.pools.by_name or state.fleet.members(pool)
         if not exists or (view and not view.sees_pool(pool)):
             raise rejection_to_error(Rejection(rejections.UNKNOWN_POOL, "pool", pool))
     return pool

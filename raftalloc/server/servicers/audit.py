@@ -66,7 +66,8 @@ class AuditServicer:
         self, request: audit_pb2.AuditExportRequest, call: Call
     ) -> audit_pb2.AuditExportResponse:
         requests.reject_unknown_fields(request)
-        wanted, cursor = _parse_filter(request.filter), ExportCursor.parse(request.cursor)
+        wanted = _parse_filter(request.filter)
+        cursor = ExportCursor.parse(request.cursor)
         if request.cursor and cursor is None:
             raise _bad_cursor(request.cursor)
         with _reporting_damage():

@@ -129,7 +129,8 @@ class EventsServicer:
         if not (owner.agent_id or owner.workflow_id):
             raise InvalidRequest("workflow_id", "is required", "set workflow_id or agent_id")
         before = validation.optional_id("page_before", request.page_before)
-        limit, scope = validation.page_size(request.page_size), call.scope
+        limit = validation.page_size(request.page_size)
+        scope = call.scope
         tenant = (
             None if scope.is_cluster_wide else TenantEvents(self._owners, scope, call.principal)
         )

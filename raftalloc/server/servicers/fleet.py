@@ -104,7 +104,8 @@ class FleetServicer:
     async def _claim(self, node_ids: tuple[str, ...], call: Call) -> None:
         """Record the caller as the owner. If that fails, its next report tries again."""
         if node_ids:
-            claim, origin = ClaimNodes(call.principal, node_ids), commands.Origin(call.principal)
+            claim = ClaimNodes(call.principal, node_ids)
+            origin = commands.Origin(call.principal)
             with suppress(Unavailable, OutcomeUnknown, Overloaded):
                 await self._writer.submit([commands.CommandEnvelope(claim, origin)], call)
 
@@ -123,10 +124,8 @@ class FleetServicer:
     ) -> fleet_pb2.HeartbeatResponse:
         """Record node liveness and load in the ticker, which is active only on the leader."""
         requests.reject_unknown_fields(request)
-        node_ids, measured = (
-            requests.parse_node_ids(request.node_ids),
-            requests.parse_measurements(request),
-        )
+        node_ids = requests.parse_node_ids(request.node_ids)
+        measured = requests.parse_measurements(request)
         if not call.scope.is_cluster_wide:
             state = self._engine.state
             # An unknown node must learn that it has to register again.
@@ -158,7 +157,8 @@ class FleetServicer:
         )
         node_id = validation.optional_name("node_id", request.node_id)
         after = validation.optional_name("page_after", request.page_after)
-        state, index = self._engine.state, self._engine.index
+        state = self._engine.state
+        index = self._engine.index
         view = call.view(state)
         if request.in_columns:
             if node_id:

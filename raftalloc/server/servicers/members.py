@@ -42,8 +42,10 @@ class ReplicasServicer:
         requests.reject_unknown_fields(request)
         await self._consensus.read_index()
         consensus = self._consensus
-        progress, last = consensus.progress(), consensus.commit_index
-        leader_id, mismatched = consensus.leader_id, consensus.mismatched_members
+        progress = consensus.progress()
+        last = consensus.commit_index
+        leader_id = consensus.leader_id
+        mismatched = consensus.mismatched_members
         return admin_pb2.ListReplicasResponse(
             members=[
                 _member_to_proto(

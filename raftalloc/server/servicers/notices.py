@@ -120,12 +120,14 @@ class NoticesServicer:
 
     def _is_pending(self, request_id: int, call: Call) -> bool:
         state = self._engine.state
-        pending, view = state.queue.requests.get(request_id), call.view(state)
+        pending = state.queue.requests.get(request_id)
+        view = call.view(state)
         return pending is not None and (view is None or view.sees_request(pending.queued))
 
     def _find_changed(self, held: Mapping[int, int], call: Call) -> dict[int, int]:
         """Return the row of each changed allocation, or -1 if it has ended or is not visible."""
-        table, view = self._engine.state.allocations, call.view(self._engine.state)
+        table = self._engine.state.allocations
+        view = call.view(self._engine.state)
         changed = {}
         for allocation_id, preempt_ms in work.counted(held.items(), 8):
             row = table.row(allocation_id)

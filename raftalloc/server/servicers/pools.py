@@ -25,7 +25,8 @@ class PoolsServicer:
     """See protos/raftalloc/api/v1/pools.proto. The writes are defined in `WRITE_RPCS`."""
 
     def __init__(self, *, engine: Engine, writer: Writer, clock: ClusterClock) -> None:
-        self._engine, self._clock = engine, clock
+        self._engine = engine
+        self._clock = clock
         writer.add_handlers(self, "Pools")
 
     async def GetPool(
@@ -33,8 +34,10 @@ class PoolsServicer:
     ) -> pools_pb2.GetPoolResponse:
         """Return a pool with its members."""
         requests.reject_unknown_fields(request)
-        name, state = validation.required_name("name", request.name), self._state_now()
-        found, view = views.pools(state, name), call.view(state)
+        name = validation.required_name("name", request.name)
+        state = self._state_now()
+        found = views.pools(state, name)
+        view = call.view(state)
         if not found or (view and not view.sees_pool(name)):
             raise rejection_to_error(Rejection(rejections.UNKNOWN_POOL, "name", name))
         return pools.get_pool_response(found[0], state)

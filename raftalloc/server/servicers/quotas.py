@@ -75,7 +75,8 @@ class QuotasServicer:
     ) -> quotas_pb2.ListQuotasResponse:
         """List all quotas or one subtree, optionally with implicit quotas and agents."""
         requests.reject_unknown_fields(request)
-        state, under = self._engine.state, validation.optional_name("under", request.under)
+        state = self._engine.state
+        under = validation.optional_name("under", request.under)
         if self._historical is not None and _is_expensive(state, request):
             response_type = quotas_pb2.ListQuotasResponse
             return await self._historical.read(

@@ -30,7 +30,8 @@ class ReservationsServicer:
     """See protos/raftalloc/api/v1/reservations.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(self, *, engine: Engine, writer: Writer) -> None:
-        self._engine, self._writer = engine, writer
+        self._engine = engine
+        self._writer = writer
         writer.add_handlers(self, "Reservations")
 
     async def Reserve(

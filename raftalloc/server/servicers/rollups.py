@@ -51,8 +51,10 @@ class RollupReads:
         """
         if self._waiting >= WAITING_MAX:
             raise Overloaded(f"{self._waiting} usage queries are already waiting; try again")
-        loop, seconds = asyncio.get_running_loop(), call.timeout_seconds or _SECONDS_DEFAULT
-        deadline, now_ms = loop.time() + seconds, self._clock.now_ms()
+        loop = asyncio.get_running_loop()
+        seconds = call.timeout_seconds or _SECONDS_DEFAULT
+        deadline = loop.time() + seconds
+        now_ms = self._clock.now_ms()
         self._waiting += 1
         try:
             await self._reach(self._engine.index, seconds * _WAIT_SHARE)

@@ -62,7 +62,8 @@ class ThrottleReads:
     """The read methods, which the query worker also serves for past states."""
 
     def __init__(self, *, engine: Engine, cluster_clock: ClusterClock) -> None:
-        self._engine, self._cluster_clock = engine, cluster_clock
+        self._engine = engine
+        self._cluster_clock = cluster_clock
 
     async def GetLimit(self, request: pb.GetLimitRequest, call: Call) -> pb.GetLimitResponse:
         name, scope = requests.parse_key(request)
@@ -78,7 +79,8 @@ class ThrottleReads:
     async def ListLimits(self, request: pb.ListLimitsRequest, call: Call) -> pb.ListLimitsResponse:
         reject_unknown_fields(request)
         only = validation.optional_name("name", request.name)
-        state, now_ms = self._engine.state, self._now_ms()
+        state = self._engine.state
+        now_ms = self._now_ms()
         names = [only] if only else sorted(state.throttle.providers)
         sees = self._visibility(call)
         found = [each for name in names for each in limit_statuses(state, name, now_ms, None, sees)]
@@ -95,7 +97,8 @@ class ThrottleReads:
         self, request: pb.ExplainThrottleRequest, call: Call
     ) -> pb.ExplainThrottleResponse:
         reject_unknown_fields(request)
-        caller, cost = requests.parse_caller(request.caller), requests.parse_call_cost(request.cost)
+        caller = requests.parse_caller(request.caller)
+        cost = requests.parse_call_cost(request.cost)
         state = self._engine.state
         caller = self._match(caller, request.caller, call)
         check_simulated(call, state, AcquirePermit(caller, "", cost))
@@ -135,7 +138,10 @@ class ThrottleServicer(ThrottleReads):
         room: WaitingRoom,
     ) -> None:
         super().__init__(engine=engine, cluster_clock=cluster_clock)
-        self._writer, self._clock, self._rng, self._room = writer, clock, rng, room
+        self._writer = writer
+        self._clock = clock
+        self._rng = rng
+        self._room = room
         self._draws = asyncio.Semaphore(DRAWS_MAX)
         self._acquires = {priority: asyncio.Semaphore(ACQUIRES_MAX) for priority in PRIORITIES}
         writer.add_handlers(self, "Throttle")
@@ -143,7 +149,8 @@ class ThrottleServicer(ThrottleReads):
     async def ResumeProvider(
         self, request: pb.ResumeProviderRequest, call: Call
     ) -> pb.ResumeProviderResponse:
-        command, scope = requests.parse_resume(request), call.scope
+        command = requests.parse_resume(request)
+        scope = call.scope
         is_confined = not (command.quotas or scope.is_cluster_wide)
         if is_confined and circuits_within(self._engine.state, command.name, scope.quotas):
             command = replace(command, quotas=scope.quotas)
@@ -188,7 +195,8 @@ class ThrottleServicer(ThrottleReads):
             wait_seconds = min(wait_seconds, call.timeout_seconds - _REPLY_SECONDS)
         deadline = self._clock.monotonic() + wait_seconds
         # A caller whose wait is cut short keeps its place for its next call.
-        is_last, is_cut_short = not command.wait, wait_seconds < request.wait_ms / 1000
+        is_last = not command.wait
+        is_cut_short = wait_seconds < request.wait_ms / 1000
         give_up_at = deadline - wait_seconds + request.wait_ms / 1000
         while True:
             throttled, index = await self._attempt(command, call)

@@ -52,7 +52,8 @@ class UsageServicer:
         """Report usage and cost over a period."""
         check_report(request)
         data = await self._rollups.run(call, "report", request.SerializeToString())
-        response, folded = ledger_pb2.ReportResponse.FromString(data), self._rollups.index
+        response = ledger_pb2.ReportResponse.FromString(data)
+        folded = self._rollups.index
         response.from_index = min(folded, await self._index_at(response.from_ms))
         response.index = min(folded, await self._index_at(response.until_ms))
         return response

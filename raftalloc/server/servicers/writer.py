@@ -51,7 +51,8 @@ class Writer:
     """Submits commands and records their log index in the call's trailing metadata."""
 
     def __init__(self, proposer: Proposer, engine: Engine, *, embedded: bool = False) -> None:
-        self._proposer, self._engine = proposer, engine
+        self._proposer = proposer
+        self._engine = engine
         self._embedded = embedded
 
     def add_handlers(self, servicer: object, service: str) -> None:
@@ -90,7 +91,8 @@ class Writer:
     async def admit_batch(self, batch: Message, rows: int, call: Call) -> None:
         """Wait for a batch's turn to be parsed, or raise Overloaded. See `Proposer.shed_early`."""
         rows = min(rows, BATCH_COMMANDS_MAX)  # A larger batch must not shed others before it fails.
-        get_rank, turns = cache(partial(rank_unparsed, batch)), self._proposer.bulk_turns
+        get_rank = cache(partial(rank_unparsed, batch))
+        turns = self._proposer.bulk_turns
         self._proposer.shed_early(get_rank, rows, ahead=turns.waiting_commands)
         # The later messages of a stream must not overtake this one.
         if batch.ByteSize() > BULK_BYTES_MIN and STREAM not in call.metadata:

@@ -31,10 +31,12 @@ from raftalloc.server.setup.handler import (
 class RoleHandler(PerObjectHandler[pb.SetRoleRequest]):
     """`roles.custom`."""
 
-    section, permission = "roles", access.MANAGE_ACCESS
+    section = "roles"
+    permission = access.MANAGE_ACCESS
 
     def parse(self, config: Config) -> Entries[pb.SetRoleRequest]:
-        entries, section = {}, config.setup[self.section]
+        entries = {}
+        section = config.setup[self.section]
         for name, permissions in section.settings.items():
             with section.child(name).locate_errors("permissions", "name"):
                 entries[name] = self._entry(pb.Role(name=name, permissions=permissions))
@@ -68,10 +70,13 @@ class RoleHandler(PerObjectHandler[pb.SetRoleRequest]):
 class BindingHandler(Handler[pb.Binding]):
     """`bindings`. Pruning spares the caller's right to manage access, so that it can apply again."""
 
-    section, permission, needs = "bindings", access.MANAGE_ACCESS, ("roles",)
+    section = "bindings"
+    permission = access.MANAGE_ACCESS
+    needs = ("roles",)
 
     def parse(self, config: Config) -> Entries[pb.Binding]:
-        entries, section = {}, config.setup[self.section]
+        entries = {}
+        section = config.setup[self.section]
         for principal, tables in section.settings.items():
             source = section.child(principal)
             for table in map(dict, tables):
@@ -156,7 +161,9 @@ class BindingHandler(Handler[pb.Binding]):
 class DefaultRoleHandler(Handler[pb.SetDefaultRoleRequest]):
     """`default_role`, which overrides the replicas' own `roles.default`."""
 
-    section, permission, needs = "default_role", access.MANAGE_ACCESS, ("roles",)
+    section = "default_role"
+    permission = access.MANAGE_ACCESS
+    needs = ("roles",)
 
     def parse(self, config: Config) -> Entries[pb.SetDefaultRoleRequest]:
         section = config.setup[self.section]
@@ -193,7 +200,8 @@ class DefaultRoleHandler(Handler[pb.SetDefaultRoleRequest]):
 class PrincipalLimitHandler(PerObjectHandler[pb.PrincipalLimits]):
     """`principal_limits`. A principal without any limit has no entry."""
 
-    section, permission = "principal_limits", access.MANAGE_ACCESS
+    section = "principal_limits"
+    permission = access.MANAGE_ACCESS
 
     def parse(self, config: Config) -> Entries[pb.PrincipalLimits]:
         entries = {}
@@ -233,7 +241,8 @@ class PrincipalLimitHandler(PerObjectHandler[pb.PrincipalLimits]):
 
 
 def _check_role(entry: Entry[Any], context: Context) -> None:
-    role, known = entry.request.role, [*access.BUILT_IN_ROLES, *context.result["roles"]]
+    role = entry.request.role
+    known = [*access.BUILT_IN_ROLES, *context.result["roles"]]
     if role not in known:
         remedy = f"define it under roles.custom, or {suggest(role, known):.200}"
         raise entry.error("", f"role {role!r:.70} not found", remedy)

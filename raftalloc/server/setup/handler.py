@@ -103,7 +103,8 @@ class Handler(ABC, Generic[Request]):
 
     def resolve(self, wanted: Entries[Request], context: Context) -> Entries[Request]:
         """Return all objects as they should be afterwards. Raises ConfigError for a bad reference."""
-        current, prunes = context.current.get(self.section, {}), context.prunes(self.section)
+        current = context.current.get(self.section, {})
+        prunes = context.prunes(self.section)
         kept = {
             name: each
             for name, each in current.items()

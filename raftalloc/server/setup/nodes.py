@@ -42,7 +42,8 @@ class NodeHandler(PerObjectHandler[RegisterNodeRequest]):
         self._listed: dict[str, fleet_pb2.Node] = {}
 
     def parse(self, config: Config) -> Entries[RegisterNodeRequest]:
-        entries, nodes = {}, config.setup["nodes"].settings if "nodes" in config.setup else {}
+        entries = {}
+        nodes = config.setup["nodes"].settings if "nodes" in config.setup else {}
         for section in config.setup[self.section].children():
             if self._is_provider and section.name in nodes:
                 raise section.error("", "is also the name of a node", "rename one of them")
@@ -117,7 +118,8 @@ def parse_node(
 
 def node_settings(request: RegisterNodeRequest) -> dict[str, Any]:
     """Return the table that `parse_node` converts to the same node."""
-    node, models = parse_register_node(request), list(request.devices)
+    node = parse_register_node(request)
+    models = list(request.devices)
     model = models[0] if len(set(models)) == 1 else models
     return vector_to_whole_units(dict(node.capacity)) | without_empty(
         gpu_model=model != _GPU_MODEL and model,
@@ -134,7 +136,8 @@ def _combine(
     if node.provider != entry.request.provider:
         problem = f"is the name of a {'provider' if node.provider else 'node'} in the cluster"
         raise entry.error("", problem, "rename it, or run `raftalloc node remove` first")
-    request, pool = entry.request, node.attributes.get(POOL_ATTRIBUTE, "")
+    request = entry.request
+    pool = node.attributes.get(POOL_ATTRIBUTE, "")
     if node.moved and pool and POOL_ATTRIBUTE not in request.attributes:
         request.attributes[POOL_ATTRIBUTE] = pool
         notes.append(

@@ -74,11 +74,13 @@ class Plan:
 
     async def compare(self, client: Client) -> None:
         """Read the cluster and find the changes. Raises ConfigError for a bad reference."""
-        context, deletions = self._context, list[_Write]()
+        context = self._context
+        deletions = list[_Write]()
         if self._needed:
             with suppress(UnknownMethod):
                 identity = await client.access.who_am_i()
-                context.principal, self._grants = identity.principal, identity.grants
+                context.principal = identity.principal
+                self._grants = identity.grants
                 scopes = tuple(
                     each.binding.quota
                     for each in identity.grants
@@ -121,7 +123,8 @@ class Plan:
         is_embedded = client.endpoints == (IN_PROCESS,)
         version = None if is_embedded else (await client.admin.status()).rules_version
         for write in self._writes:
-            handler, title = write.handler, write.changes[0].title
+            handler = write.handler
+            title = write.changes[0].title
             if self._grants is not None and not any(
                 handler.permission in each.permissions
                 and (handler.is_scoped or not each.binding.quota)
@@ -176,7 +179,8 @@ class Plan:
         return rejections
 
     def _resolve(self, handler: Handler[Any]) -> Entries[Any]:
-        context, name = self._context, handler.section
+        context = self._context
+        name = handler.section
         if name in self._wanted:
             context.result[name] = handler.resolve(self._wanted[name], context)
         return context.result.setdefault(name, context.current.get(name, {}))

@@ -31,7 +31,9 @@ from raftalloc.values.times import format_exact_duration
 class PoolHandler(PerObjectHandler[SetPoolRequest]):
     """Replaces each pool that the file names."""
 
-    section, permission, needs = "pools", access.MANAGE_POOLS, ("quotas",)
+    section = "pools"
+    permission = access.MANAGE_POOLS
+    needs = ("quotas",)
 
     def parse(self, config: Config) -> Entries[SetPoolRequest]:
         return {each.name: _parse(each) for each in config.setup[self.section].children()}

@@ -25,7 +25,8 @@ Item = Price | tuple[str, str]
 class PriceHandler(Handler[Item]):
     """Adds and changes the prices that the file names."""
 
-    section, permission = "prices", access.MANAGE_QUOTAS
+    section = "prices"
+    permission = access.MANAGE_QUOTAS
 
     def parse(self, config: Config) -> Entries[Item]:
         section = config.setup[self.section]

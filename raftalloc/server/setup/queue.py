@@ -22,7 +22,8 @@ from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Ste
 class QueueHandler(Handler[SetQueueRequest]):
     """Sets the options that the file names, and keeps the others."""
 
-    section, permission = "queue", access.MANAGE_QUEUE
+    section = "queue"
+    permission = access.MANAGE_QUEUE
 
     def is_used(self, config: Config) -> bool:
         return bool(config.queue_keys)
@@ -51,7 +52,8 @@ class QueueHandler(Handler[SetQueueRequest]):
     def resolve(
         self, wanted: Entries[SetQueueRequest], context: Context
     ) -> Entries[SetQueueRequest]:
-        old, new = context.current[self.section][""].settings, wanted[""].settings
+        old = context.current[self.section][""].settings
+        new = wanted[""].settings
         # An older cluster rejects even the default of an option that it does not have.
         differing = {key: value for key, value in new.items() if value != old[key]}
         return {"": Entry(old | new, _build_request(differing))}

@@ -36,7 +36,9 @@ def quota_defaults(config: Config) -> quotas_pb2.Allowance:
 class QuotaHandler(Handler[QuotaNode]):
     """Replaces each quota that the file names. An omitted weight is kept."""
 
-    section, permission, is_scoped = "quotas", access.MANAGE_QUOTAS, True
+    section = "quotas"
+    permission = access.MANAGE_QUOTAS
+    is_scoped = True
 
     def is_used(self, config: Config) -> bool:
         return bool(config.quotas) or super().is_used(config)
@@ -53,7 +55,8 @@ class QuotaHandler(Handler[QuotaNode]):
         entries = {}
         for usage in response.quotas:
             node = node_from_usage(usage, usage.agent_type)
-            node.weight, node.parent = usage.weight, usage.parent
+            node.weight = usage.weight
+            node.parent = usage.parent
             entry = _entry(node)
             if usage.implicit:
                 entry = Entry(entry.settings | {"implicit": True}, node, is_declared=False)
@@ -68,7 +71,8 @@ class QuotaHandler(Handler[QuotaNode]):
             context.config.quotas, dict.fromkeys(filter(None, parents.values()), "") | parents
         )
         for name in filter(current.__contains__, wanted):
-            old, new = current[name].request, wanted[name].request
+            old = current[name].request
+            new = wanted[name].request
             if not new.HasField("weight"):
                 new.weight = old.weight
             if ROOT not in current:

@@ -39,7 +39,9 @@ _SCOPES: Final = {"quotas": "quota", "agents": "agent_id"}
 class RateLimitHandler(PerObjectHandler[RateLimit]):
     """Replaces each limit that the file names. An implied limit sets only its own rate."""
 
-    section, permission, is_scoped = "rate_limits", access.MANAGE_QUOTAS, True
+    section = "rate_limits"
+    permission = access.MANAGE_QUOTAS
+    is_scoped = True
     needs = ("quotas", "providers")
 
     def is_used(self, config: Config) -> bool:
@@ -60,7 +62,8 @@ class RateLimitHandler(PerObjectHandler[RateLimit]):
         return {_name(each): _entry(each) for each in limits if each.rates or each.concurrency}
 
     def resolve(self, wanted: Entries[RateLimit], context: Context) -> Entries[RateLimit]:
-        config, current = context.config, context.current.get(self.section, {})
+        config = context.config
+        current = context.current.get(self.section, {})
         known = {"", ROOT, DEFAULT, *context.result["quotas"]}
         for name, entry in wanted.items():
             if entry.request.quota not in known and name not in current:
@@ -117,10 +120,8 @@ def _parse(section: Section, name: str, scope: Mapping[str, str]) -> Entry[RateL
     with section.locate_errors("limit.", "name"):
         limit = build_set_rate_limit_request(name, **{**settings, **scope}).limit
         for dimension, amounts in bursts.items():
-            rates, key = (
-                [each for each in limit.rates if each.dimension == dimension],
-                f"burst.{dimension}",
-            )
+            rates = [each for each in limit.rates if each.dimension == dimension]
+            key = f"burst.{dimension}"
             if len(amounts) > len(rates):
                 raise InvalidRequest(key, "has no matching rate", "add the rate, or remove it")
             for rate, amount in zip(rates, amounts, strict=False):

@@ -46,7 +46,9 @@ _SIGNS: Final = {name: sign for sign, name in reversed(OPERATORS.items())}
 class ReservationHandler(PerObjectHandler[ReserveRequest]):
     """Books or updates each reservation that the file names, unless its window is over."""
 
-    section, permission, is_scoped = "reservations", access.RESERVE, True
+    section = "reservations"
+    permission = access.RESERVE
+    is_scoped = True
     needs = ("quotas", "pools", "nodes", "providers")
 
     def __init__(self) -> None:

@@ -94,7 +94,8 @@ class AcceptPool:
 
     async def _accept_loop(self, path: str, resolver: Any) -> None:
         """Mirror `AioServer._server_main_loop`, which keeps accepting if this loop exits."""
-        loop, method = asyncio.get_running_loop(), path.encode()
+        loop = asyncio.get_running_loop()
+        method = path.encode()
         while self._core.is_running():
             try:
                 state = await self._core._request_registered_call(method)

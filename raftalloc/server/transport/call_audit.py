@@ -45,8 +45,11 @@ class CallAuditor:
         clock: ClusterClock,
         metrics: Metrics,
     ) -> None:
-        self._replica_id, self._log, self._consensus = replica_id, log, consensus
-        self._clock, self._metrics = clock, metrics
+        self._replica_id = replica_id
+        self._log = log
+        self._consensus = consensus
+        self._clock = clock
+        self._metrics = metrics
 
     def record_denial(self, rpc: Rpc, call: Call, error: Exception) -> None:
         """Record a call that failed with Forbidden or Unauthenticated."""

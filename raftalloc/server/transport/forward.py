@@ -177,7 +177,8 @@ class Forwarder:
         for task in self._stream_tasks:
             task.cancel()
         await asyncio.gather(*self._stream_tasks, return_exceptions=True)
-        channels, self._channels = list(self._channels.values()), {}
+        channels = list(self._channels.values())
+        self._channels = {}
         for channel in channels:
             await channel.close()
 

@@ -169,7 +169,8 @@ class GrpcServer:
         identity = _identity(uris)
         if identity is None or identity.cluster_id != self._cluster_id:
             problem = _explain_rejection(uris, self._cluster_id)
-            call, error = Call(ANONYMOUS), Unauthenticated(problem)
+            call = Call(ANONYMOUS)
+            error = Unauthenticated(problem)
             self._dispatcher.record_denial(rpc, call, error)
             await _abort(context, call, error)
             raise AssertionError("abort must raise")

@@ -43,7 +43,8 @@ class LeaderProbe:
         """Probe until cancelled. An open connection costs no calls."""
         leader = ""
         while True:
-            previous, leader = leader, self._leadership.leader_address
+            previous = leader
+            leader = self._leadership.leader_address
             # Wait one interval after a change, so that a reachable former leader can still respond.
             if leader and leader == previous:
                 self._forwarder.abandon_former_leaders(leader)

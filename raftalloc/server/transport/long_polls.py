@@ -82,7 +82,8 @@ class LongPolls:
             self._timer = self._clock.call_later(LEADER_CHECK_SECONDS, self._on_timer)
 
     def _check_leadership(self) -> None:
-        consensus, previous = self._consensus, self._leadership
+        consensus = self._consensus
+        previous = self._leadership
         is_cut_off = consensus.leaderless_seconds > LEADERLESS_SECONDS_MAX
         can_serve = not (is_cut_off or self._is_closed or self._closed_reason())
         self._leadership = (consensus.term, consensus.is_leader) if can_serve else None

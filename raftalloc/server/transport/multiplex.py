@@ -158,7 +158,8 @@ class CallStream:
         self._has_room.set()
 
     async def _run(self, sent: UnaryCall) -> None:
-        caller, message = self._caller, MultiplexResponse()
+        caller = self._caller
+        message = MultiplexResponse()
         call = Call(
             caller.principal, certificates=caller.certificates, expires_ms=caller.expires_ms
         )
@@ -167,7 +168,8 @@ class CallStream:
             result.response = await self._dispatch(sent, call)
         except Exception as error:  # noqa: BLE001 - the RPC boundary; the interceptor logs bugs
             status = error_to_status(error)
-            result.code, result.message = status.code.value[0], status.text
+            result.code = status.code.value[0]
+            result.message = status.text
             call.trailing.update(status.trailing)
         _set_trailers(result, call)
         if self._open.get(sent.id) is asyncio.current_task():
@@ -187,13 +189,15 @@ class CallStream:
             keys = _FORWARDED_KEYS if self._is_from_replica else _CALL_KEYS
             call.metadata = {**call.metadata, **_parse_metadata(sent, keys)}
             if self._caller.is_forwarded:
-                call.principal, call.is_forwarded = str(call.metadata[PRINCIPAL_KEY]), True
+                call.principal = str(call.metadata[PRINCIPAL_KEY])
+                call.is_forwarded = True
                 if CERTIFICATE_KEY in sent.metadata:
                     call.certificates += (sent.metadata[CERTIFICATE_KEY],)
         if sent.delay_ms:
             delay_ms = validation.duration_ms("delay_ms", sent.delay_ms)
             call.delay_seconds = min(delay_ms, DELAY_MS_MAX) / 1000
-        request, wait = sent.request, None
+        request = sent.request
+        wait = None
         if len(request) > BULK_BYTES_MIN and self._dispatcher.bulk_turns.expects_urgent_calls:
             wait = partial(self._wait_for_turn, len(request))
         if rpc.long_poll:

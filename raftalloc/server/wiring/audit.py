@@ -52,9 +52,13 @@ def open_audit(
     cluster_clock: ClusterClock,
 ) -> Audit:
     """Start the audit components. Call this before Raft starts."""
-    config, clock, metrics = context.config, context.ports.clock, context.metrics
+    config = context.config
+    clock = context.ports.clock
+    metrics = context.metrics
     retention.on_hold = metrics.record_retention_hold
-    issuer, archive, archiver = _build_issuer(context), None, None
+    issuer = _build_issuer(context)
+    archive = None
+    archiver = None
     if config.storage.archive_dir:
         archive = Archive(config.storage.archive_dir, keyring)
         archiver = Archiver(

@@ -207,7 +207,9 @@ class ComponentBuilder(BuildContext):
     async def _open_store(self, directory: DataDirectory) -> InstrumentedStore:
         """Open the event store in a subprocess or inline, as configured."""
         inner: CheckableStore
-        path, keyring, cluster_id = directory.events_path, directory.keyring, directory.cluster_id
+        path = directory.events_path
+        keyring = directory.keyring
+        cluster_id = directory.cluster_id
         if self.config.storage.event_store == "process":
             inner = await open_process_store(
                 self.ports.spawn, path, keyring=keyring, cluster_id=cluster_id
@@ -478,7 +480,8 @@ class ComponentBuilder(BuildContext):
 
     def _timing(self) -> Timing:
         """Build the Raft settings. An entry must fit a batch or a single larger message."""
-        raft, limits = self.config.raft, self.config.limits
+        raft = self.config.raft
+        limits = self.config.limits
         return Timing(
             heartbeat_ms=raft.heartbeat_ms,
             election_min_ms=raft.election_min_ms,

@@ -20,7 +20,8 @@ def register_state_gauges(metrics: Metrics, components: Components, directory: s
     consensus = components.consensus
 
     def sample() -> Scrape:
-        state, voters = components.engine.state, voter_ids(consensus.members)
+        state = components.engine.state
+        voters = voter_ids(consensus.members)
         # A replica that lost its data still answers, but can no longer vote.
         inactive = consensus.mismatched_members | {
             peer

@@ -41,7 +41,8 @@ _PROGRESS_SECONDS: Final = 10.0
 async def rekey(directory: DataDirectory, ports: Ports, segment_bytes: int) -> None:
     """Bring a locked directory under its keyring's active key. Raises `DataDirectoryError`."""
     rewrite = _Rewrite(directory, ports, segment_bytes)
-    old_id, new_id = directory.found_key_id, directory.keyring.active_id
+    old_id = directory.found_key_id
+    new_id = directory.keyring.active_id
     try:
         rewrite.settle(old_id)
         if old_id == new_id:
@@ -80,7 +81,8 @@ class _Rewrite:
 
     def settle(self, key_id: str) -> None:
         """Install the copies under the committed key, and discard any others."""
-        disk, committed = self.ports.disk, REKEY_PREFIX + key_id
+        disk = self.ports.disk
+        committed = REKEY_PREFIX + key_id
         for parent in (self.directory.raft_path, self.directory.events_path):
             for name in disk.list(parent):
                 if name in (committed, committed + _READY):
@@ -89,7 +91,8 @@ class _Rewrite:
                     disk.remove_tree(f"{parent}/{name}")
 
     def _copy_log(self, old: Keyring, target: str) -> None:
-        disk, directory = self.ports.log_disk, self.directory
+        disk = self.ports.log_disk
+        directory = self.directory
         identity = Identity(directory.cluster_id, directory.replica_id)
         recovered = read_log(disk, directory.raft_path, identity, keyring=old)
         disk.make_directory(target)
@@ -106,7 +109,9 @@ class _Rewrite:
         disk.sync_directory(directory.raft_path)
 
     async def _copy_events(self, old: Keyring, target: str) -> None:
-        disk, clock, directory = self.ports.disk, self.ports.clock, self.directory
+        disk = self.ports.disk
+        clock = self.ports.clock
+        directory = self.directory
 
         def open_store(path: str, keyring: Keyring) -> RocksStore:
             return RocksStore(disk, path, keyring=keyring, cluster_id=directory.cluster_id)
@@ -128,7 +133,8 @@ class _Rewrite:
         self.ports.log_disk.sync_directory(directory.events_path)
 
     def _install(self, parent: str, name: str) -> None:
-        disk, names = self.ports.disk, self.ports.log_disk
+        disk = self.ports.disk
+        names = self.ports.log_disk
         ready = f"{parent}/{name.removesuffix(_READY)}{_READY}"
         if not name.endswith(_READY):
             for old in filter(_is_rewritten, disk.list(parent)):

@@ -165,9 +165,11 @@ class RunningReplica:
 
     def sample(self) -> GaugeSample:
         """Collect the current gauge values in O(nodes x kinds)."""
-        engine, consensus = self._engine, self._consensus
+        engine = self._engine
+        consensus = self._consensus
         state = engine.state
-        fleet, usage = state.fleet, views.utilization(state)
+        fleet = state.fleet
+        usage = views.utilization(state)
         diverged = self._quarantine.divergence
         nodes = dict.fromkeys(NODE_STATE_NAMES.values(), 0)
         for row in fleet.rows_in_order():
@@ -321,7 +323,8 @@ def _build_dispatcher(
     tls = components.credentials
     forwarder = TracedForwarder(tracer, tls) if tracer else Forwarder(tls)
     exit_stack.push_async_callback(forwarder.close)
-    quarantine, consensus = components.quarantine, components.consensus
+    quarantine = components.quarantine
+    consensus = components.consensus
     historical = HistoricalReads(components.past_states, components.clock)
     probe = LeaderProbe(components.leadership, forwarder)
     room = WaitingRoom(

@@ -76,7 +76,8 @@ class QueryWorker:
                 self._received.append(*arguments)
                 return None
             case "load":
-                data, self._received = b"".join(self._received), []
+                data = b"".join(self._received)
+                self._received = []
                 return self._replayer.replace(data, *arguments)
             case "read":
                 self._reads.view.state = self._replayer.state
@@ -95,7 +96,8 @@ class QueryWorker:
                 return msgpack.packb(forecast(self._replayer.state, *arguments).pack())
             case "ranges":
                 packed, targets, request, now_ms = arguments
-                started, recent = process_time(), RecentWork.unpack(packed)
+                started = process_time()
+                recent = RecentWork.unpack(packed)
                 ranges = predict_ranges(
                     self._replayer.state, recent, targets, request, now_ms, process_time
                 )

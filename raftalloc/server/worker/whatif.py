@@ -83,7 +83,9 @@ class _Simulation:
         self, fork: Fork, initial: State, default_policy: DefaultPolicy, call: Call
     ) -> None:
         self.counts: Counter[str] = Counter()
-        self._fork, self._initial, self._call = fork, initial, call
+        self._fork = fork
+        self._initial = initial
+        self._call = call
         self._owners: dict[int, Owner] = {}
         self._converter = whatif.StepConverter(
             default_policy=default_policy, principal=call.principal, within=call.scope.confined_to
@@ -122,11 +124,9 @@ class _Simulation:
         self, envelope: CommandEnvelope, step_result: StepResult
     ) -> simulation_pb2.WhatIfOutcome:
         """Build a command's outcome, explaining a blocked allocation or migration."""
-        message, outcome, state = (
-            self._record_events(step_result),
-            step_result.outcome,
-            self._fork.state,
-        )
+        message = self._record_events(step_result)
+        outcome = step_result.outcome
+        state = self._fork.state
         assert outcome is not None, "a command step must have an outcome"
         if isinstance(envelope.command, Allocate):
             granted = Grants.capture(state, [[affected_ids(envelope.command, outcome)]])
@@ -159,7 +159,9 @@ class _Simulation:
 
     def _record_events(self, step_result: StepResult) -> simulation_pb2.WhatIfOutcome:
         """Count a step's events and return an outcome with the first `EVENTS_SHOWN_MAX`."""
-        events, last, sequence = [], 0, 0
+        events = []
+        last = 0
+        sequence = 0
         view = self._call.view(self._fork.state)
         for index, at_ms, item in step_result.events:
             sequence = sequence + 1 if index == last else 0

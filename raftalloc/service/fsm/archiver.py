@@ -60,10 +60,14 @@ class Archiver:
 
         The first of the `members` also looks after the files of replicas that have left.
         """
-        self._archive, self._issuer = archive, issuer
+        self._archive = archive
+        self._issuer = issuer
         self._owner = owner_name(issuer.cluster_id, issuer.replica_id)
-        self._engine, self._store, self._retention = engine, store, retention
-        self._clock, self._on_pass = clock, on_pass
+        self._engine = engine
+        self._store = store
+        self._retention = retention
+        self._clock = clock
+        self._on_pass = on_pass
         self.key_ids = {UNKNOWN_KEY}
         """The ids of the keys that this replica's files need."""
         self._members = members
@@ -82,7 +86,8 @@ class Archiver:
 
     async def close(self) -> None:
         """Stop archiving. Idempotent."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
@@ -94,17 +99,18 @@ class Archiver:
             self._revoked_index = applied.index
 
     async def _run(self) -> None:
-        covered, resealed_for, recheck_at = None, None, 0.0
+        covered = None
+        resealed_for = None
+        recheck_at = 0.0
         while True:
-            target, members = max(self._engine.snapshot_index, self._revoked_index), self._members()
+            target = max(self._engine.snapshot_index, self._revoked_index)
+            members = self._members()
             is_due = (target, members) != covered or self._clock.monotonic() >= recheck_at
             # The blocks that are being fetched must be archived before the ones after them.
             if is_due and self._engine.gaps.next_to_repair is None:
                 if await self._try_pass(target):
-                    covered, recheck_at = (
-                        (target, members),
-                        self._clock.monotonic() + RECHECK_SECONDS,
-                    )
+                    covered = (target, members)
+                    recheck_at = self._clock.monotonic() + RECHECK_SECONDS
                     if resealed_for != members and await self._reseal():
                         resealed_for = members
                 else:
@@ -222,7 +228,8 @@ class Archiver:
     async def _read_blocks(self, first: int, end: int) -> Blocks:
         """Read consecutive blocks for one file, stopping at a gap."""
         blocks: Blocks = []
-        size, gaps = 0, self._engine.gaps
+        size = 0
+        gaps = self._engine.gaps
         while size < SEGMENT_BYTES and (page := await self._store.read(first, _PAGE_BLOCKS)):
             for index, data in page:
                 if index > end or (blocks and gaps.is_missing_after(blocks[-1][0])):
@@ -235,7 +242,8 @@ class Archiver:
 
     async def _reseal(self) -> bool:
         """Bring older files under the active key. A failure does not hold back retention."""
-        problems, key_ids = [], set[str]()
+        problems = []
+        key_ids = set[str]()
         try:
             files = await asyncio.to_thread(self._archive.all_files, self._issuer.cluster_id)
             files = [each for each in files if self._is_maintained(each[1])]

@@ -69,7 +69,8 @@ class ClusterClock:
         last_ms = max(applied_ms, self._last_heartbeat_ms)
         now_ms = self._estimate_ms()
         if self.is_cold:
-            now_ms, self._grace_ms = self._starting_ms(last_ms), GRACE_MS
+            now_ms = self._starting_ms(last_ms)
+            self._grace_ms = GRACE_MS
         now_ms = max(now_ms, last_ms)
         self._set_base(now_ms)
         # A state at time 0 is new: it has no leases and has had no outage.
@@ -77,7 +78,8 @@ class ClusterClock:
 
     def confirm_leadership(self, term: int) -> None:
         """Record that this term's `TakeLead`, which compensates for the outage, has committed."""
-        self._confirmed_term, self._grace_ms = term, 0
+        self._confirmed_term = term
+        self._grace_ms = 0
 
     def stamp(self, applied_ms: int) -> int:
         """Return the next entry's timestamp, never below `applied_ms` or an earlier timestamp."""
@@ -104,7 +106,8 @@ class ClusterClock:
         offset_ms = self.offset_ms() or 0
         if self._slew_ms or offset_ms > TOLERANCE_MS:
             now = self._clock.monotonic()
-            self._base_ms, self._base_monotonic = self._time_at(now), now
+            self._base_ms = self._time_at(now)
+            self._base_monotonic = now
             self._slew_ms = max(0, offset_ms)
         return -offset_ms if offset_ms < -TOLERANCE_MS else 0
 

@@ -239,7 +239,8 @@ class Engine:
         """
         assert self._drainer is None, "recovered twice"
         recovered = await recover(self._store, self.gaps, self._cluster_id)
-        self._state, self._chain = recovered.state, recovered.chain
+        self._state = recovered.state
+        self._chain = recovered.chain
         self.installed_snapshot = recovered.installed_snapshot
         self.stored_index = recovered.state.index
         self.snapshot_index = recovered.snapshot_index
@@ -413,7 +414,8 @@ class Engine:
         assert self._failure is not None or not (
             self._unencoded or any(isinstance(item, _PendingBlock) for item in self._queue)
         ), "unwritten blocks are still queued"
-        self._state, self._chain = state, chain
+        self._state = state
+        self._chain = chain
         self.stored_index = self.snapshot_index = state.index
         self._snapshot_due_index, self._replay_cost = (
             self._next_snapshot_index(state.index),
@@ -460,7 +462,8 @@ class Engine:
         await self.gate.run(self._close)
 
     async def _close(self) -> None:
-        drainer, self._drainer = self._drainer, None
+        drainer = self._drainer
+        self._drainer = None
         if drainer is None:
             return
         with suppress(ReplicaFailed):
@@ -491,7 +494,8 @@ class Engine:
 
     def _queue_block(self, applied: AppliedEntry, data: bytes) -> None:
         """Extend the hash chain and queue the entry's block."""
-        index, events = applied.index, entries.encode_events(applied.events)
+        index = applied.index
+        events = entries.encode_events(applied.events)
         keys = build_index_keys(applied.events)
         self._chain = entries.next_chain(self._chain, index, data, events)
         block = entries.encode_block(entries.Block(index, applied.at_ms, data, events, self._chain))

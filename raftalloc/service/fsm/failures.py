@@ -46,7 +46,8 @@ class EncodingFailed(ReplicaFailed):
     """The events of an entry could not be encoded. Its callers may already have their replies."""
 
     def __init__(self, index: int, cause: BaseException) -> None:
-        self.index, self.__cause__ = index, cause
+        self.index = index
+        self.__cause__ = cause
         super().__init__(
             f"cannot store the events of log entry {index}: {describe_failure(cause)}; install a "
             "fixed version, because skipping this entry could lose acknowledged writes"
@@ -69,7 +70,8 @@ def describe_failure(error: BaseException) -> str:
 
 def _find_subjects(error: BaseException) -> Iterator[str]:
     for frame, _ in traceback.walk_tb(error.__traceback__):
-        variables, code = frame.f_locals, frame.f_code
+        variables = frame.f_locals
+        code = frame.f_code
         state = variables.get("state")
         if not isinstance(state, State):
             continue

@@ -123,7 +123,8 @@ class Gate:
 
     async def _wait_for_turn(self) -> asyncio.CancelledError | None:
         """Wait even if cancelled, because cleanup code needs its turn too."""
-        turn, cancelled = asyncio.Event(), None
+        turn = asyncio.Event()
+        cancelled = None
         self._waiting.append(turn)
         while self._paused_at is not None or self._waiting[0] is not turn:
             turn.clear()
@@ -177,7 +178,8 @@ class Gate:
             asyncio.get_running_loop().call_soon(self._refill)
 
     def _refill(self) -> None:
-        self._runner.budget, self._is_refill_scheduled = self._budget, False
+        self._runner.budget = self._budget
+        self._is_refill_scheduled = False
 
 
 def _step(coroutine: Generator[Any, None, Any], error: BaseException | None) -> tuple[bool, Any]:

@@ -162,7 +162,8 @@ def _build_column_keys(rows: MixedRecords) -> list[str]:
     by_prefix: dict[str, set[str]] = defaultdict(set)
     id_columns: list[Column] = []
     for columns in rows.columns.values():
-        streams, kind = columns.streams, columns.layout.record_type
+        streams = columns.streams
+        kind = columns.layout.record_type
         id_columns += [streams[name][0] for name in _ID_FIELDS if name in streams]
         if kind in _NEW_RESERVATIONS:
             id_columns.append(columns.column("reservation_id"))

@@ -75,7 +75,8 @@ async def find_restore_over(store: EventReader, index: int) -> int:
 
 async def last_index_before(store: EventReader, index: int) -> int:
     """Return the highest stored index below `index`, or 0, however far below it is."""
-    last, high = 0, index - 1
+    last = 0
+    high = index - 1
     while last < high:
         middle = (last + high + 1) // 2
         blocks = await store.read(middle, 1)
@@ -89,7 +90,8 @@ async def last_index_before(store: EventReader, index: int) -> int:
 async def stored_ranges(store: EventReader) -> list[range]:
     """Return the stored indexes in order, split at each jump."""
     start, highest = await store.bounds()
-    ranges, probe = [], start + _PROBE_STEP
+    ranges = []
+    probe = start + _PROBE_STEP
     while probe < highest:
         ((found, _),) = await store.read(probe, 1)
         if found - probe >= _PROBE_STEP:

@@ -26,7 +26,8 @@ class Scrubber:
     """
 
     def __init__(self, store: CheckableStore, clock: Clock) -> None:
-        self._store, self._clock = store, clock
+        self._store = store
+        self._clock = clock
         self.event_problem = self.snapshot_problem = ""
         self._task: asyncio.Task[None] | None = None
 

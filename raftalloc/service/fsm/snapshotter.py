@@ -80,7 +80,8 @@ class _SerializationJob:
         # Use mmap: a bytearray is zeroed up front, which stalls as long as a full copy, and its
         # memory is not returned to the OS.
         state = memoryview(mmap.mmap(-1, sum(map(len, pieces)), mmap.MAP_PRIVATE))
-        digest, end = blake2b(digest_size=32), 0
+        digest = blake2b(digest_size=32)
+        end = 0
         for piece in pieces:
             for start in range(0, len(piece), PART_BYTES):
                 part = memoryview(piece)[start : start + PART_BYTES]
@@ -130,7 +131,8 @@ class Snapshotter:
 
     def finish(self) -> None:
         """Complete all pending jobs synchronously, before shutdown."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             task.cancel()
         while self._jobs:

@@ -54,7 +54,8 @@ class WallClocks:
         return len(readings) >= quorum
 
     def _read(self) -> tuple[list[int], int]:
-        voters, now = self.voters(), self._clock.monotonic()
+        voters = self.voters()
+        now = self._clock.monotonic()
         readings = [
             wall_ms and wall_ms + int((now - received) * 1000)
             for replica_id, (wall_ms, received) in self._reports.items()

@@ -77,7 +77,8 @@ def rank_commands(commands: Sequence[CommandEnvelope]) -> tuple[int, int]:
                 ranks.append(command.caller.priority)
             else:
                 ranks.append(MEDIUM if isinstance(command, _UNPRIORITIZED) else ESSENTIAL)
-    lowest, highest = min(ranks), max(ranks)
+    lowest = min(ranks)
+    highest = max(ranks)
     if lowest >= CRITICAL:
         return lowest, lowest
     return min(highest, CRITICAL), min(highest, HIGH)

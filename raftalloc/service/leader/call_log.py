@@ -67,7 +67,8 @@ class CallTally:
             for records in self._by_category.values()
             for key, (principal, call) in records.items()
         ]
-        self._by_category, self._repeats = {}, {}
+        self._by_category = {}
+        self._repeats = {}
         return envelopes
 
 
@@ -84,8 +85,12 @@ class CallLog:
         rng: Rng,
         batch_commands: int,
     ) -> None:
-        self._engine, self._proposer, self._peers = engine, proposer, peers
-        self._clock, self._rng, self._batch_commands = clock, rng, batch_commands
+        self._engine = engine
+        self._proposer = proposer
+        self._peers = peers
+        self._clock = clock
+        self._rng = rng
+        self._batch_commands = batch_commands
         self._tally = CallTally()
         self._reporter: asyncio.Task[None] | None = None
         self._attempt: asyncio.Task[bool] | None = None
@@ -115,13 +120,15 @@ class CallLog:
     async def close(self) -> None:
         """Stop, after one last attempt to report the waiting calls. Idempotent."""
         self._is_closed = True
-        reporter, self._reporter = self._reporter, None
+        reporter = self._reporter
+        self._reporter = None
         tasks = [task for task in (reporter, *self._relays.values()) if task is not None]
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        attempt, self._attempt = self._attempt, None
+        attempt = self._attempt
+        self._attempt = None
         is_complete = attempt is None or await attempt
         if self._tally:
             is_complete &= await self._deliver(self._rng.token(8), self._tally.take())

@@ -69,7 +69,8 @@ class HeartbeatTracker:
         """Restart every node's timeout when this replica becomes leader."""
         self._last_seen.clear()
         self._states.clear()
-        self._rules_version, fleet = state.rules_version, state.fleet
+        self._rules_version = state.rules_version
+        fleet = state.fleet
         self._lost_while_cordoned = {
             fleet.ids[row] for row in fleet.lost_ms if fleet.states[row] != LOST
         }
@@ -179,7 +180,8 @@ class LoadReports:
         is_due = age_ms >= NODE_INTERVAL_MS and (
             _has_changed(logged, reported) or (reported and age_ms > REPORT_TTL_MS // 2)
         )
-        settings, throttled_by = state.queue.settings, state.fleet.throttled_by(row)
+        settings = state.queue.settings
+        throttled_by = state.fleet.throttled_by(row)
         self._crossings.discard(node_id)
         if exceeded_thresholds(settings, reported, throttled_by) != throttled_by:
             self._crossings.add(node_id)

@@ -29,7 +29,8 @@ class IdPacer:
 
     async def wait(self, state: State) -> None:
         """Call before each entry."""
-        now, previous = self._clock.monotonic(), self._counters
+        now = self._clock.monotonic()
+        previous = self._counters
         self._counters = state.next_id, state.token
         if previous is not None:
             self._due_at += (

@@ -45,8 +45,10 @@ class LeaseGrace:
         if gap_ms < PAUSE_MS_MIN:
             return 0
         allocations = self._engine.state.allocations
-        rows, columns = allocations.live_rows(), allocations.table.columns
-        expires, ends = columns["expires_ms"][rows], columns["ends_ms"][rows]
+        rows = allocations.live_rows()
+        columns = allocations.table.columns
+        expires = columns["expires_ms"][rows]
+        ends = columns["ends_ms"][rows]
         due = np.flatnonzero((expires > 0) & (expires != ends) & (expires <= now_ms + PAUSE_MS_MIN))
         endangered = set(zip(rows[due].tolist(), expires[due].tolist(), strict=True))
         endangered |= {

@@ -255,7 +255,8 @@ class Proposer:
     def _defer(self, proposal: _Proposal, delay: float) -> None:
         self._deferred.append(proposal)
         self._deferred_commands += len(proposal.commands)
-        clock, timer = self.bulk_turns.clock, self._deferred_timer
+        clock = self.bulk_turns.clock
+        timer = self._deferred_timer
         if self._queue or self._deferred_commands >= DEFERRED_COMMANDS_MAX:
             self._queue_deferred()
         elif timer is None or clock.monotonic() + delay < self._deferred_until:
@@ -269,7 +270,9 @@ class Proposer:
             self._deferred_timer.cancel()
         for proposal in self._deferred:
             self._queue.add(proposal)
-        self._deferred, self._deferred_commands, self._deferred_timer = [], 0, None
+        self._deferred = []
+        self._deferred_commands = 0
+        self._deferred_timer = None
         self._wake.set()
 
     async def _await_critical(self, proposal: _Proposal) -> ProposalResult:
@@ -295,7 +298,8 @@ class Proposer:
     async def close(self) -> None:
         """Fail queued calls and stop. An in-flight entry may still commit. Idempotent."""
         self._close(NoLeader(f"replica {self._replica_id} is stopping"))
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         for task in tasks:
             task.cancel()
         if tasks:
@@ -374,7 +378,8 @@ class Proposer:
 
         Small entries cost more per command. A large entry also waits for the urgent calls.
         """
-        turns, queue = self.bulk_turns, self._queue
+        turns = self.bulk_turns
+        queue = self._queue
         if turns.waiting_commands and not queue.has_commands(self._entry_commands):
             await self._wait_with_express_entries(turns.wait_for_turn(0))
         if turns.has_urgent_calls and queue.has_commands(URGENT_COMMANDS_MAX + 1):

@@ -125,7 +125,8 @@ class Ticker:
 
     def wake(self) -> None:
         """Wake the loop because a deadline or the leadership may have changed."""
-        wakeup, self._wakeup = self._wakeup, None
+        wakeup = self._wakeup
+        self._wakeup = None
         if wakeup is not None and not wakeup.done():
             wakeup.set_result(None)
 
@@ -133,7 +134,8 @@ class Ticker:
         """Stop proposing. Idempotent."""
         self._unsubscribe()
         self._unsubscribe = _noop
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
@@ -218,7 +220,8 @@ class Ticker:
 
     def _warn_if_time_is_ahead(self) -> None:
         offset_ms = self._cluster_clock.offset_ms() or 0
-        was_ahead, self._is_time_ahead = self._is_time_ahead, offset_ms > OFFSET_WARNING_MS
+        was_ahead = self._is_time_ahead
+        self._is_time_ahead = offset_ms > OFFSET_WARNING_MS
         if self._is_time_ahead and not was_ahead:
             logger.warning(
                 "cluster time is ahead of the wall clock, and runs slower until they agree",
@@ -238,7 +241,8 @@ class Ticker:
         return [Tick()] if due_ms <= now_ms or stale else []
 
     def _scan_series(self) -> list[ExtendSeries]:
-        state, now = self._engine.state, self._clock.monotonic()
+        state = self._engine.state
+        now = self._clock.monotonic()
         if not state.templates.by_id or now - self._series_scanned_at < SERIES_SCAN_SECONDS:
             return []
         self._series_scanned_at = now

@@ -128,7 +128,8 @@ class Turns:
         """Wake the sleepers whose turn has come, and return when to do so next."""
         while self._stopped:
             self._wake_stopped(state, *self._stopped.pop(), now_ms)
-        earlier, self._forecasts = self._forecasts, {}
+        earlier = self._forecasts
+        self._forecasts = {}
         check_ms = max(CHECK_MS, len(earlier) * CHECK_MS_PER_GROUP)
         for name, provider in state.throttle.providers.items():
             for group, places in work.counted(provider.sleepers.groups.items(), 2):

@@ -30,8 +30,11 @@ class WaitingRoom:
         clock: Clock,
         cluster_clock: ClusterClock,
     ) -> None:
-        self._engine, self._consensus, self._proposer = engine, consensus, proposer
-        self._clock, self._cluster_clock = clock, cluster_clock
+        self._engine = engine
+        self._consensus = consensus
+        self._proposer = proposer
+        self._clock = clock
+        self._cluster_clock = cluster_clock
         self._turns = Turns()
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None

@@ -207,7 +207,8 @@ class DivergenceDetector:
 
     def _on_applied(self) -> None:
         """Take digests if the entry just applied is a checkpoint."""
-        state, previous_index = self._engine.state, self._index
+        state = self._engine.state
+        previous_index = self._index
         self._index = state.index
         second = state.now_ms // CHAIN_INTERVAL_MS
         if second != self._second:
@@ -245,7 +246,8 @@ class DivergenceDetector:
     def _compare(self, checkpoint: Checkpoint) -> None:
         if self.divergence is not None:
             return
-        local, others = self._local_digests[checkpoint], self._peer_digests[checkpoint]
+        local = self._local_digests[checkpoint]
+        others = self._peer_digests[checkpoint]
         self._verify(checkpoint, local, others)
         verdict = compare_digests(local, others, self._cluster_size() // 2 + 1)
         if verdict in (DigestVerdict.AGREED, DigestVerdict.OTHERS_DIFFER):
@@ -298,7 +300,8 @@ class DivergenceDetector:
 
     def _resolve_dispute(self, checkpoint: Checkpoint) -> None:
         """Resolve a timed-out dispute by a majority of the replicas that reported."""
-        local, others = self._local_digests.get(checkpoint), self._peer_digests.get(checkpoint)
+        local = self._local_digests.get(checkpoint)
+        others = self._peer_digests.get(checkpoint)
         if local is None or not others or self.divergence is not None:
             return
         if self._peers_already_diverged(local, others):
@@ -353,9 +356,11 @@ class SnapshotVerifier:
 
     def can_send(self, index: int) -> bool:
         """Return whether the snapshot at `index` may be sent. The sender polls this."""
-        detector, now = self._detector, self._clock.monotonic()
+        detector = self._detector
+        now = self._clock.monotonic()
         if detector.is_verified(index):
-            self._waiting_since, detector.requested_second = None, 0
+            self._waiting_since = None
+            detector.requested_second = 0
             return True
         if self._waiting_since is None or now - self._polled_at > POLL_IDLE_SECONDS:
             self._waiting_since = now

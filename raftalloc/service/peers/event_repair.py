@@ -67,7 +67,8 @@ class EventRepair:
 
     async def close(self) -> None:
         """Stop repairing and serving. Idempotent."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         tasks = [running for running in (task, *self._send_tasks.values()) if running is not None]
         for running in tasks:
             running.cancel()
@@ -80,7 +81,9 @@ class EventRepair:
         """Serve one request at a time per peer, dropping any that overlap."""
         if self._task is None or replica_id in self._send_tasks:
             return
-        after, until, offset = message["after"], message["until"], message["offset"]
+        after = message["after"]
+        until = message["until"]
+        offset = message["offset"]
         task = asyncio.create_task(self._send_chunk(replica_id, after, until, offset))
         self._send_tasks[replica_id] = task
         task.add_done_callback(lambda finished: self._on_sent(replica_id, finished))
@@ -175,20 +178,23 @@ class EventRepair:
 
     def _next_peer(self) -> str:
         """Choose the leader first, then rotate through the peers."""
-        others, leader = self._peers.peer_ids, self._peers.leader_id
+        others = self._peers.peer_ids
+        leader = self._peers.leader_id
         if self._peer_cursor == 0 and leader in others:
             return leader
         return others[self._peer_cursor % len(others)]
 
     async def _store_blocks(self, gap: Gap, blocks: list[tuple[int, bytes]]) -> bool:
         """Store the blocks that extend the hash chain and return whether there were any."""
-        chain, last_index = gap.after_chain, gap.after
+        chain = gap.after_chain
+        last_index = gap.after
         verified: list[tuple[int, bytes, list[str]]] = []
         for index, data in blocks:
             block = _verify_block(chain, index, data) if index <= gap.until else None
             if block is None:
                 break
-            chain, last_index = block.chain, index
+            chain = block.chain
+            last_index = index
             verified.append((index, data, build_index_keys(entries.decode_events(block.events))))
         if not verified:
             return False
@@ -219,9 +225,11 @@ class EventRepair:
 
     async def _request_chunk(self, peer: str, gap: Gap, offset: int) -> dict[str, Any] | None:
         """Request one chunk, returning None on timeout."""
-        after, until = gap.after, gap.until
+        after = gap.after
+        until = gap.until
         response: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
-        self._pending_request, self._response = (peer, after, offset), response
+        self._pending_request = (peer, after, offset)
+        self._response = response
         request = {"type": "blocks_wanted", "after": after, "until": until, "offset": offset}
         self._peers.send_message(peer, request)
         timer: Timer = self._clock.call_later(RESPONSE_TIMEOUT_SECONDS, lambda: _time_out(response))

@@ -102,7 +102,8 @@ class SkipCoordinator:
         self._stopped_at = stopped_at
         self._pause_at = pause_at
         self._paused_entries = paused_entries
-        self._held_index, self._held_since = 0, 0.0
+        self._held_index = 0
+        self._held_since = 0.0
         self._logged_obstacle = ""
         self._peer_reports: dict[str, PauseReport | None] = {}
         self._log: SkippingLog | None = None

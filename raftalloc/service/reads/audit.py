@@ -77,14 +77,18 @@ class AuditTrail:
     def __init__(
         self, *, engine: Engine, source: BlockSource, issuer: Issuer, clock: Clock
     ) -> None:
-        self._engine, self._source, self._issuer, self._clock = engine, source, issuer, clock
+        self._engine = engine
+        self._source = source
+        self._issuer = issuer
+        self._clock = clock
 
     async def read(
         self, wanted: RecordFilter, cursor: Position | None, limit: int, *, reverse: bool = False
     ) -> Page:
         """Return up to `limit` records. Raises Compacted, BrokenTrail or Unavailable."""
         page, rules_2_from = await self._open(wanted, cursor, reverse=reverse)
-        start, coverage = page.position[0], page.coverage
+        start = page.position[0]
+        coverage = page.coverage
         indexed_from = rules_2_from if wanted.can_use_index else INDEX_MAX
         if reverse:
             pages = self._source.backward(coverage, start, indexed_from)
@@ -101,13 +105,16 @@ class AuditTrail:
         """
         position = None if cursor is None else (cursor.index, cursor.sequence)
         page, _ = await self._open(wanted, position, reverse=False)
-        start, coverage = page.position[0], page.coverage
+        start = page.position[0]
+        coverage = page.coverage
         if cursor is None:
-            head, chain = await self._head_before(coverage, start), export.CHAIN_START
+            head = await self._head_before(coverage, start)
+            chain = export.CHAIN_START
         elif cursor.head_index > page.head_index:
             raise Unavailable("this replica has not reached the end of the export; try again")
         else:
-            head, chain = ChainHead(cursor.log_index, cursor.log_chain), cursor.chain
+            head = ChainHead(cursor.log_index, cursor.log_chain)
+            chain = cursor.chain
             page.head_index = cursor.head_index
         pages = self._source.forward(coverage, start, page.head_index)
         try:
@@ -133,7 +140,8 @@ class AuditTrail:
             "records": chained.labels,
         }
         line, is_signed = await asyncio.to_thread(self._issuer.issue, body)
-        following, warnings = after if page.has_more else None, [] if cursor else page.warnings
+        following = after if page.has_more else None
+        warnings = [] if cursor else page.warnings
         return Part(line + chained.data, following, len(page.records), is_signed, warnings)
 
     async def chain_at(self, index: int) -> bytes:
@@ -156,7 +164,8 @@ class AuditTrail:
         return None
 
     async def _coverage(self) -> tuple[int, Coverage]:
-        head_index, now_ms = self._engine.index, self._engine.now_ms
+        head_index = self._engine.index
+        now_ms = self._engine.now_ms
         await self._engine.wait_stored(head_index)
         return head_index, await self._source.coverage(head_index, now_ms)
 
@@ -214,7 +223,8 @@ class AuditTrail:
     ) -> None:
         """Fill `page` and move its position. With `head`, also follow the hash chain."""
         step, first_sequence = (-1, SEQUENCE_MAX) if reverse else (1, 0)
-        pacer, size = _Pacer(self._clock), 0
+        pacer = _Pacer(self._clock)
+        size = 0
         async with aclosing(pages):
             async for index, data in _flatten(pages):
                 block = head.check(index, data) if head else entries.decode_block(data)
@@ -227,7 +237,8 @@ class AuditTrail:
                 for record in block_records(block, wanted, start=start, reverse=reverse):
                     if record is not None:
                         if len(page.records) >= limit or size > PAGE_BYTES:
-                            page.position, page.has_more = (index, record.sequence), True
+                            page.position = (index, record.sequence)
+                            page.has_more = True
                             return
                         page.records.append(record)
                         size += len(record.value_json) + len(record.previous_json)

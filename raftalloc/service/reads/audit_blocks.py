@@ -52,7 +52,9 @@ class BlockSource:
     """The event store, extended into the past by the archive files of any replica."""
 
     def __init__(self, store: EventReader, archive: Archive | None, owner: str) -> None:
-        self._store, self._archive, self._owner = store, archive, owner
+        self._store = store
+        self._archive = archive
+        self._owner = owner
         self._loaded: tuple[Segment, Blocks] | None = None
         self._losses: tuple[int, list[Loss]] | None = None
         self._links: dict[Segment, tuple[int, bool]] = {}
@@ -128,7 +130,8 @@ class BlockSource:
         while low <= min(high, indexed_from - 1):
             page = await self._store.read(low, limit)
             yield _within(page, low, high)
-            low, limit = page[-1][0] + 1 if page else high + 1, min(2 * limit, _PAGE_BLOCKS_MAX)
+            low = page[-1][0] + 1 if page else high + 1
+            limit = min(2 * limit, _PAGE_BLOCKS_MAX)
         span = _PAGE_BLOCKS_MAX
         while low <= high:
             # The index is only searched backwards, so narrow a window until one search covers it.
@@ -138,7 +141,8 @@ class BlockSource:
                 span = max(_FIND_BLOCKS, (end - low) // 4)
                 continue
             yield _within(page[::-1], low, end)
-            low, span = end + 1, 2 * span
+            low = end + 1
+            span = 2 * span
 
     async def backward(
         self, coverage: Coverage, high: int, indexed_from: int = INDEX_MAX
@@ -180,7 +184,8 @@ class BlockSource:
                 is_next = segment.owner == owner and not segment.spans_restore
                 if is_next or await self._leads_to(segment, index, run[-1] if run else block):
                     run.append(segment)
-                    index, owner = segment.after, segment.owner
+                    index = segment.after
+                    owner = segment.owner
                     break
             else:
                 return tuple(reversed(run))

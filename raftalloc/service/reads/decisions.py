@@ -146,7 +146,8 @@ def _explain_draw(state: State, event: Granted, request: Queued) -> Decision:
 
 
 def _as_granted(state: State, event: Granted) -> Explanation:
-    node_id, nodes = event.node_id, state.fleet.node_count
+    node_id = event.node_id
+    nodes = state.fleet.node_count
     return Explanation(FITS_NOW, (), nodes, (), int(bool(node_id)), node_id, 0, event.alternative)
 
 
@@ -216,7 +217,8 @@ def _explain_reservation_victim(state: State, event: Event) -> Decision | None:
     )
     _hide_shared_reservations(state)
     request = to_queued(state, command, Origin(booking.principal))
-    explanation, blockers = explain_queued(state, request), find_blocker_sets(state, request)
+    explanation = explain_queued(state, request)
+    blockers = find_blocker_sets(state, request)
     request = replace(request, reservation_id=reservation.group_id)
     return Decision(event, request, explanation, blockers)
 
@@ -227,7 +229,8 @@ def _explain_eviction(state: State, event: Event) -> Decision | None:
         return None
     evictions = state.pools.evictions.values()
     node_id = next(each.node_id for each in evictions if each.eviction_id == event.preemptor)
-    supplier, row = state.fleet.row(node_id), state.allocations.row(event.allocation_id)
+    supplier = state.fleet.row(node_id)
+    row = state.allocations.row(event.allocation_id)
     request = build_replacement_request(state, row)
     if state.may_use(request.agent_type, supplier):
         blocker = Blocker("POOL", request.terms.pool, "", 1, 0)
@@ -284,7 +287,8 @@ def _with_runner_up(
     state: State, result: Decision, choose_node: Callable[[], str], eligible: Mask | None
 ) -> Decision:
     """Add the node that `choose_node` picks without the winner, and compare the two."""
-    event, explanation = result.event, result.explanation
+    event = result.event
+    explanation = result.explanation
     if not isinstance(event, Granted) or explanation.verdict != FITS_NOW:
         return result
     if not event.node_id or result.request.reservation_id:

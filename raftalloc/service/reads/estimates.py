@@ -93,7 +93,8 @@ class ReadOnlyEstimator:
 
     async def get_forecast(self, request_ids: Sequence[int]) -> Forecast | None:
         """Return the cached forecast if it covers these requests, otherwise compute one."""
-        state, cached = self._state(), self._cached
+        state = self._state()
+        cached = self._cached
         is_current = (
             cached is not None and state is self._cached_state and cached.index == state.index
         )
@@ -153,13 +154,15 @@ class _SharedQuery(Generic[Result]):
         return self._cached if self._is_cache_valid((), b"") else None
 
     async def close(self) -> None:
-        work, self._work = self._work, None
+        work = self._work
+        self._work = None
         if work is not None:
             work.cancel()
             await asyncio.wait([work])
 
     def _is_cache_valid(self, request_ids: Sequence[int], request: bytes) -> bool:
-        cached, requests = self._cached, self._engine.state.queue.requests
+        cached = self._cached
+        requests = self._engine.state.queue.requests
         if cached is None or request != self._cached_request:
             return False
         pending = [each for each in request_ids if each in requests]
@@ -252,10 +255,12 @@ class LiveEstimator:
         deadline = self._clock.monotonic() + min(WAIT_SECONDS_MAX, TIMEOUT_SHARE * (timeout or inf))
         result = await self._get_forecast(request_ids, request, deadline)
         state = self._engine.state
-        index, unknown = state.index, result.unknown if result else NOT_READY
+        index = state.index
+        unknown = result.unknown if result else NOT_READY
         # On a busy queue, a slow forecast always lacks the newest requests. It still has the others.
         if result is None and not request and (partial := self._forecasts.get_partial()):
-            result, unknown = replace(partial, unknown=NOT_READY), partial.unknown
+            result = replace(partial, unknown=NOT_READY)
+            unknown = partial.unknown
         # Each grant takes one token. This check spares a new cluster the rollup worker.
         if self._recent_work is None or state.token - state.live_count() < RUNS_MIN:
             unknown = NO_HISTORY

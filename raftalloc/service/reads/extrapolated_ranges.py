@@ -36,13 +36,16 @@ class _Backlog:
     """The pending requests of one class, added in arrival order."""
 
     def __init__(self, intervals: StartIntervals, now_ms: int) -> None:
-        self._intervals, self._now_ms, self._oldest_ms = intervals, now_ms, now_ms
+        self._intervals = intervals
+        self._now_ms = now_ms
+        self._oldest_ms = now_ms
         self._members_by_rank = Counter[tuple[int, int]]()
         self._older_members: dict[int, int] = {}
         self._placements: set[Hashable] = set()
 
     def add(self, pending: PendingRequest) -> None:
-        queued, rank = pending.queued, _rank(pending.queued)
+        queued = pending.queued
+        rank = _rank(pending.queued)
         if queued.reservation_id:
             return
         older = self._older_members[queued.request_id] = self._members_by_rank[rank]
@@ -61,7 +64,8 @@ class _Backlog:
             return None
         if not self._intervals.applies(self._now_ms - queued_ms, self._now_ms - self._oldest_ms):
             return None
-        rank, members = _rank(request), self._members_by_rank
+        rank = _rank(request)
+        members = self._members_by_rank
         ahead = sum(members[each] for each in work.counted(members, 1) if each > rank)
         ahead += self._older_members.get(request_id, members[rank])
         return self._intervals.wait_percentiles(ahead)

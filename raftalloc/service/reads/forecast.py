@@ -117,7 +117,8 @@ class Forecast:
 
     def estimate(self, request_id: int) -> Estimate:
         """Return a request's estimate. It is unknown if the request was not pending at `index`."""
-        start_ms, unknown = self.starts.get(request_id, 0), ""
+        start_ms = self.starts.get(request_id, 0)
+        unknown = ""
         if not start_ms:
             ends_ms = self.timeouts.get(request_id, 0)
             unknown = self._timeout_reason(ends_ms) if ends_ms else self.unknown or TOO_FAR
@@ -261,7 +262,8 @@ def apply_assumptions(state: State) -> None:
     for request_id, pending in state.queue.requests.items():
         if pending.queued.lease_ttl_ms:
             state.queue.requests[request_id].queued = replace(pending.queued, lease_ttl_ms=0)
-    table, allocations = state.allocations.table, state.allocations
+    table = state.allocations.table
+    allocations = state.allocations
     leased = (table.columns["id"][: table.high_water] > 0) & (
         table.columns["expires_ms"][: table.high_water] > 0
     )

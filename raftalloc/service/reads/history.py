@@ -93,7 +93,9 @@ class HistoryQueries:
         if the store has none.
         """
         await self._engine.wait_stored(self._engine.index)
-        queued, spared, position = None, False, INDEX_MAX
+        queued = None
+        spared = False
+        position = INDEX_MAX
         while blocks := await find_allocation(self._store, subject_id, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
@@ -131,7 +133,9 @@ class HistoryQueries:
 
     async def _find_finished(self, subject_id: int) -> FinishedRequest | None:
         """Reconstruct a finished allocation or request by scanning its events, newest first."""
-        reason, ended_ms, position = "", 0, INDEX_MAX
+        reason = ""
+        ended_ms = 0
+        position = INDEX_MAX
         replacement = -1
         resized: Resized | None = None
         renewed: Renewed | None = None
@@ -143,9 +147,11 @@ class HistoryQueries:
                 for item in _events_about(block, subject_id):
                     match item.event:
                         case Ended(allocation_id=found) if found == subject_id:
-                            reason, ended_ms = item.event.reason, block.at_ms
+                            reason = item.event.reason
+                            ended_ms = block.at_ms
                         case Withdrawn(request_id=found) if found == subject_id:
-                            reason, ended_ms = item.event.reason, block.at_ms
+                            reason = item.event.reason
+                            ended_ms = block.at_ms
                         case Terminated():
                             terminated = item.event
                         case Migrating() | Stayed() if item.event.allocation_id == subject_id:
@@ -172,7 +178,8 @@ class HistoryQueries:
 
 def _events_about(block: entries.Block, subject_id: int) -> list[LoggedEvent]:
     """Return a block's events about an allocation or request, newest first."""
-    events, wanted = entries.decode_events_lazily(block.events), EventFilter(subject=subject_id)
+    events = entries.decode_events_lazily(block.events)
+    wanted = EventFilter(subject=subject_id)
     return list(filter_events(block.index, block.at_ms, events, wanted))[::-1]
 
 
@@ -181,7 +188,9 @@ def _with_final_values(
 ) -> Granted:
     """Return the grant updated with its last resize and renewal."""
     if resized is not None:
-        demand, suppliers, devices = resized.demand, resized.suppliers, resized.devices
+        demand = resized.demand
+        suppliers = resized.suppliers
+        devices = resized.devices
         granted = replace(
             granted, demand=demand, suppliers=suppliers, devices=devices, node_id=resized.node_id
         )

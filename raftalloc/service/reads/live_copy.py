@@ -62,7 +62,8 @@ class LiveCopier:
         cost = engine.state.live_count() // ALLOCATIONS_PER_EVENT + engine.state.node_count()
         if replayed_events is not None and self.events - replayed_events <= cost:
             return None
-        chain, events = engine.chain, self.events
+        chain = engine.chain
+        events = self.events
         done: asyncio.Future[SerializedState] = asyncio.get_running_loop().create_future()
         engine.serialize_state(lambda result: None if done.done() else done.set_result(result))
         self._pending.add(done)

@@ -275,15 +275,18 @@ class PastStates:
             await self._rewind(worker, index)
             worker.events = events
             return
-        worker.index, worker.events = -1, None
+        worker.index = -1
+        worker.events = None
         for part in copy.parts():
             await worker.call("receive", part)
         await worker.call("load", copy.chain)
-        worker.index, worker.events = copy.serialized.index, copy.events
+        worker.index = copy.serialized.index
+        worker.events = copy.events
 
     async def _rewind(self, worker: _Worker, index: int) -> None:
         """Bring the worker's state to `index`."""
-        worker.index, worker.events = -1, None
+        worker.index = -1
+        worker.events = None
         reached = int(await worker.call("rewind", index))
         await self._advance(worker, reached, index)
 
@@ -303,7 +306,9 @@ class PastStates:
     def _stop_worker(self, worker: _Worker, *, timed_out: bool = False) -> None:
         """Kill the worker's process, failing any call in progress."""
         worker.timed_out = worker.timed_out or timed_out
-        child, worker.child, worker.index = worker.child, None, -1
+        child = worker.child
+        worker.child = None
+        worker.index = -1
         if child is not None:
             if not worker.is_busy and worker in self._workers:
                 self._workers.remove(worker)

@@ -84,12 +84,14 @@ class StateCursor:
     def replace(self, state: bytes, chain: bytes) -> int:
         """Move to a serialized state from the replica, and return its index."""
         self.reset()
-        self.state, self.chain = entries.decode_state(state), chain
+        self.state = entries.decode_state(state)
+        self.chain = chain
         return self.state.index
 
     def reset(self) -> None:
         """Discard the state and return to genesis."""
-        self.state, self.chain = State.genesis(), entries.CHAIN_START
+        self.state = State.genesis()
+        self.chain = entries.CHAIN_START
 
     def fork(self) -> State:
         """Return an independent copy of the state. Costs O(state)."""

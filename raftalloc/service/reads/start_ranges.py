@@ -132,7 +132,8 @@ def predict_ranges(
 
 def _has_history(state: State, recent: RecentWork) -> bool:
     """Return whether the run time of any live allocation or pending request can be drawn."""
-    allocations, buckets = state.allocations, state.queue.buckets
+    allocations = state.allocations
+    buckets = state.queue.buckets
     live = np.unique(allocations.table.columns["agent_type"][allocations.live_rows()]).tolist()
     names = (*state.strings.texts(live), *buckets.agent_types(buckets.occupied()))
     return any((name, False) in recent.run_times for name in names)
@@ -149,7 +150,9 @@ def _run_trials(
     rng = default_rng(targets[0])
     arrivals = _recent_requests(state, recent, rng)
     trials: list[Simulation] = []
-    cost, started, count = 0, cpu_clock(), TRIALS[0]
+    cost = 0
+    started = cpu_clock()
+    count = TRIALS[0]
     while len(trials) < count:
         repeated = _repeat(arrivals, now_ms, rng.random())
         fork = _SampledFork(state, now_ms, recent, repeated, rng, cpu_clock)
@@ -167,11 +170,13 @@ def _run_trials(
 
 def _summarize(trials: list[Simulation], request_id: int) -> StartRange:
     starts = sorted(trial.starts.get(request_id, inf) for trial in trials)
-    median, tenth = starts[len(starts) // 2], (len(starts) + 1) // 10
+    median = starts[len(starts) // 2]
+    tenth = (len(starts) + 1) // 10
     if median == inf:
         timeouts = sum(request_id in trial.timeouts for trial in trials)
         return StartRange(unknown=WAIT_ENDS_FIRST if 2 * timeouts > len(trials) else TOO_FAR)
-    earliest, latest = starts[tenth - 1], starts[-tenth]
+    earliest = starts[tenth - 1]
+    latest = starts[-tenth]
     return StartRange(int(earliest), int(median), 0 if latest == inf else int(latest))
 
 
@@ -201,7 +206,9 @@ class _SampledFork(Fork):
     ) -> None:
         super().__init__(state, now_ms=now_ms, entries_max=STEPS_MAX, events_max=EVENTS_MAX)
         forecast.apply_assumptions(self.state)
-        self._run_times, self._rng, self._start_ms = recent.run_times, rng, now_ms
+        self._run_times = recent.run_times
+        self._rng = rng
+        self._start_ms = now_ms
         self._arrivals = arrivals
         self._draw_ends(self.state.allocations.live_rows())
         self._cpu_clock, self._cpu_deadline = cpu_clock, cpu_clock() + CPU_SECONDS_MAX
@@ -262,7 +269,8 @@ def _recent_requests(
     state: State, recent: RecentWork, rng: Generator
 ) -> list[tuple[int, Allocate]]:
     """Return the latest submissions, granted or still pending, with their times."""
-    limit, requests = len(recent.arrivals), state.queue.requests
+    limit = len(recent.arrivals)
+    requests = state.queue.requests
     pending = [requests[each] for each in heapq.nlargest(limit, requests)]
     rows = state.allocations.live_rows()
     rows = rows[np.argsort(-state.allocations.table.columns["id"][rows])[:limit]]

@@ -41,7 +41,8 @@ class OwnerCache:
     """The owners of recently seen work, shared by all callers of one replica."""
 
     def __init__(self, *, engine: Engine, store: EventReader) -> None:
-        self.engine, self._store = engine, store
+        self.engine = engine
+        self._store = store
         self._owners: dict[int, Owner | None] = {}
 
     def remember(self, item: LoggedEvent) -> None:
@@ -50,7 +51,8 @@ class OwnerCache:
 
     def find_now(self, subject_id: int) -> Owner | None:
         """Look in the cache and the state."""
-        owner, state = self._owners.get(subject_id), self.engine.state
+        owner = self._owners.get(subject_id)
+        state = self.engine.state
         if owner is None and (owner := find_current_owner(state, subject_id)):
             owner = owner._replace(at_index=state.index)
             self._put(subject_id, owner)
@@ -88,9 +90,12 @@ class TenantEvents:
     """Filters the events of one stream or page."""
 
     def __init__(self, owners: OwnerCache, scope: Scope, principal: str) -> None:
-        self._owners, self._scope, self._principal = owners, scope, principal
+        self._owners = owners
+        self._scope = scope
+        self._principal = principal
         # Live work can be older than the retained log, and must still be seen to end.
-        view, state = self._view(), owners.engine.state
+        view = self._view()
+        state = owners.engine.state
         rows = state.allocations.live_rows()
         others = [*state.queue.requests, *state.reservations.by_id, *state.templates.by_id]
         self._initial_ids = np.sort(
@@ -105,7 +110,8 @@ class TenantEvents:
 
     async def filter(self, items: Sequence[LoggedEvent]) -> list[LoggedEvent]:
         """Return the visible events, redacted."""
-        visible, view = [], self._view()
+        visible = []
+        view = self._view()
         for item in work.counted(items, 10):
             if view.index != item.index:
                 view = self._view(item.index)

@@ -52,14 +52,18 @@ class Timelines:
         await self._engine.wait_stored(self._engine.index)
         wanted = replace(owner, types=tuple(each.__name__ for each in _TYPES))
         key = workflow_key(owner.workflow_id) if owner.workflow_id else agent_key(owner.agent_id)
-        page, position, scanned = TimelinePage(), before or INDEX_MAX, 0
+        page = TimelinePage()
+        position = before or INDEX_MAX
+        scanned = 0
         while blocks := await self._store.find(key, position, PAGE_BLOCKS):
             for index, data in work.counted(blocks, 20):
                 if len(page.events) >= limit or scanned >= SCAN_BYTES_MAX:
                     page.next_before = position
                     return page
                 block = entries.decode_block(data)
-                position, scanned, page.complete_from_ms = index, scanned + len(data), block.at_ms
+                position = index
+                scanned = scanned + len(data)
+                page.complete_from_ms = block.at_ms
                 if not _TYPE_IDS.isdisjoint(entries.event_type_ids(block.events)):
                     records = entries.decode_events_lazily(block.events)
                     found = list(filter_events(index, block.at_ms, records, wanted))

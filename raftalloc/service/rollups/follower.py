@@ -167,7 +167,8 @@ class RollupFollower:
             self._engine.guard.report("rollups", error)
 
     async def _catch_up(self) -> None:
-        engine, worker = self._engine, self.worker
+        engine = self._engine
+        worker = self.worker
         target = engine.index
         await engine.wait_stored(target)
         # This call also starts the worker.
@@ -200,7 +201,8 @@ class RollupFollower:
 
     async def _bridge_gap(self) -> None:
         """Get past blocks that this replica does not have, or wait until they have been repaired."""
-        worker, is_repairing = self.worker, self._engine.gaps.next_to_repair is not None
+        worker = self.worker
+        is_repairing = self._engine.gaps.next_to_repair is not None
         after = worker.position.folded_index
         if (not is_repairing or not after) and await self._transfer.fetch(
             lambda offer: offer.folded_index > after

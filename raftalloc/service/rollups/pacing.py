@@ -34,7 +34,8 @@ class Pacer:
 
     def __init__(self, clock: Clock, is_busy: Callable[[], bool]) -> None:
         self.page_blocks = 4
-        self._clock, self._is_busy = clock, is_busy
+        self._clock = clock
+        self._is_busy = is_busy
         self._waiters = 0
         self._interrupt = asyncio.Event()
         self._second = self._events = 0
@@ -63,7 +64,8 @@ class Pacer:
         """Track the rate of new events. A high rate extends pauses to the end of the next second."""
         second = int(self._clock.monotonic())
         if second != self._second:
-            self._second, self._events = second, 0
+            self._second = second
+            self._events = 0
         self._events += count
         if self._events > EVENTS_PER_SECOND_MAX:
             self._stopped_until = second + 2

@@ -85,7 +85,8 @@ class RollupTransfer:
                 failures += 1
             elif part:
                 await self._worker.call("write_import", part)
-                offset, failures = offset + len(part), 0
+                offset = offset + len(part)
+                failures = 0
             else:
                 await self._worker.call("finish_import")
                 return True

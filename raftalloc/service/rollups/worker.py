@@ -58,7 +58,8 @@ class RollupWorker:
         if self._exchange is not None:
             self._exchange.cancel()
             await asyncio.wait([self._exchange])
-        child, self._child = self._child, None
+        child = self._child
+        self._child = None
         if child is not None:
             await child.stop()
 
@@ -83,7 +84,8 @@ class RollupWorker:
         return result
 
     async def _discard(self) -> None:
-        child, self._child = self._child, None
+        child = self._child
+        self._child = None
         self.position = self.position._replace(folded_index=self.position.durable_index)
         if child is not None:
             await child.kill()

@@ -201,7 +201,8 @@ class SubscriptionIndex:
 
     def _candidate_rows(self, columns: RecordColumns) -> Column:
         """Return the rows of one event type that may match a subscription."""
-        kind, by_field = columns.layout.record_type, self._by_field
+        kind = columns.layout.record_type
+        by_field = self._by_field
         if kind.__name__ in by_field["type"]:
             return np.arange(columns.count)
         mask = np.zeros(columns.count, np.bool_)
@@ -293,7 +294,8 @@ class StreamBuffer:
             if self._error is not None:
                 raise self._error
             return None
-        matches, count = BufferedMatches(0), 0
+        matches = BufferedMatches(0)
+        count = 0
         while self._entries and count < EVENTS_MAX:
             slot = self._entries.popleft()
             matches.index, matches.filters = slot.index, slot.filters or matches.filters

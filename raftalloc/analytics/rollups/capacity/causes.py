@@ -65,7 +65,8 @@ def find_shortage(
         free = nodes.free[nodes.is_ready]
         if not len(nodes.rows) or nodes.members(free).sum() >= need.members:
             continue
-        kind, segment = _scarcest_kind(nodes), inventory.segment(nodes.ranked()[0])
+        kind = _scarcest_kind(nodes)
+        segment = inventory.segment(nodes.ranked()[0])
         waiting = backlog.get(series_of(segment, kind)[-1], 0)
         cause_type = _classify(inventory, nodes, need.members, {kind: waiting})
         if part in provider_kinds and segment.pool != need.pool:
@@ -94,7 +95,8 @@ def _classify(
     def fits(amounts: Array) -> bool:
         return bool(nodes.members(amounts).sum() >= members)
 
-    is_ready, exists = nodes.is_ready, ~nodes.is_template
+    is_ready = nodes.is_ready
+    exists = ~nodes.is_template
     if any(inventory.growth(inventory.fleet.pool(row)) for row in nodes.rows[~exists]):
         return SCALING
     if fits(nodes.unallocated[is_ready]):

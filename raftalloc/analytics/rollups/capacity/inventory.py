@@ -202,12 +202,14 @@ class Inventory:
     def load(self, saved: Mapping[str, Any]) -> None:
         for node_id, ready_ms, used_ms in saved["times"]:
             row = self.fleet.row(node_id)
-            self.ready_ms[row], self.used_ms[row] = ready_ms, used_ms
+            self.ready_ms[row] = ready_ms
+            self.used_ms[row] = used_ms
         for node_id, (segment, *rest) in saved["departed"].items():
             self.departed[node_id] = Departure(Segment(*segment), *rest)
 
     def _register(self, at_ms: int, event: NodeRegistered) -> int:
-        fleet, node_id = self.fleet, event.node_id
+        fleet = self.fleet
+        node_id = event.node_id
         event = replace(event, discovered=(), options=(), settings=())
         if node_id in self._leaving:
             if self.node(fleet.row(node_id)).provider == event.provider:
@@ -228,14 +230,16 @@ class Inventory:
                 array = getattr(self, name)
                 setattr(self, name, np.pad(array, ((0, added), (0, 0))[: array.ndim]))
         if is_new:
-            self.segment_of[row], self.ready_ms[row] = self.segments[segment], at_ms
+            self.segment_of[row] = self.segments[segment]
+            self.ready_ms[row] = at_ms
             before = self.departed.get(node_id)
             if before and before.segment == segment and covers(event.capacity, before.capacity):
                 self.used_ms[row] = max(self.used_ms[row], self.departed.pop(node_id).used_ms)
         return row
 
     def _set_pool(self, at_ms: int, event: PoolSet | PoolDeleted) -> None:
-        name, template_id = event.name, _TEMPLATE_PREFIX + event.name
+        name = event.name
+        template_id = _TEMPLATE_PREFIX + event.name
         if self.is_elastic(name):
             self._drop(template_id)
         self.pools.pop(name, None)
@@ -287,7 +291,8 @@ class Candidates:
     """
 
     def __init__(self, inventory: Inventory, need: Need, kind: str, allowed: Array) -> None:
-        self._inventory, fleet = inventory, inventory.fleet
+        self._inventory = inventory
+        fleet = inventory.fleet
         parts = {name: amount for name, amount in need.demand if kind_scope(name) == NODE}
         parts = parts if kind_scope(kind) == NODE else {}
         parts[kind] = need.amount(kind)

@@ -38,7 +38,8 @@ class Maxima:
         self.by_key: dict[Value, tuple[tuple[int, float], ...]] = {}
 
     def add(self, key: Value, at_ms: int, value: float) -> None:
-        day, earlier = at_ms // DAY_MS, self.by_key.get(key, ())
+        day = at_ms // DAY_MS
+        earlier = self.by_key.get(key, ())
         if not earlier or earlier[-1] < (day, value):
             self.by_key[key] = (*(each for each in earlier if each[1] > value), (day, float(value)))
 
@@ -112,7 +113,8 @@ def find_peaks(
     inventory: Inventory, changes: Columns, closing: Mapping[Series, int]
 ) -> Iterator[tuple[Series, int]]:
     """Yield the peak of each series during changes by row and column that ended at `closing`."""
-    kinds, segments = inventory.kinds.decoded, inventory.segments.decoded
+    kinds = inventory.kinds.decoded
+    segments = inventory.segments.decoded
     cells = inventory.segment_of[changes[NODE]] * len(kinds) + changes[KIND]
     changes = aggregate({KIND: cells, AT: changes[AT], AMOUNT: changes[AMOUNT]}, (AMOUNT,))
     cells, inverse = np.unique(changes[KIND], return_inverse=True)
@@ -127,7 +129,8 @@ def find_peaks(
         for code, first, amounts in zip(
             codes.tolist(), firsts, np.split(steps[AMOUNT], firsts[1:]), strict=False
         ):
-            running, series = amounts.cumsum(), names.decoded[code]
+            running = amounts.cumsum()
+            series = names.decoded[code]
             # The opening value belongs to the previous hour if it changed on the hour.
             highest = running.max(initial=0) if steps[AT][first] % HOUR_MS else running.max()
             yield series, closing.get(series, 0) + int(highest - running[-1])

@@ -86,7 +86,9 @@ class Shortages:
     """
 
     def __init__(self, inventory: Inventory, limits: QuotaLimits, labels: Labels) -> None:
-        self._inventory, self._limits, self._labels = inventory, limits, labels
+        self._inventory = inventory
+        self._limits = limits
+        self._labels = labels
         self.epoch = ""
         self.groups: OrderedDict[Form, Group] = OrderedDict()
         self.requests: dict[int, Group] = {}
@@ -110,7 +112,8 @@ class Shortages:
             self.groups[form] = Group(form, verdict, self._label(form, verdict))
             self.groups.move_to_end(form, last=False)
         group = self.requests[event.request_id] = self.groups[form]
-        group.queued_ms, group.duration_ms = at_ms, event.duration_ms
+        group.queued_ms = at_ms
+        group.duration_ms = event.duration_ms
 
     def change(self, at_ms: int, request_id: int, members: int, left: int, facts: Facts) -> None:
         """Add or remove members of a request, of which `left` then wait."""
@@ -157,7 +160,8 @@ class Shortages:
                 group.labels = self._label(group.form, verdict, group.duration_ms)
                 self._post(at_ms, group, group.members, facts)
         for form, calls in self.rejections.items():
-            verdict, need = _as_recorded(form), Need.decode(form.need)
+            verdict = _as_recorded(form)
+            need = Need.decode(form.need)
             times, agent_ids, durations = zip(*calls, strict=True)
             if form in found and verdict.cause.type != blockers.PLACEMENT:
                 rule = None if verdict.cause.type in LACKING else verdict.cause
@@ -178,7 +182,9 @@ class Shortages:
 
         `fractions` lists the allocations of part of a GPU on a row, oldest first.
         """
-        inventory, need, path = self._inventory, Need.decode(form.need), self._path(form)
+        inventory = self._inventory
+        need = Need.decode(form.need)
+        path = self._path(form)
         if limit := self._limits.find_reached(need, path):
             return Verdict(limit)
         if cause.type not in causes.FLEET_CAUSES:
@@ -214,7 +220,8 @@ class Shortages:
 
     def _find_rule(self, group: Group, shortage: Shortage | None) -> Blocker | None:
         """Return the cause of a wait, unless it lies in the fleet."""
-        form, recorded = group.form, Blocker.decode(group.form.recorded)
+        form = group.form
+        recorded = Blocker.decode(group.form.recorded)
         if recorded.type in _KEPT_CAUSES:
             return recorded
         if reached := self._limits.find_reached(Need.decode(form.need), self._path(form)):
@@ -236,7 +243,8 @@ class Shortages:
         self, form: Form, ahead: Mapping[Segment, Shortage], booked: Array
     ) -> Shortage | None:
         """Explain a request that seems to fit: the capacity is kept for other work."""
-        inventory, need = self._inventory, Need.decode(form.need)
+        inventory = self._inventory
+        need = Need.decode(form.need)
         recorded = _as_recorded(form).cause
         if not is_valid_kind(recorded.kind):
             return None
@@ -265,7 +273,8 @@ class Shortages:
         return self._labels.payers.path(form.path[-1])
 
     def _label(self, form: Form, verdict: Verdict, duration_ms: int = 0) -> dict[str, Value]:
-        need, stored = Need.decode(form.need), self._stored_needs.setdefault(verdict.cause, {})
+        need = Need.decode(form.need)
+        stored = self._stored_needs.setdefault(verdict.cause, {})
         if verdict.cause.type == causes.RESERVED:
             form = form._replace(need=replace(need, duration_ms=duration_ms).encode())
         size = measures.bucket_bound(need.amount(verdict.cause.kind) * need.members)

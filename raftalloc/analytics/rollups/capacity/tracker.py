@@ -129,7 +129,8 @@ class CapacityTracker:
             peaks = dict(find_peaks(inventory, allocated, inventory.totals(inventory.allocated)))
             self.allocated.observe(at_ms, peaks, facts)
         if parts := list(filter(None, (allocated, reserved))):
-            changes, self.is_stale = concatenate(parts), True
+            changes = concatenate(parts)
+            self.is_stale = True
             inventory.used_ms[changes[NODE]] = at_ms
             if reserved or self._reservations.bookings:
                 peaks = dict(find_peaks(inventory, changes, self._held()))
@@ -172,13 +173,15 @@ class CapacityTracker:
 
     def post_levels(self, at_ms: int, sign: int, facts: Facts) -> None:
         """Take back (-1) or restore (+1) all levels. The next review restores those of the peaks."""
-        self._is_suspended, self.is_stale = sign < 0, True
+        self._is_suspended = sign < 0
+        self.is_stale = True
         self.shortages.post_levels(at_ms, sign, facts)
         for peaks in (self.allocated, self.demand):
             peaks.set_levels(at_ms, {}, facts)
 
     def _held(self) -> Counter[Series]:
-        inventory, kinds = self.inventory, len(self.inventory.kinds)
+        inventory = self.inventory
+        kinds = len(self.inventory.kinds)
         held = inventory.allocated[:, :kinds] + inventory.reserved[:, :kinds]
         return Counter(inventory.totals(held))
 
@@ -202,8 +205,10 @@ class CapacityTracker:
         return changes if len(cells) else {}
 
     def _record_sizes(self, at_ms: int, changes: Columns) -> None:
-        inventory, sizes = self.inventory, changes[AMOUNT]
-        kinds, segments = inventory.kinds.decoded, inventory.segments.decoded
+        inventory = self.inventory
+        sizes = changes[AMOUNT]
+        kinds = inventory.kinds.decoded
+        segments = inventory.segments.decoded
         largest = np.zeros(len(segments) * len(kinds), np.int64)
         cells = inventory.segment_of[changes[NODE]] * len(kinds) + changes[KIND]
         np.maximum.at(largest, cells, sizes)

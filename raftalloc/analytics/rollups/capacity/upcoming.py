@@ -20,7 +20,8 @@ class Upcoming:
     """`starts_ms` has the start of each reservation's window, if it is known."""
 
     def __init__(self, inventory: Inventory, reservations: Reservations) -> None:
-        self._inventory, self._reservations = inventory, reservations
+        self._inventory = inventory
+        self._reservations = reservations
         self.starts_ms: dict[int, int] = {}
 
     def forget_ended(self) -> None:
@@ -46,7 +47,8 @@ class Upcoming:
 
     def _parts(self) -> Iterator[tuple[int, int, int, int]]:
         """Yield the start, row, column and amount of each booked kind."""
-        fleet, kinds = self._inventory.fleet, self._inventory.kinds
+        fleet = self._inventory.fleet
+        kinds = self._inventory.kinds
         for number, booking in self._reservations.bookings.items():
             for (kind, amount), name in zip(
                 booking.undrawn.items(), booking.suppliers, strict=True

@@ -176,7 +176,8 @@ def delete_prices(
                 if price_key(each) != key or effective_ms not in (0, each.effective_ms)
             ]
             if len(kept) == len(stored):
-                message, remedy = f"{quote(name)} has no price", "see `raftalloc price list`"
+                message = f"{quote(name)} has no price"
+                remedy = "see `raftalloc price list`"
                 raise Rejected("UNKNOWN_PRICE", message, remedy=remedy)
             stored = kept
         return stored

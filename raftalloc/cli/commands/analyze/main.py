@@ -65,7 +65,8 @@ class Shared:
     ) -> Any:
         """Add the quota, the pool and any period to a request, and call a method of `client.analytics`."""
         self.check(connection)
-        request.quota, request.pool = self.quota, self.pool
+        request.quota = self.quota
+        request.pool = self.pool
 
         async def call(client: Client, now_ms: int, _: ProgressBar) -> Any:
             if since:

@@ -126,7 +126,8 @@ def print_bottlenecks(response: analytics_pb2.BottlenecksResponse) -> None:
 
 
 def print_effect(bottleneck: analytics_pb2.Bottleneck, effect: ReplayEffect) -> None:
-    before, after = effect.before, effect.after
+    before = effect.before
+    after = effect.after
     changes = (
         ("p90 wait", before.p90_wait, after.p90_wait, _seconds),
         ("mean wait", before.mean_wait, after.mean_wait, _seconds),

@@ -70,7 +70,8 @@ def log(
     form = formats.CSV if as_csv else formats.JSON_LINES if connection.as_json else formats.TABLE
     if limit is None:
         limit = TABLE_RECORDS if form == formats.TABLE and not selection.since else 0
-    audit_filter, printer = selection.to_message(), RecordPrinter(form)
+    audit_filter = selection.to_message()
+    printer = RecordPrinter(form)
     if archive is None:
         notes = connection.call(lambda client: _read_cluster(client, audit_filter, limit, printer))
     else:
@@ -120,7 +121,8 @@ def _read_archive(
     archive, found = open_archive(path, keys, field="archive")
     if len({segment.owner.partition(".")[0] for segment in found}) > 1:
         raise InvalidRequest("archive", "holds the files of several clusters", "separate them")
-    segments, wanted = merge_replicas(found), RecordFilter.from_message(audit_filter)
+    segments = merge_replicas(found)
+    wanted = RecordFilter.from_message(audit_filter)
     relevant = select_period(segments, wanted.since_ms, wanted.until_ms)
     records = (
         record

@@ -53,7 +53,10 @@ class _Backup:
     """The attempts to write one file. Each returns the last index and the number of blocks."""
 
     def __init__(self, client: Client, file: Path, keyring: Keyring, min_index: int) -> None:
-        self._client, self._file, self._keyring, self._min_index = client, file, keyring, min_index
+        self._client = client
+        self._file = file
+        self._keyring = keyring
+        self._min_index = min_index
         self.warnings: list[str] = []
 
     async def write_from_any(
@@ -103,7 +106,9 @@ class _Backup:
     async def _write(
         self, endpoint: str, position: int = 0, *, with_rollups: bool = True
     ) -> tuple[int, int]:
-        client, rollups, blocks = self._client, rollups_pb2.ExportRollupsResponse(), 0
+        client = self._client
+        rollups = rollups_pb2.ExportRollupsResponse()
+        blocks = 0
         if with_rollups:  # First, because the rollups must not be ahead of the state.
             with suppress(UnknownMethod):  # The replica predates them.
                 begin = rollups_pb2.ExportRollupsRequest()
@@ -117,7 +122,8 @@ class _Backup:
                 page = await client.events.read_blocks(request, endpoint=endpoint)
                 kept = [(each.index, each.block) for each in page.blocks if each.index <= index]
                 writer.write_blocks(kept)
-                blocks, position = blocks + len(kept), page.next_index
+                blocks = blocks + len(kept)
+                position = page.next_index
                 progress.show("events", min(position, index), index, "")
         return index, blocks
 
@@ -146,7 +152,8 @@ async def _write_state(
     """Write the backup header and state snapshot, and return the snapshot's log index."""
     request = admin_pb2.ReadStateRequest(at_index=status.digest_index)
     part = await client.admin.read_state(request, endpoint=endpoint)
-    index, total = part.index, part.total_bytes
+    index = part.index
+    total = part.total_bytes
     head = BackupHeader(
         format=FORMAT,
         cluster_id=status.cluster_id,

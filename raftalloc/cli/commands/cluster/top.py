@@ -112,7 +112,8 @@ async def _run_dashboard(client: Client, interval: float) -> None:
 
 async def _refresh_forever(client: Client, interval: float) -> None:
     loop = asyncio.get_running_loop()
-    view, fetched_at = await _fetch_view(client), loop.time()
+    view = await _fetch_view(client)
+    fetched_at = loop.time()
     screen = output.console()
     with Live(
         render(view, 0.0, *screen.size),
@@ -122,8 +123,10 @@ async def _refresh_forever(client: Client, interval: float) -> None:
     ) as live:
         while True:
             await asyncio.sleep(interval)
-            previous_grants, previous_at = view.grants(), fetched_at
-            view, fetched_at = await _fetch_view(client), loop.time()
+            previous_grants = view.grants()
+            previous_at = fetched_at
+            view = await _fetch_view(client)
+            fetched_at = loop.time()
             rate = (view.grants() - previous_grants) / (fetched_at - previous_at)
             live.update(render(view, max(rate, 0.0), *screen.size), refresh=True)
 

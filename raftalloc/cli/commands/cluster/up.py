@@ -171,7 +171,8 @@ def _generate_with_settings(
 
 
 async def _run_detached(cluster: LocalCluster, *, as_json: bool, register: bool) -> None:
-    is_new, started = not _has_data(cluster), cluster.start()
+    is_new = not _has_data(cluster)
+    started = cluster.start()
     _print_starting(started)
     try:
         leader = await _wait_ready(cluster, register=register, is_new=is_new)

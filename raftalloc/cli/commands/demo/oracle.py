@@ -103,11 +103,9 @@ def _find_duplicates_in_log(
     ids: Counter[int] = Counter()
     previous_token = 0
     for event in grants:
-        workflow, allocation_id, token = (
-            event.get_str("workflow_id"),
-            event.get_int("allocation_id"),
-            event.get_int("token"),
-        )
+        workflow = event.get_str("workflow_id")
+        allocation_id = event.get_int("allocation_id")
+        token = event.get_int("token")
         workflows[workflow] += 1
         ids[allocation_id] += 1
         if workflow in requested and workflows[workflow] == requested[workflow] + 1:

@@ -32,7 +32,8 @@ def find_over_rate_limit(permits: Sequence[tuple[float, float]]) -> list[Violati
         if RATE * (starts[last] - starts[first]) > last - first:
             first = last
         # Of the `last + 1` calls that have ended, at most `first` began before the interval.
-        calls, seconds = last + 1 - first, end - starts[first]
+        calls = last + 1 - first
+        seconds = end - starts[first]
         allowed = int(BURST + RATE * (seconds + CLOCK_ERROR_SECONDS))
         if calls > allowed:
             message = f"{calls} calls admitted in {seconds:.3f} s, but the limit allows {allowed}"

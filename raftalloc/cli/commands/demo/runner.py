@@ -80,7 +80,8 @@ async def run(state: RunState, log_step: Callable[[str], None]) -> Report:
 
     The caller stops the cluster. Errors that prevent a verdict propagate.
     """
-    plan, cluster = state.plan, state.cluster
+    plan = state.plan
+    cluster = state.cluster
     log_step(f"starting {len(cluster.replica_ids)} replicas")
     cluster.start()
     await cluster.wait_responsive()
@@ -128,7 +129,8 @@ async def _run_workload(
     state: RunState, pool: AgentPool, log_step: Callable[[str], None]
 ) -> RunSummary:
     """Run the agents while killing and restarting the leader."""
-    plan, cluster = state.plan, state.cluster
+    plan = state.plan
+    cluster = state.cluster
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     state.started_at = started_at = loop.time()

@@ -138,7 +138,8 @@ class Traffic:
         if second % FULL_REPORT_SECONDS == 0:
             request.agent_type = FULLY_REPORTED
             return list((await self._client.allocator.list(request)).allocations)
-        request.page_size, request.page_after = REPORTS_PER_SECOND, self._page_after
+        request.page_size = REPORTS_PER_SECOND
+        request.page_after = self._page_after
         page = await self._client.allocator.list(request)
         self._page_after = page.next_page_after
         return [job for job in page.allocations if job.agent_type in _USE_PERCENT]

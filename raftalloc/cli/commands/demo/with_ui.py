@@ -39,7 +39,8 @@ async def _serve(cluster: LocalCluster, seed: int) -> None:
     cluster.start()
     await cluster.wait_responsive()
     leader = await cluster.wait_leader()
-    endpoints, tls = cluster.endpoints, cluster.tls
+    endpoints = cluster.endpoints
+    tls = cluster.tls
     async with ResourceManager(endpoints=endpoints, tls=tls, timeout=30) as manager:
         await showcase.set_up(manager)
         traffic = Traffic(manager.client, seed)

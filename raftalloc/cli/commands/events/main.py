@@ -127,7 +127,8 @@ async def _read_latest(
     events: list[events_pb2.Event] = []
     begin = head + 1
     while len(events) < count and begin > lowest:
-        end, begin = begin, max(begin - PAGE_ENTRIES, lowest)
+        end = begin
+        begin = max(begin - PAGE_ENTRIES, lowest)
         between = await _read_range(client, begin, end, event_filter)
         events = [event for event in between if event.type not in hidden] + events
     return events[max(len(events) - count, 0) :], head + 1
@@ -172,7 +173,8 @@ def read(
     hidden = _hidden_types(types, everything=everything)
 
     async def read_all(client: Client) -> None:
-        index, shown = start or await _lowest_index(client), 0
+        index = start or await _lowest_index(client)
+        shown = 0
         while True:
             page = events_pb2.ReadRequest(
                 from_index=index, page_size=PAGE_ENTRIES, filter=event_filter

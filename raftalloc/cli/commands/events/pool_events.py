@@ -36,7 +36,8 @@ def describe_event(event_type: str, detail: Detail) -> str:
 
 
 def _pool_set(detail: Detail) -> list[str]:
-    tenants, template = ",".join(detail["dedicated_to"]), output.format_amounts(detail["capacity"])
+    tenants = ",".join(detail["dedicated_to"])
+    template = output.format_amounts(detail["capacity"])
     return [
         f"{detail['name']}: " + (f"dedicated to {tenants}" if tenants else "shared"),
         f"policy {POLICY_NAMES[detail['policy']]}" if detail["policy"] else "",

@@ -101,7 +101,8 @@ async def follow_drain(
         await asyncio.sleep(POLL_SECONDS)
         node = (await client.fleet.list_nodes(node_query)).nodes[0]
         if node.state != fleet_pb2.Node.STATE_DRAINING:
-            response.moving_count, response.staying_count = 0, node.allocations_count
+            response.moving_count = 0
+            response.staying_count = node.allocations_count
             if node.allocations_count or node.state != fleet_pb2.Node.STATE_CORDONED:
                 return response, "no longer draining"
             break

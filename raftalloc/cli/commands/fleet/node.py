@@ -431,10 +431,8 @@ async def _register(
     if existing is not None:
         request.provider = existing.provider
     elif not (request.capacity or request.devices):
-        problem, remedy = (
-            "a new node needs at least one resource",
-            "specify its capacity, e.g. cpu=16 memory=64",
-        )
+        problem = "a new node needs at least one resource"
+        remedy = "specify its capacity, e.g. cpu=16 memory=64"
         raise InvalidRequest("KIND=AMOUNT", problem, remedy)
     try:
         return await merge_node(client, request)

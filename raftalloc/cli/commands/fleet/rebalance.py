@@ -72,10 +72,8 @@ def _print_plan(proposed: Plan) -> None:
     columns = ("ID#", "AGENT", "FROM", "TO", "GAIN#", "RESOURCES", "APPLIED")
     if rows:
         output.console().print(output.table("", columns, rows))
-    before, after = (
-        proposed.before / _MILLIONTHS_PER_PERCENT,
-        proposed.after / _MILLIONTHS_PER_PERCENT,
-    )
+    before = proposed.before / _MILLIONTHS_PER_PERCENT
+    after = proposed.after / _MILLIONTHS_PER_PERCENT
     moves = output.pluralize(len(rows), "move")
     if proposed.rejected:
         moves += f", {len(proposed.rejected)} rejected"

@@ -113,11 +113,9 @@ def proxy(
         api_key_header=api_key_header or (),
         allow=allow or (),
     )
-    https, probes, tls = (
-        load_certificate(certificate, key),
-        parse_probe_address(http),
-        connection.tls(),
-    )
+    https = load_certificate(certificate, key)
+    probes = parse_probe_address(http)
+    tls = connection.tls()
 
     def connect(token: str) -> Client:
         return Client(connection.endpoints, tls=tls, timeout=connection.timeout, token=token)

@@ -47,7 +47,8 @@ def print_limits(statuses: Sequence[throttle_pb2.RateLimitStatus]) -> None:
 
 def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
     """Print a limit's levels, its settings and the reasons that it throttles callers."""
-    limit, provider = status.limit, status.provider
+    limit = status.limit
+    provider = status.provider
     output.print_line(
         f"{limit.name} for {format_scope(limit.quota, limit.agent_id)}, {status.waiters} waiting"
     )

@@ -52,7 +52,8 @@ def print_change(response: pools_pb2.SetPoolResponse, verb: str) -> None:
 
 def print_details(response: pools_pb2.GetPoolResponse) -> None:
     """Print everything about one pool."""
-    pool, out = response.pool, output.console()
+    pool = response.pool
+    out = output.console()
     _print_fields(
         [
             ("pool", pool.spec.name),
@@ -148,7 +149,8 @@ def _settings(pool: pools_pb2.Pool) -> list[tuple[str, str]]:
     ]
     if not pool.spec.HasField("elastic"):
         return rows
-    template, size = pool.spec.elastic, pool.size
+    template = pool.spec.elastic
+    size = pool.size
     devices = " ".join(f"{model}:{count}" for model, count in Counter(template.devices).items())
     sizes = f"{size.desired} desired, {size.ready} ready, {size.ordered} ordered"
     return [

@@ -183,7 +183,8 @@ def _diff_node(node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None)
 def _print_node_diff(
     connection: Connection, node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None
 ) -> None:
-    request, rows = quotas_pb2.ApplyQuotasRequest(nodes=[node]), _diff_node(node, before)
+    request = quotas_pb2.ApplyQuotasRequest(nodes=[node])
+    rows = _diff_node(node, before)
     connection.show(request, lambda: output.console().print(_diff_table(rows)))
 
 
@@ -415,8 +416,6 @@ def _format_limit(kind: quotas_pb2.QuotaUsage.Kind) -> str:
     """Format the effective limit, and the configured one if an adjustment changed it."""
     if not kind.limited:
         return "none"
-    effective, configured = (
-        output.format_rounded(kind.kind, effective_limit(kind)),
-        output.format_rounded(kind.kind, kind.limit),
-    )
+    effective = output.format_rounded(kind.kind, effective_limit(kind))
+    configured = output.format_rounded(kind.kind, kind.limit)
     return effective if effective == configured else f"{effective} (set: {configured})"

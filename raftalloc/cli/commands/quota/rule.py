@@ -155,7 +155,8 @@ def try_rule(
 
 
 def _print_trial(report: Mapping[str, Any]) -> None:
-    without_rule, with_rule = report["quota"]["lived"], report["quota"]["other"]
+    without_rule = report["quota"]["lived"]
+    with_rule = report["quota"]["other"]
     span = output.format_duration(report["to_ms"] - report["from_ms"])
     times = output.pluralize(with_rule["fired"], "time")
     output.print_line(
@@ -173,7 +174,8 @@ def _print_trial(report: Mapping[str, Any]) -> None:
     ]
     if rows:
         output.console().print(output.table("", ("TIME", "CHANGE", "REASON"), rows))
-    baseline, counterfactual = report["lived"], report["other"]
+    baseline = report["lived"]
+    counterfactual = report["other"]
     kinds = dict.fromkeys((*without_rule["used"], *with_rule["used"]))
     statistics = [
         ("granted", str(without_rule["granted"]), str(with_rule["granted"])),

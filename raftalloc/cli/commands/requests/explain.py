@@ -165,9 +165,11 @@ def _print_decision(response: allocator_pb2.ExplainResponse) -> None:
     elif decision.quota:
         is_spent = any(each.code == BUDGET_EXCEEDED for each in response.blockers)
         cause = "exhausted a budget" if is_spent else "exceeded its limits"
-        name, where = f"{name}{where}, because quota {decision.quota} {cause}", ""
+        name = f"{name}{where}, because quota {decision.quota} {cause}"
+        where = ""
     elif _is_pool_victim(decision):
-        name, where = f"{name}{where}, because of a pool move", ""
+        name = f"{name}{where}, because of a pool move"
+        where = ""
     output.print_line(
         f"{name}: {output.format_amounts(decision.resources)} for {decision.agent_id}{where}{waited}",
         note=f"index {decision.index}, {output.format_time(decision.at_ms)}; state at the time of the decision:",
@@ -207,7 +209,8 @@ def format_range(likely: types_pb2.StartRange) -> str:
     earliest = _format_second(likely.earliest_ms)
     if not likely.latest_ms:
         return f"{earliest} or later"
-    latest, date = _format_second(likely.latest_ms), earliest.partition(" ")[0]
+    latest = _format_second(likely.latest_ms)
+    date = earliest.partition(" ")[0]
     return earliest if latest == earliest else f"{earliest} to {latest.removeprefix(date).lstrip()}"
 
 
@@ -242,7 +245,8 @@ def _format_assumptions(estimate: types_pb2.StartEstimate) -> str:
 
 def _print_estimate_error(decision: allocator_pb2.Decision) -> None:
     """Compare the actual start time with the estimate made when the request was queued."""
-    estimate, error_ms = decision.estimate, decision.estimate_error_ms
+    estimate = decision.estimate
+    error_ms = decision.estimate_error_ms
     if not estimate.start_ms:
         output.print_line(f"start time was unknown when queued: {estimate.message}")
         return

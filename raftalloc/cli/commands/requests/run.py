@@ -134,7 +134,8 @@ def run(
     """
     if "--" not in words:  # The command's options would have been taken for those of `run`.
         raise InvalidRequest("COMMAND", "must follow --", _EXAMPLE)
-    resources, command = words[: words.index("--")], words[words.index("--") + 1 :]
+    resources = words[: words.index("--")]
+    command = words[words.index("--") + 1 :]
     if not (resources and command):
         raise InvalidRequest("COMMAND" if resources else "KIND=AMOUNT", "is missing", _EXAMPLE)
     if options.count > 1:
@@ -182,7 +183,8 @@ class _Runner:
         self._connection = connection
         self._request = request
         self._command = command
-        self._options, self._notice_s = options, notice_s
+        self._options = options
+        self._notice_s = notice_s
         self._hostname = options.hostname or os.uname().nodename
         self._was_interrupted = False
         self._job: Job | None = None

@@ -144,7 +144,8 @@ async def _follow_request(
                 if detail["request_id"] != queued.request_id:
                     continue
                 if event.type == "Withdrawn":
-                    withdrawn, waiting = detail["reason"], 0
+                    withdrawn = detail["reason"]
+                    waiting = 0
                 elif detail["allocation_id"] not in granted:
                     granted.append(detail["allocation_id"])
                     waiting -= 1

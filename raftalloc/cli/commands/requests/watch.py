@@ -100,7 +100,8 @@ class WatchTracker:
     def observe(self, event: events_pb2.Event) -> bool:
         """Apply an event and return whether it concerns a watched ID."""
         detail = json.loads(event.detail_json)
-        request_id, allocation_id = detail.get("request_id"), detail.get("allocation_id")
+        request_id = detail.get("request_id")
+        allocation_id = detail.get("allocation_id")
         match event.type:
             case "Granted" if request_id in self._requests:
                 self._grant(request_id, allocation_id)

@@ -101,7 +101,8 @@ def _format_state(reservation: Reservation) -> str:
 
 
 def _format_resources(reservation: Reservation) -> str:
-    amounts, template = output.format_amounts(reservation.resources), reservation.template
+    amounts = output.format_amounts(reservation.resources)
+    template = reservation.template
     if not amounts:
         return "whole nodes"
     if template.all_nodes or template.nodes > 1:

@@ -153,7 +153,8 @@ def _print_comparison(report: Mapping[str, Any]) -> None:
         output.print_line("the replay matches the log byte for byte", note=report["chain"][:16])
     else:
         output.print_line(f"the replay diverges at index {report['diverged_at']}")
-    baseline, counterfactual = report["lived"], report["other"]
+    baseline = report["lived"]
+    counterfactual = report["other"]
     # The JSON keeps its released values, "as asked" and "as set".
     rows = [
         ("placement", "as requested", report["policy"].replace("as asked", "as requested")),

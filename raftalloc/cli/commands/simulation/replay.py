@@ -412,7 +412,8 @@ def _run_on_cluster(
         async with GroupConnection(connection.endpoints, tls=tls, timeout=timeout) as cluster:
             speed = options.speed or default_speed(workload)
             run = ClusterReplay(cluster, fleet, workload, speed=speed, keep=options.keep)
-            finished, failure = False, None
+            finished = False
+            failure = None
             try:
                 finished = await run.run(progress_bar.show, stop)
             except RaftallocError as error:

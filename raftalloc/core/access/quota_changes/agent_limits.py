@@ -17,7 +17,8 @@ def must_nest(old: QuotaSpec, new: QuotaSpec) -> bool:
 
 def check_agent_limits(after: Tree, name: str, old: QuotaSpec) -> Iterator[str]:
     new = after.spec(name)
-    limits, loosened = _limits(new), _loosened(old, new)
+    limits = _limits(new)
+    loosened = _loosened(old, new)
     for kind in limits if loosened and not old.nested_agent_limits else loosened:
         for ancestor, limit in _inherited(after, name, kind):
             field = f"agent_limits.{kind}" if kind else "agent_allocations_max"

@@ -15,7 +15,8 @@ from raftalloc.core.state.root import State
 
 def check_new_names(after: Tree, within: tuple[str, ...]) -> Iterator[str]:
     """Describe the quotas that would be taken from outside the subtrees."""
-    state, before = after.state, Tree(after.state)
+    state = after.state
+    before = Tree(after.state)
     is_any_new = any(state.quotas.row(name) < 0 for name in after.changed)
     referenced = _references(state) if is_any_new else {}
     for name in after.changed:
@@ -63,7 +64,8 @@ def _bound(state: State) -> dict[str, str]:
 
 def _users(state: State) -> dict[str, str]:
     """Return, by agent type, something that can be charged to it in the future."""
-    buckets, requests = state.queue.buckets.by_key.values(), state.queue.requests
+    buckets = state.queue.buckets.by_key.values()
+    requests = state.queue.requests
     found = {
         requests[each.head].queued.agent_type: "a pending request"
         for each in work.counted(buckets, 1)
@@ -73,7 +75,8 @@ def _users(state: State) -> dict[str, str]:
     for delegation in work.counted(state.delegations.by_id.values(), 1):
         found[delegation.event.quota] = "a delegated budget"
     if state.reservations.by_id:
-        rows, columns = state.allocations.live_rows(), state.allocations.table.columns
+        rows = state.allocations.live_rows()
+        columns = state.allocations.table.columns
         types = np.unique(columns["agent_type"][rows[columns["reservation_id"][rows] != 0]])
         found |= dict.fromkeys(state.strings.texts(types.tolist()), "a draw from a reservation")
     return found

@@ -28,9 +28,11 @@ class Totals:
 
     def __init__(self, tree: Tree, top: str) -> None:
         added, taken, withheld = (defaultdict[str, Counter[str]](Counter) for _ in range(3))
-        self.overdrawn, self.shares = Counter[tuple[str, str]](), 0
+        self.overdrawn = Counter[tuple[str, str]]()
+        self.shares = 0
         for name in work.counted(tree.subtree(top), 30):
-            spec, parent = tree.spec(name), tree.parent(name)
+            spec = tree.spec(name)
+            parent = tree.parent(name)
             own = Counter(dict(spec.nominal))
             is_share = spec.nominal_from_parent and name != top
             for kind, amount in (taken[name] - own).items():
@@ -47,7 +49,8 @@ class Totals:
 
 
 def check_nominal(before: Tree, after: Tree, tenant: str) -> Iterator[str]:
-    old, new = Totals(before, tenant), Totals(after, tenant)
+    old = Totals(before, tenant)
+    new = Totals(after, tenant)
     for kind in new.nominal - old.nominal:
         amounts = [format_quantity(kind, each.nominal[kind]) for each in (old, new)]
         yield (

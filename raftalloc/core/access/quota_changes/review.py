@@ -29,7 +29,8 @@ def with_divided_rights(state: State, command: QuotaCommand) -> QuotaCommand:
     """
     if not (isinstance(command, ApplyQuotas) and state.rules.strict_delegation):
         return command
-    before, after = Tree(state), Tree(state, command)
+    before = Tree(state)
+    after = Tree(state, command)
     tenants = {name: after.tenant(name, command.within) for name in after.changed}
     gains = {
         each: nominal.Totals(after, each).nominal - nominal.Totals(before, each).nominal
@@ -38,7 +39,8 @@ def with_divided_rights(state: State, command: QuotaCommand) -> QuotaCommand:
     }
     nodes = []
     for node in work.counted(command.nodes, 30):
-        old, new = before.spec(node.name), node.allowance
+        old = before.spec(node.name)
+        new = node.allowance
         is_new = bool(gains.get(tenants[node.name])) and not any(dict(old.nominal).values())
         is_share = is_new or old.nominal_from_parent or new.nominal_from_parent
         spec = replace(
@@ -61,7 +63,8 @@ def _problems(before: Tree, after: Tree, within: tuple[str, ...]) -> Iterator[st
     yield from names.check_new_names(after, within)
     tenants: dict[str, None] = {}
     for name in (*after.changed, *after.deleted):
-        tenant, exists = after.tenant(name, within), before.state.quotas.row(name) >= 0
+        tenant = after.tenant(name, within)
+        exists = before.state.quotas.row(name) >= 0
         if not tenant or (exists and before.tenant(name, within) != tenant):
             yield f"parent: quota {name} would change its tenant; ask an administrator to move it"
         tenants[tenant] = None
@@ -83,7 +86,8 @@ def _problems(before: Tree, after: Tree, within: tuple[str, ...]) -> Iterator[st
 
 def _gains_weight(before: Tree, node: QuotaNode, old: QuotaSpec) -> bool:
     """Return whether a quota gets more weight under `default` than an implicit one, or than it had."""
-    quotas, row = before.state.quotas, before.state.quotas.row(node.name)
+    quotas = before.state.quotas
+    row = before.state.quotas.row(node.name)
     current = quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE
     had, rules = (current, old.adjustments) if before.parent(node.name) == DEFAULT else (0, ())
     return (current if node.weight < 0 else node.weight) > max(had, WEIGHT_ONE) or any(

@@ -124,7 +124,8 @@ def _schedule_retry(
     state: State, row: int, deadline_ms: int, waited_ms: int, moved: int
 ) -> DrainTried:
     """Back off, but by at most half the time left, so that late capacity still saves work."""
-    node_id, left = state.fleet.ids[row], _count_unmoved(state, row)
+    node_id = state.fleet.ids[row]
+    left = _count_unmoved(state, row)
     attempt = schedule_drain_retry(node_id, state.now_ms, waited_ms, moved=moved, remaining=left)
     for wait in work.counted(state.waits.by_id.values(), 1):
         if wait.node_id == node_id and state.now_ms < wait.review_ms < attempt.retry_ms:
@@ -152,7 +153,8 @@ def evacuate(
     Scarce capacity goes to the highest priority, then the oldest. After a failure, equivalent
     allocations are skipped until the next attempt. Those that do not fit compete for a place.
     """
-    allocations, moved = state.allocations, 0
+    allocations = state.allocations
+    moved = 0
     failed_keys: dict[Hashable, None] = {}
     contest = Contest(state, state.fleet.ids[source_row], deadline_ms)
     ids = sorted(
@@ -202,7 +204,8 @@ def evacuate(
 
 def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
     """Select the nodes to which a drain can move a member without breaking its strict layout."""
-    terms, nodes = load_saved_request(state, row).terms, column(state, "node")
+    terms = load_saved_request(state, row).terms
+    nodes = column(state, "node")
     domains = state.fleet.domains(terms.gang_key)
     work.spend(50 + len(nodes) // 100)
     members = np.flatnonzero(column(state, "wish") == state.allocations.get(row, "wish"))
@@ -214,10 +217,13 @@ def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
         in_domain: Mask = domains == domains[nodes[staying[0]]]
         return in_domain
     # The whole gang leaves, so its first member goes where there is room for all.
-    queued, capacity = build_replacement_request(state, row), FreeCapacity(state)
-    demand, capacity.planned_starts = compile_request(state, queued), state.planned_starts
+    queued = build_replacement_request(state, row)
+    capacity = FreeCapacity(state)
+    demand = compile_request(state, queued)
+    capacity.planned_starts = state.planned_starts
     assert isinstance(demand, Demand), "a live allocation has an unknown resource kind"
-    demand, end_ms = replace(demand, provider_parts=()), end_time_ms(state, queued)
+    demand = replace(demand, provider_parts=())
+    end_ms = end_time_ms(state, queued)
     placements = place_gang(state, capacity, demand, len(members), len(members), end_ms)
     return np.isin(domains, [domains[placements[0].node]] if placements else [])
 
@@ -243,7 +249,8 @@ def _equivalence_key(state: State, row: int) -> Hashable:
 
 def build_stayed_event(state: State, allocation_id: int) -> Stayed:
     """Build the event that aborts a migration."""
-    allocations, names = state.allocations, state.strings
+    allocations = state.allocations
+    names = state.strings
     row = allocations.row(allocation_id)
     return Stayed(
         allocation_id,
@@ -297,7 +304,8 @@ def _place_draw(
         return rejection
     kept: dict[int, int] = {}
     if other is not None:
-        extra, kept = compile_pending(state, other), shared_providers(state, row)
+        extra = compile_pending(state, other)
+        kept = shared_providers(state, row)
         moving = tuple(part for part in extra.provider_parts if part[0] not in kept)
         completed = place_unreserved(state, queued, plan, replace(extra, provider_parts=moving))
         if isinstance(completed, Rejection):
@@ -318,7 +326,8 @@ def check_migratable(state: State, row: int, to: str) -> Rejection | None:
 
 def _check_allocation(state: State, row: int) -> Rejection | None:
     """Reject reserved, preempted, already migrating and strictly placed gang allocations."""
-    allocations, allocation_id = state.allocations, str(state.allocations.get(row, "id"))
+    allocations = state.allocations
+    allocation_id = str(state.allocations.get(row, "id"))
     for name, field in (
         ("reservation_id", "reservation_id"),
         # An over-quota victim has a deadline but no preemptor.
@@ -338,7 +347,8 @@ def _check_allocation(state: State, row: int) -> Rejection | None:
 
 def _check_target(state: State, row: int, to: str) -> Rejection | None:
     """Reject an allocation without a node, or an unknown, identical, unready or closed target."""
-    allocation_id, target = str(state.allocations.get(row, "id")), state.fleet.row(to)
+    allocation_id = str(state.allocations.get(row, "id"))
+    target = state.fleet.row(to)
     if state.allocations.get(row, "node") < 0:
         return Rejection(rejections.NOT_MIGRATABLE, "allocation_id", allocation_id)
     if not to:
@@ -393,10 +403,8 @@ def _build_replacement(
     if expires_ms:
         expires_ms = max(expires_ms, deadline_ms + queued.lease_ttl_ms)
         expires_ms = min(expires_ms, granted.ends_ms or expires_ms)
-    replaces, requeue_spec_id = (
-        state.allocations.get(row, "id"),
-        state.allocations.get(row, "again"),
-    )
+    replaces = state.allocations.get(row, "id")
+    requeue_spec_id = state.allocations.get(row, "again")
     requeue_spec: RequeueSpec = (
         decode_nested(RequeueSpec, state.strings.text(requeue_spec_id))
         if requeue_spec_id

@@ -49,8 +49,10 @@ class Contest:
         """Begin or review an allocation's wait. Return whether it has just begun."""
         if not self.admits(row):
             return False
-        state, request = self._state, build_moving_request(self._state, row)
-        demand, is_new = compile_pending(state, request), self._wait_of(row) is None
+        state = self._state
+        request = build_moving_request(self._state, row)
+        demand = compile_pending(state, request)
+        is_new = self._wait_of(row) is None
         window = state.now_ms, end_time_ms(state, shortest_run(state, request)) or FOREVER_MS
 
         def place_after(ended: Column) -> list[waits.Slot]:
@@ -66,7 +68,8 @@ class Contest:
 
     def preempt(self, row: int, allowed_nodes: Mask | None) -> Iterator[Event]:
         """Notify victims for an allocation that still does not fit, and claim what they free."""
-        state, wait = self._state, self._wait_of(row)
+        state = self._state
+        wait = self._wait_of(row)
         self._waiting += wait is not None
         if wait is not None and not wait.claim_id and self._shape(row) not in self._without_victims:
             request = build_moving_request(state, row)
@@ -74,7 +77,8 @@ class Contest:
             if plan is None:
                 self._without_victims[self._shape(row)] = None
             else:
-                start_ms, end_ms = plan.target.start_ms, plan.target.end_ms
+                start_ms = plan.target.start_ms
+                end_ms = plan.target.end_ms
                 claim = replace(wait, start_ms=start_ms, end_ms=end_ms, claim_id=request.request_id)
                 yield waits.with_hold(
                     state, claim, [(request.demand, plan.placements[0])], start_ms

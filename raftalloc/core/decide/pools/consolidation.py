@@ -39,7 +39,8 @@ def plan_moves(state: State, pool: PoolSet, size: PoolSize) -> Iterator[Reservat
     """Yield the moves that are due. Apply each before asking for the next."""
     if not state.rules.adaptive_scaling or size.ready <= pool.min_nodes:
         return
-    fleet, booked = state.fleet, state.reservations.on_supplier
+    fleet = state.fleet
+    booked = state.reservations.on_supplier
     ready = [row for row in pool_nodes(state, pool.name) if fleet.is_ready[row]]
     rows = [row for row in work.counted(ready[::-1], 3) if fleet.is_elastic[row]]
     consolidates = pool.consolidate and not (size.needed or size.ordered)
@@ -79,11 +80,13 @@ def _move_reservations(state: State, pool: PoolSet, row: int) -> Iterator[Reserv
 
 def _plan_migrations(state: State, pool: PoolSet, source: int, targets: Mask) -> list[Migrate]:
     """Place all of a node's allocations on `targets`, or none."""
-    allocations, ids = state.allocations, sorted(state.allocations.ids_on_supplier(source))
+    allocations = state.allocations
+    ids = sorted(state.allocations.ids_on_supplier(source))
     rows = [allocations.row(each) for each in work.counted(ids, 1)]
     if len(rows) > MOVES_MAX or not _is_worth_moving(state, pool, rows):
         return []
-    capacity, moves = FreeCapacity(state).copy(), []
+    capacity = FreeCapacity(state).copy()
+    moves = []
     capacity.planned_starts = state.planned_starts
     for allocation_id, row in work.counted(list(zip(ids, rows, strict=True)), 100):
         queued = build_replacement_request(state, row)

@@ -145,7 +145,8 @@ def _check_move(state: State, node_ids: list[str], pool: str) -> Rejection | Non
 
 def _relabel(state: State, node_id: str, pool: str) -> Iterator[Event]:
     row = state.fleet.row(node_id)
-    registered, previous = state.fleet.registered[row], state.fleet.pool(row)
+    registered = state.fleet.registered[row]
+    previous = state.fleet.pool(row)
     assert registered is not None, "a known node is not registered"
     managed = state.pools.managed.get(node_id)
     if pool == (managed.pool if managed else state.pools.assigned.get(node_id)):

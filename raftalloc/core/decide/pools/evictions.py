@@ -40,7 +40,9 @@ def misplaced_ids(state: State, supplier: int) -> list[int]:
 
 
 def _is_misplaced(state: State, row: int, supplier: int) -> bool:
-    get, text, fleet = state.allocations.get, state.strings.text, state.fleet
+    get = state.allocations.get
+    text = state.strings.text
+    fleet = state.fleet
     if not state.may_use(text(get(row, "agent_type")), supplier):
         return True
     if get(row, "reservation_id"):
@@ -73,7 +75,8 @@ def start(state: State, node_id: str, running: int, timeout_ms: int) -> Events:
 
 def retry(state: State, node_id: str) -> Events:
     """Try again, end what remains at the deadline, and finish once the node is clear."""
-    eviction, allocations = state.pools.evictions[node_id], state.allocations
+    eviction = state.pools.evictions[node_id]
+    allocations = state.allocations
     supplier = state.fleet.row(node_id)
     if 0 < eviction.deadline_ms <= state.now_ms:
         for allocation_id in misplaced_ids(state, supplier):

@@ -90,9 +90,11 @@ def plan_scaling(state: State, pool: PoolSet, size: PoolSize) -> list[PoolNodeCh
 
 def _review_nodes(state: State, pool: PoolSet, size: PoolSize) -> Iterator[PoolNodeChanged]:
     """Abandon late orders, start and stop cooldowns, and retire nodes, newest first."""
-    surplus, cooled_ms = size.ready - size.desired, state.now_ms + pool.cooldown_ms
+    surplus = size.ready - size.desired
+    cooled_ms = state.now_ms + pool.cooldown_ms
     for node in work.counted(state.pools.managed_in(pool.name)[::-1], 10):
-        row, is_due = state.fleet.row(node.node_id), node.deadline_ms <= state.now_ms
+        row = state.fleet.row(node.node_id)
+        is_due = node.deadline_ms <= state.now_ms
         if node.stage == ORDERED and is_due:
             yield _retire(node, TIMED_OUT)
         elif node.stage not in (ACTIVE, IDLE):
@@ -111,7 +113,8 @@ def _review_nodes(state: State, pool: PoolSet, size: PoolSize) -> Iterator[PoolN
 
 def _is_dead(state: State, pool: PoolSet, row: int) -> bool:
     """Return whether a lost node has had time to restart, and nothing else would end its work."""
-    fleet, allocations = state.fleet, state.allocations
+    fleet = state.fleet
+    allocations = state.allocations
     if not (state.rules.adaptive_scaling and row in fleet.lost_ms and fleet.allocations[row]):
         return False
     wait_ms = max(pool.cooldown_ms, pool.startup_ms, state.queue.settings.lost_timeout_ms)

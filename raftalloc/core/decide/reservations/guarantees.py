@@ -130,7 +130,9 @@ def retry_delay_ms(state: State, start_ms: int) -> int:
 
 def _find_failure(state: State, reservation: Reservation, node_id: str) -> str:
     """Return the reason, other than capacity, why a supplier cannot serve a reservation."""
-    fleet, booking, row = state.fleet, reservation.event, state.fleet.row(node_id)
+    fleet = state.fleet
+    booking = reservation.event
+    row = state.fleet.row(node_id)
     if row in fleet.lost_ms:
         return NODE_LOST
     if fleet.states[row] not in SERVING_STATES:
@@ -216,7 +218,8 @@ def _move_to_smaller_node(
     state: State, reservation: Reservation, node_id: str
 ) -> ReservationMoved | None:
     """Give an unused reservation of a whole node one that is about the size of its pool's machines."""
-    fleet, booking = state.fleet, reservation.event
+    fleet = state.fleet
+    booking = reservation.event
     if state.allocations.by_reservation.get(booking.reservation_id):
         return None
     columns = [state.kinds.column(kind) for kind, _ in booking.demand]
@@ -257,7 +260,8 @@ def _plan_move(
     replacements = iter(chosen)
     suppliers = tuple(next(replacements) if old in leaving else old for old in booking.suppliers)
     if not node_id:
-        node_id, devices = booking.node_id, booking.devices
+        node_id = booking.node_id
+        devices = booking.devices
     return ReservationMoved(booking.reservation_id, node_id, suppliers, devices)
 
 
@@ -273,7 +277,8 @@ def _place(
     if booking.reservation_id in state.reservations.at_risk:
         ahead = waits.holds_ahead(state, booking.priority, booking.reservation_id)
         waits.subtract_plans(state, free, ahead, *window)
-    taken, eligible = [], eligible_nodes(state, demand).copy()
+    taken = []
+    eligible = eligible_nodes(state, demand).copy()
     for each in work.counted(state.reservations.group(reservation.group_id), 2):
         row = state.fleet.row(_tentative_supplier(state, each))
         if row >= 0 and each.event.demand != booking.demand:

@@ -144,7 +144,8 @@ def book(
 
 def can_open(state: State, reservation: Reservation) -> bool:
     """Return whether a reservation's booked rows can supply it now."""
-    booking, fleet = reservation.event, state.fleet
+    booking = reservation.event
+    fleet = state.fleet
     for (kind, amount), supplier in zip(booking.demand, booking.suppliers, strict=True):
         row = fleet.row(supplier)
         if row < 0 or fleet.states[row] not in SERVING_STATES:
@@ -206,7 +207,8 @@ def end_group(state: State, group: list[Reservation], reason: str) -> Generator[
 
 def cancel_reservation(state: State, command: CancelReservation, origin: Origin) -> Decision:
     """End a reservation early at its owner's request. A template takes its bookings with it."""
-    reservations, reservation_id = state.reservations, command.reservation_id
+    reservations = state.reservations
+    reservation_id = command.reservation_id
     template = state.templates.by_id.get(reservation_id)
     groups = reservations.booked_by(reservation_id)
     if reservation_id in reservations.by_id:

@@ -105,7 +105,8 @@ def _check_window(state: State, command: Reserve) -> Rejection | None:
 
 
 def _plan_window(state: State, command: Reserve, owner: str) -> Plan | Rejection:
-    planner, start_ms = build_planner(state, command, owner), max(command.start_ms, state.now_ms)
+    planner = build_planner(state, command, owner)
+    start_ms = max(command.start_ms, state.now_ms)
     if isinstance(planner, Rejection):
         return planner
     plan = (

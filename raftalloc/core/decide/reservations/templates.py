@@ -72,7 +72,8 @@ def define_template(state: State, command: Reserve, origin: Origin) -> Decision:
 def check_template_limit(state: State) -> Rejection | None:
     if len(state.templates.by_id) < TEMPLATES_MAX:
         return None
-    subject, limit = "recurring and conditional reservations", (("limit", TEMPLATES_MAX),)
+    subject = "recurring and conditional reservations"
+    limit = (("limit", TEMPLATES_MAX),)
     return Rejection(rejections.LIMIT_REACHED, "workflow_id", subject, limit)
 
 
@@ -193,7 +194,8 @@ def _book_occurrences(state: State, template: Template, starts: list[int]) -> Ev
 
 def _book(state: State, template: Template, start_ms: int, plan: Plan | Rejection) -> Events:
     """Book a plan, or report a new rejection. `start_ms` is 0 for a conditional reservation."""
-    event, command = template.event, to_command(template.event)
+    event = template.event
+    command = to_command(template.event)
     plan = limit_protection(state, command, plan, event.principal)
     if isinstance(plan, Plan) and (hold := _give_way(state, template, start_ms, plan)):
         yield hold
@@ -207,7 +209,8 @@ def _book(state: State, template: Template, start_ms: int, plan: Plan | Rejectio
 
 def _need(state: State, template: Template) -> CapacityAwaited | None:
     """Describe the window for which a template competes. A conditional one has no fixed end."""
-    event, start_ms = template.event, waits.awaited_start_ms(state, template)
+    event = template.event
+    start_ms = waits.awaited_start_ms(state, template)
     if not start_ms:
         return None
     key = template.first_without_capacity()
@@ -227,7 +230,8 @@ def _give_way(state: State, template: Template, key: int, plan: Plan) -> Capacit
 
 def _wait(state: State, template: Template) -> Events:
     """Keep freed capacity for the first window that lacks it."""
-    event, need = template.event, _need(state, template)
+    event = template.event
+    need = _need(state, template)
     if need is None or 0 < need.end_ms <= state.now_ms:
         yield from waits.end_wait(state, event.reservation_id)
         return
@@ -238,7 +242,8 @@ def _wait(state: State, template: Template) -> Events:
 
 def _set_timer(state: State, template: Template, latest_ms: int = 0) -> Events:
     """Schedule the next check. An unbooked occurrence is also tried at its start and at its end."""
-    event, now_ms = template.event, state.now_ms
+    event = template.event
+    now_ms = state.now_ms
     times = [event.expires_ms, latest_ms]
     if (wait := state.waits.by_id.get(event.reservation_id)) and wait.review_ms > now_ms:
         times.append(wait.review_ms)

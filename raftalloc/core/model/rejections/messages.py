@@ -156,7 +156,8 @@ def may_fit_later(rejection: Rejection) -> bool:
 
 def _select_wording(rejection: Rejection) -> tuple[str, str]:
     """Return the most specific message template and remedy."""
-    spec, key = _BY_CODE[rejection.code], _variant_key(rejection)
+    spec = _BY_CODE[rejection.code]
+    key = _variant_key(rejection)
     for variant in spec.variants:
         if variant.key == key:
             return variant.message, variant.remedy or spec.remedy
@@ -164,7 +165,8 @@ def _select_wording(rejection: Rejection) -> tuple[str, str]:
 
 
 def _variant_key(rejection: Rejection) -> str:
-    code, field = rejection.code, rejection.field
+    code = rejection.code
+    field = rejection.field
     numbers = dict(rejection.numbers)
     counted = {"constraints": "nodes_matching", "gpu_models": "largest.gpu"}.get(field, "")
     if code == UNSATISFIABLE and numbers.get(counted) == 0:

@@ -24,14 +24,13 @@ def filter_borrowed(
     with `preserves_nominal_quotas`. With `cumulative`, they are taken lowest priority and youngest
     first, and all results can be preempted together.
     """
-    borrowing, quota = BorrowingOverlay(state), state.quotas.charged_row(queued.agent_type)
+    borrowing = BorrowingOverlay(state)
+    quota = state.quotas.charged_row(queued.agent_type)
     borrowing.apply_pending_preemptions(queued.request_id)
     eligible: list[int] = []
     for row in in_victim_order(state, rows).tolist():
-        parts, positions = (
-            _requested_parts(state, row, demand),
-            _divergent_path(state, borrowing, quota, row),
-        )
+        parts = _requested_parts(state, row, demand)
+        positions = _divergent_path(state, borrowing, quota, row)
         if all(
             borrowing.borrowed(position, kind) >= amount
             for kind, amount in parts
@@ -47,7 +46,8 @@ def preserves_nominal_quotas(
     state: State, queued: Queued, demand: Demand, victims: Sequence[int]
 ) -> bool:
     """Return whether other quotas keep their nominal amount of every requested kind."""
-    borrowing, quota = BorrowingOverlay(state), state.quotas.charged_row(queued.agent_type)
+    borrowing = BorrowingOverlay(state)
+    quota = state.quotas.charged_row(queued.agent_type)
     borrowing.apply_pending_preemptions(queued.request_id)
     for row in victims:
         borrowing.charge(
@@ -63,10 +63,8 @@ def preserves_nominal_quotas(
 
 def _divergent_path(state: State, borrowing: BorrowingOverlay, quota: int, row: int) -> TreePath:
     """Return the part of an allocation's quota path that it does not share with `quota`."""
-    requester_path, victim_path = (
-        borrowing.path(quota),
-        borrowing.path(state.allocations.get(row, "quota")),
-    )
+    requester_path = borrowing.path(quota)
+    victim_path = borrowing.path(state.allocations.get(row, "quota"))
     return victim_path[common_prefix_length(requester_path, victim_path) :]
 
 

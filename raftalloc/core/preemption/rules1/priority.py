@@ -113,7 +113,8 @@ def find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
 
 def _candidates(state: State, queued: Queued) -> Column:
     """Return the allocation rows that the request may preempt, ignoring the hourly cap."""
-    table, settings = state.allocations.table, state.queue.settings
+    table = state.allocations.table
+    settings = state.queue.settings
     columns = {name: column[: table.high_water] for name, column in table.columns.items()}
     eligible = (columns["id"] > 0) & (columns["priority"] < queued.priority)
     eligible &= (columns["protected"] == 0) & (columns["reservation_id"] == 0)
@@ -130,8 +131,10 @@ def _plan_option(
     """Place each member on free capacity if possible, else on the cheapest victims."""
     capacity = FreeCapacity(state).copy()
     capacity.planned_starts = state.planned_starts
-    plan, candidates_by_node = PreemptionPlan(option, [], []), _group_by_node(state, candidates)
-    victim_counts, search = hourly_victim_counts(state), VictimSearch(state, capacity, demand)
+    plan = PreemptionPlan(option, [], [])
+    candidates_by_node = _group_by_node(state, candidates)
+    victim_counts = hourly_victim_counts(state)
+    search = VictimSearch(state, capacity, demand)
     for _ in range(members):
         placement = place(state, capacity, demand, 0)
         if placement is None:
@@ -148,12 +151,14 @@ def _plan_option(
 
 def _group_by_node(state: State, candidates: Column) -> dict[int, list[int]]:
     """Group candidates on uncommitted nodes by node, lowest priority and youngest first."""
-    columns, fleet = state.allocations.table.columns, state.fleet
+    columns = state.allocations.table.columns
+    fleet = state.fleet
     candidates = candidates[uncommitted_rows(state)[columns["node"][candidates]]]
     nodes = columns["node"][candidates]
     keys = (-columns["id"][candidates], -columns["granted_ms"][candidates])
     order = np.lexsort((*keys, columns["priority"][candidates], fleet.serial[nodes]))
-    rows, nodes = candidates[order].tolist(), nodes[order]
+    rows = candidates[order].tolist()
+    nodes = nodes[order]
     starts = np.flatnonzero(np.diff(nodes, prepend=-1)).tolist()
     ends = [*starts, len(rows)][1:]
     return {nodes.item(begin): rows[begin:end] for begin, end in zip(starts, ends, strict=True)}
@@ -231,7 +236,8 @@ def _within_hourly_cap(state: State, rows: list[int], victim_counts: dict[str, i
 
 def release_victim(state: State, capacity: FreeCapacity, row: int) -> None:
     """Add a victim's node resources to a copy of the free capacity."""
-    allocations, node = state.allocations, state.allocations.get(row, "node")
+    allocations = state.allocations
+    node = state.allocations.get(row, "node")
     for kind, amount, supplier in allocations.parts(row):
         if supplier == node:
             capacity.free[node, kind] += amount

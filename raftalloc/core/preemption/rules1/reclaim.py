@@ -98,7 +98,8 @@ def find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
 
 def _candidates(state: State, queued: Queued) -> Column:
     """Return other quotas' preemptible allocation rows, lowest priority and youngest first."""
-    table, settings = state.allocations.table, state.queue.settings
+    table = state.allocations.table
+    settings = state.queue.settings
     columns = {name: column[: table.high_water] for name, column in table.columns.items()}
     eligible = (columns["id"] > 0) & (
         columns["quota"] != state.quotas.charged_row(queued.agent_type)
@@ -138,8 +139,12 @@ class _ReclaimSearch:
         *,
         keep_nominal: bool,
     ) -> None:
-        self._state, self._queued, self._demand, self._members = state, queued, demand, members
-        self._keep_nominal, self._candidates = keep_nominal, candidates
+        self._state = state
+        self._queued = queued
+        self._demand = demand
+        self._members = members
+        self._keep_nominal = keep_nominal
+        self._candidates = candidates
         self._ranks = {row: rank for rank, row in enumerate(candidates.tolist())}
         self._quota = state.quotas.charged_row(queued.agent_type)
         self._request = [(column, amount * members) for column, amount in demand.parts]
@@ -160,7 +165,8 @@ class _ReclaimSearch:
             placements.append(placement)
         if not self._free_quota():
             return None
-        names, victim_quotas = self._state.quotas.names, self._selection.victim_quotas
+        names = self._state.quotas.names
+        victim_quotas = self._selection.victim_quotas
         reasons = {row: names[quota] for row, quota in victim_quotas.items()}
         return (
             PreemptionPlan(self._queued, placements, list(victim_quotas), reasons)
@@ -172,7 +178,9 @@ class _ReclaimSearch:
 
     def _place(self) -> Placement | None:
         """Place the next member, selecting victims if necessary."""
-        state, capacity, demand = self._state, self._capacity, self._demand
+        state = self._state
+        capacity = self._capacity
+        demand = self._demand
         placement = place(state, capacity, demand, 0)
         if placement is not None:
             return placement
@@ -208,7 +216,8 @@ class _ReclaimSearch:
         """Return rows that would fit without their candidates, smallest shortfall first."""
         columns = self._state.allocations.table.columns
         candidates = self._candidates
-        kinds, suppliers = columns["kinds"][candidates], columns["suppliers"][candidates]
+        kinds = columns["kinds"][candidates]
+        suppliers = columns["suppliers"][candidates]
         amounts = columns["amounts"][candidates]
         shortfall = np.zeros(len(eligible), np.int64)
         for column, amount in parts:
@@ -232,7 +241,8 @@ class _ReclaimSearch:
             if candidate in self._ranks and candidate not in self._selection.victim_quotas
         ]
         rows.sort(key=self._ranks.__getitem__)
-        selection, victims = self._selection.fork(), []
+        selection = self._selection.fork()
+        victims = []
         shortfall = _RowShortfall(self._state, self._capacity, self._demand, row, parts)
         for victim in self._select_victims(selection, rows, shortfall.missing_kinds):
             victims.append(victim)
@@ -341,8 +351,10 @@ class _ReclaimSearch:
         self, selection: _Selection, quota: int, victim: int, missing_kinds: Kinds
     ) -> bool:
         """Select a candidate if the reclaim rules allow it, and return whether they did."""
-        borrowing, state = selection.borrowing, self._state
-        requester_path, victim_path = borrowing.path(self._quota), borrowing.path(quota)
+        borrowing = selection.borrowing
+        state = self._state
+        requester_path = borrowing.path(self._quota)
+        victim_path = borrowing.path(quota)
         split = common_prefix_length(requester_path, victim_path)
         held = [kind for kind, _, _ in state.allocations.parts(victim) if kind in missing_kinds]
         borrowed_kinds = [
@@ -411,7 +423,10 @@ class _RowShortfall:
     def __init__(
         self, state: State, capacity: FreeCapacity, demand: Demand, row: int, parts: Parts
     ) -> None:
-        self._state, self._demand, self._row, self._parts = state, demand, row, parts
+        self._state = state
+        self._demand = demand
+        self._row = row
+        self._parts = parts
         self._free = capacity.free[row].copy()
         self._devices = capacity.device_free[row].copy()
         self._gpu = demand.gpu if state.fleet.is_node[row] else 0

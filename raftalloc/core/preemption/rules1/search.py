@@ -17,7 +17,8 @@ from raftalloc.core.state.root import State
 
 def try_preempt(state: State, pending: PendingRequest) -> Iterator[Event]:
     """Notify any victims found, hold their capacity, and schedule the next search."""
-    queued, settings = pending.queued, state.queue.settings
+    queued = pending.queued
+    settings = state.queue.settings
     deadline_ms = state.now_ms + settings.grace_ms
     plan = None
     if deadline_ms < queued.deadline_ms and len(state.planned_starts.by_id) < PLANNED_STARTS_MAX:
@@ -36,7 +37,8 @@ def try_preempt(state: State, pending: PendingRequest) -> Iterator[Event]:
 
 
 def _find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
-    plan, settings = None, state.queue.settings
+    plan = None
+    settings = state.queue.settings
     if settings.reclaim != NO_RECLAIM:
         plan = reclaim.find_plan(state, queued)
     if plan is None and settings.preemption == LOWER_PRIORITY and queued.priority > LOW:

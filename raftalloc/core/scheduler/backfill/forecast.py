@@ -54,7 +54,8 @@ def _sorted_unique(times: Column) -> Column:
 
 def known_ends(forecast: ReleaseForecast, ahead: EarlierStarts) -> Column:
     """Return the sorted future times at which capacity is released."""
-    state, ends = forecast.state, forecast.end_times()
+    state = forecast.state
+    ends = forecast.end_times()
     others = [r.event.end_ms for r in state.reservations.by_id.values()]
     others += [planned.event.end_ms for planned in ahead]
     more = _sorted_unique(np.array([t for t in others if t > state.now_ms], np.int64))
@@ -71,7 +72,8 @@ class IntervalCapacity:
 
     def __init__(self, forecast: ReleaseForecast, ahead: EarlierStarts, awaited: Column) -> None:
         """Collect reservation and plan starts, the only times at which capacity falls."""
-        self._forecast, self._ahead = forecast, ahead
+        self._forecast = forecast
+        self._ahead = ahead
         self._awaited = awaited
         self._returned = _held_by(forecast.state, awaited) if len(awaited) else None
         windows = forecast.state.reservations.upcoming()
@@ -114,7 +116,8 @@ class IntervalCapacity:
         state = self._forecast.state
         work.spend(50 + free.size // 100)
         capacity = FreeCapacity(state)
-        capacity.free, capacity.device_free = np.asfortranarray(free), device_free
+        capacity.free = np.asfortranarray(free)
+        capacity.device_free = device_free
         capacity.score = score_rows(capacity.free, capacity.weights)
         capacity.planned_starts = None
         if self._returned is not None:
@@ -144,7 +147,8 @@ def subtract_plan(state: State, planned: PlannedStart, free: Column, device_free
 
 def open_ended_rows(state: State, since_ms: int, request_id: int) -> Column:
     """Return other requests' allocations, granted from `since_ms` on, that have no known end."""
-    rows, columns = state.allocations.live_rows(), state.allocations.table.columns
+    rows = state.allocations.live_rows()
+    columns = state.allocations.table.columns
     is_open = (state.allocations.known_ends()[rows] == 0) & (
         columns["request_id"][rows] != request_id
     )
@@ -156,7 +160,8 @@ def _held_by(state: State, rows: Column) -> tuple[Column, Column]:
     """Total the allocations' resources as `(rows, kinds)` and `(rows, devices)`."""
     work.spend(len(rows) // 5)
     columns = state.allocations.table.columns
-    amounts, units = np.zeros_like(state.fleet.matrix.free), np.zeros_like(state.fleet.device_free)
+    amounts = np.zeros_like(state.fleet.matrix.free)
+    units = np.zeros_like(state.fleet.device_free)
     used = np.arange(columns["kinds"].shape[1]) < columns["kind_count"][rows, None]
     cells = columns["suppliers"][rows][used], columns["kinds"][rows][used]
     np.add.at(amounts, cells, columns["amounts"][rows][used])

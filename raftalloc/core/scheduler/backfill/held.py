@@ -32,7 +32,8 @@ def check_held(
     with_quota = protected.without_claims()
 
     def blocker_through(last: int) -> Blocked | None:
-        capacity, subset = FreeCapacity(state), PlannedStarts()
+        capacity = FreeCapacity(state)
+        subset = PlannedStarts()
         for plan in plans[: last + 1]:
             subset.add(plan.event)
         capacity.planned_starts = subset

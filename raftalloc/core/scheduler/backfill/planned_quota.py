@@ -102,7 +102,8 @@ class QuotaForecast:
         self, row: int, column: int, others: Sequence[Charge], agent: Agent | None = None
     ) -> int:
         """Return the change in a subtree's usage, or in one agent's part of it."""
-        changes, quotas = self._changes(column, others, agent), self._state.quotas
+        changes = self._changes(column, others, agent)
+        quotas = self._state.quotas
         return sum(amount for leaf, amount in changes if quotas.in_subtree(leaf, row))
 
     def _changes(
@@ -118,7 +119,8 @@ class QuotaForecast:
                 yield self._state.quotas.charged_row(other.agent_type), _total(other, column)
 
     def _sum_released(self, column: int, agent: Agent | None) -> dict[int, int]:
-        state, rows = self._state, self._ended
+        state = self._state
+        rows = self._ended
         if rows is _NO_ROWS:
             return {}
         work.spend(50 + len(rows) // 10)
@@ -147,7 +149,8 @@ def _total(charge: Charge, column: int) -> int:
 
 def planned_charge(state: State, plan: PlannedStart) -> Charge:
     """Return the charge that a request will make at its planned start."""
-    event, queued = plan.event, state.queue.requests[plan.event.request_id].queued
+    event = plan.event
+    queued = state.queue.requests[plan.event.request_id].queued
     parts = tuple(state.kinds.columns(event.total()).items())
     return Charge(
         queued.agent_type,
@@ -177,7 +180,8 @@ def find_conflict(
     state: State, charge: Charge, plans: Sequence[PlannedStart], *, is_resize: bool = False
 ) -> tuple[PlannedStart, Shortfall] | None:
     """Return the first of `plans` that a charge would leave short of quota, and the rule."""
-    quotas, bounded = state.quotas, bounded_quotas(state, charge.agent_type)
+    quotas = state.quotas
+    bounded = bounded_quotas(state, charge.agent_type)
     if not bounded:
         return None
     # A resize leaves the number of allocations unchanged.

@@ -75,7 +75,8 @@ def plan_starts_ahead(
 
     A request that takes the turn of another (`in_place_of`) overtakes only what that one would.
     """
-    duration_ms, queued = queued.duration_ms, in_place_of or queued
+    duration_ms = queued.duration_ms
+    queued = in_place_of or queued
     if not state.queue.requests:
         return []
     if state.rules.firm_claims and queued.request_id in state.planned_starts.claims:
@@ -136,7 +137,8 @@ def _unplanned_ahead(
     state: State, queued: Queued, new_starts: Sequence[PlannedStart]
 ) -> Iterator[Queued]:
     """Yield the heads within the backfill depth that are due for a search, unless overdue."""
-    depth, plans = state.queue.backfill_depth(), state.planned_starts
+    depth = state.queue.backfill_depth()
+    plans = state.planned_starts
     if not depth or not _can_plan(state):
         return
     key = _order_key(state)
@@ -171,7 +173,8 @@ def unplanned_heads(
     `slots_within` lists the buckets that a scan to some depth may reach.
     """
     yield from ((head, None) for head in overdue.unplanned(state))
-    depth, buckets = state.queue.backfill_depth(), state.queue.buckets
+    depth = state.queue.backfill_depth()
+    buckets = state.queue.buckets
     if not depth or not _can_plan(state):
         return
     slots = buckets.all_slots() & (buckets.next_plan_ms <= state.now_ms)
@@ -234,7 +237,8 @@ def _order_key(state: State) -> tuple[object, ...]:
 
 def _needs_plan(state: State, request_id: int) -> bool:
     """Return whether a request within the backfill depth is due for a search."""
-    pending, plan = state.queue.requests[request_id], state.planned_starts.by_id.get(request_id)
+    pending = state.queue.requests[request_id]
+    plan = state.planned_starts.by_id.get(request_id)
     if pending.next_plan_ms > state.now_ms or overdue.is_overdue(state, pending):
         return False
     if state.queue.settings.backfill == NO_BACKFILL:
@@ -254,8 +258,11 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
 
     Also yield up to `depth` heads among them that compete with it for quota.
     """
-    buckets, requests, quotas = state.queue.buckets, state.queue.requests, state.quotas
-    count, rank = 0, ranking.QueueRank(state, queued)
+    buckets = state.queue.buckets
+    requests = state.queue.requests
+    quotas = state.quotas
+    count = 0
+    rank = ranking.QueueRank(state, queued)
     quota_depth = depth if state.rules.planned_quota else 0
     path = list(quotas.chain(quotas.charged_row(queued.agent_type)))
     for slot in islice(ranking.slots_in_order(state, BUCKET_SCAN_MAX), BUCKET_SCAN_MAX):
@@ -284,7 +291,8 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
 
 def _blocking_quotas(state: State, queued: Queued) -> list[int]:
     """Return the blocking quota nearest to the leaf, for each option that has one."""
-    path, rows = list(state.quotas.chain(state.quotas.charged_row(queued.agent_type))), []
+    path = list(state.quotas.chain(state.quotas.charged_row(queued.agent_type)))
+    rows = []
     for option, demand in known_options(state, queued):
         members = required_members(state, option)
         charge = build_charge(option, demand, members, end_time_ms(state, option))

@@ -31,7 +31,8 @@ def may_pass(state: State, queued: Queued, plan: PlannedStart) -> bool:
     """Return whether a request is short enough for a hold, or could evict a plan's owner later."""
     if plan.is_overdue_hold and 0 < queued.duration_ms <= short_run_ms(state):
         return True
-    settings, owner = state.queue.settings, state.queue.requests[plan.event.request_id].queued
+    settings = state.queue.settings
+    owner = state.queue.requests[plan.event.request_id].queued
     if owner.protected:
         return False
     if settings.preemption == LOWER_PRIORITY and has_higher_grade(queued, owner):
@@ -71,7 +72,8 @@ def _has_lower_share(state: State, preemptor: Queued, victim: Queued) -> bool:
     work.spend(100)
     overlay = BorrowingOverlay(state)
     split = common_prefix_length(overlay.path(own), overlay.path(other))
-    own_side, other_side = overlay.path(own)[split], overlay.path(other)[split]
+    own_side = overlay.path(own)[split]
+    other_side = overlay.path(other)[split]
     without_victim = overlay.share(other_side)
     for row, queued in ((own, preemptor), (other, victim)):
         amounts = state.kinds.columns(_total(queued)).items()

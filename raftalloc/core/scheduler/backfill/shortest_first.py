@@ -39,7 +39,8 @@ def find_shorter(
     state: State, pending: PendingRequest, candidates: SlotMask
 ) -> PendingRequest | None:
     """Return the bucket head that takes the turn of `pending`, if that would be backfilled."""
-    queued, buckets = pending.queued, state.queue.buckets
+    queued = pending.queued
+    buckets = state.queue.buckets
     slots = (buckets.duration_ms > 0) & (buckets.duration_ms < queued.duration_ms)
     slots &= buckets.all_slots() & (buckets.priority >= queued.priority)
     work.spend(10 + len(slots) // 100)

@@ -78,7 +78,8 @@ def earliest_start(
     forecast: ReleaseForecast, queued: Queued, extra_starts: EarlierStarts
 ) -> Start | None:
     """Find a request's earliest start that respects the plans ahead of it, if any."""
-    state, pending = forecast.state, forecast.state.queue.requests[queued.request_id]
+    state = forecast.state
+    pending = forecast.state.queue.requests[queued.request_id]
     ahead = _plans_ahead(state, queued, extra_starts)
     best = _Search(forecast, pending, ahead, np.zeros(0, np.int64)).run()
     if not overdue.may_hold(state, pending):
@@ -156,7 +157,8 @@ def _all_awaitable(state: State, pending: PendingRequest) -> Column:
 
 def _awaitable(state: State, pending: PendingRequest) -> Iterator[Column]:
     """Yield the allocations that a hold may wait for: first only recent ones, then all."""
-    rows, request_id = _all_awaitable(state, pending), pending.queued.request_id
+    rows = _all_awaitable(state, pending)
+    request_id = pending.queued.request_id
     recent = open_ended_rows(state, state.now_ms - state.queue.hold_ms(pending), request_id)
     if 0 < len(recent) < len(rows):
         yield recent
@@ -167,9 +169,11 @@ def _awaitable(state: State, pending: PendingRequest) -> Iterator[Column]:
 def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
     """Extend a start into a hold. It keeps no capacity if only quota is short."""
     ((option, demand),) = known_options(state, start.option)
-    hold_ms, capacity = state.queue.hold_ms(pending), FreeCapacity(state)
+    hold_ms = state.queue.hold_ms(pending)
+    capacity = FreeCapacity(state)
     capacity.planned_starts = ranking.ProtectedStarts(state, option)
-    end_ms, members = end_time_ms(state, option), start.members
+    end_ms = end_time_ms(state, option)
+    members = start.members
     lacks_only_quota = not any(options_within_quota(state, pending.queued)) and (
         place_gang(state, capacity, demand, members, members, end_ms)
         if (option.gang or members > 1) and not demand.roles
@@ -231,7 +235,8 @@ class _Search:
     def add_members(self, first: Start, members: int, until_ms: int) -> list[Placement]:
         """Place up to `members`, including those of `first`, where room appears soonest."""
         ((option, demand),) = known_options(self._state, first.option)
-        demand, placements = _best_fit(demand), list(first.placements)
+        demand = _best_fit(demand)
+        placements = list(first.placements)
         later = self._times[(self._times > first.start_ms) & (self._times < until_ms)]
         steps = [(1 << power) - 1 for power in range(len(later).bit_length())]
         for at_ms in dict.fromkeys((first.start_ms, *later[steps].tolist(), *later[-1:].tolist())):
@@ -252,7 +257,8 @@ class _Search:
         return placements
 
     def _plan_option(self, option: Queued, demand: Demand) -> Start | None:
-        state, times = self._state, self._times
+        state = self._state
+        times = self._times
         if self._is_hold:
             demand = _best_fit(demand)
         if self._throttled:
@@ -288,9 +294,11 @@ class _Search:
     def _indexes_from(self, first: int) -> Iterator[int]:
         last = len(self._times) - 1
         yield from range(first, min(first + SCAN_MAX, last + 1))
-        index, step = first + SCAN_MAX - 1, 1
+        index = first + SCAN_MAX - 1
+        step = 1
         while self._state.rules.planned_quota and index < last:
-            index, step = min(index + step, last), 2 * step
+            index = min(index + step, last)
+            step = 2 * step
             yield index
 
     def _possible_ends(self, option: Queued, start_ms: int) -> Iterator[int]:

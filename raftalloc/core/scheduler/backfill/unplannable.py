@@ -16,7 +16,9 @@ from raftalloc.core.state.root import State
 
 def may_enable_plan(state: State, rows: Column) -> Mask:
     """Select the allocations whose release, with that of the others, may allow such a plan."""
-    allocations, buckets, requests = state.allocations, state.queue.buckets, state.queue.requests
+    allocations = state.allocations
+    buckets = state.queue.buckets
+    requests = state.queue.requests
     columns = allocations.table.columns
     # Include victims, since the search does not always count on those of an exceeded quota.
     enables: Mask = columns["ends_ms"][rows] == 0
@@ -27,7 +29,8 @@ def may_enable_plan(state: State, rows: Column) -> Mask:
     if not len(slots) or buckets.provider_needs(slots).any():
         return enables
     nodes, places = np.unique(columns["node"][ending], return_inverse=True)
-    free, fits = _long_term_free(state, nodes, ending), np.zeros(len(nodes), np.bool_)
+    free = _long_term_free(state, nodes, ending)
+    fits = np.zeros(len(nodes), np.bool_)
     for need in work.counted(buckets.node_needs(slots), 5 + len(nodes) // 50):
         kinds = need.nonzero()[0]
         fits |= (free[:, kinds] >= need[kinds]).all(axis=1)
@@ -43,7 +46,8 @@ def _is_open_ended(state: State, rows: Column) -> Mask:
 
 def _long_term_free(state: State, nodes: Column, ending: Column) -> Column:
     """Bound the `(nodes, kinds)` capacity left by the open-ended allocations not in `ending`."""
-    allocations, gone = state.allocations, dict.fromkeys(ending.tolist())
+    allocations = state.allocations
+    gone = dict.fromkeys(ending.tolist())
     on_nodes = map(allocations.supplier_index.rows, work.counted(nodes.tolist(), 5))
     rows = np.array([row for found in on_nodes for row in found if row not in gone], np.int64)
     is_draw = allocations.table.columns["reservation_id"][rows] != 0

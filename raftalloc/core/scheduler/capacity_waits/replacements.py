@@ -21,8 +21,10 @@ class Replacement(Queued):
 
 def build_replacement_request(state: State, row: int) -> Replacement:
     """Build a request for an allocation's current resources and remaining duration."""
-    allocations, names = state.allocations, state.strings
-    saved, ends_ms = load_saved_request(state, row), allocations.get(row, "ends_ms")
+    allocations = state.allocations
+    names = state.strings
+    saved = load_saved_request(state, row)
+    ends_ms = allocations.get(row, "ends_ms")
     labels = decode_labels(names.text(allocations.get(row, "labels")))
     return Replacement(
         allocation_id=allocations.get(row, "id"),
@@ -57,7 +59,8 @@ def load_saved_request(state: State, row: int) -> SavedRequest:
 
 def shared_providers(state: State, row: int) -> dict[int, int]:
     """Return the provider rows that an allocation's replacement keeps using, by kind column."""
-    fleet, agent_type = state.fleet, state.strings.text(state.allocations.get(row, "agent_type"))
+    fleet = state.fleet
+    agent_type = state.strings.text(state.allocations.get(row, "agent_type"))
     return {
         kind: supplier
         for kind, _, supplier in state.allocations.parts(row)
@@ -70,7 +73,8 @@ def shared_providers(state: State, row: int) -> dict[int, int]:
 
 def build_moving_request(state: State, row: int) -> Replacement:
     """Build a request for only those resources that need another supplier."""
-    request, shared = build_replacement_request(state, row), shared_providers(state, row)
+    request = build_replacement_request(state, row)
+    shared = shared_providers(state, row)
     needed = tuple(pair for pair in request.demand if state.kinds.column(pair[0]) not in shared)
     return replace(request, demand=needed)
 

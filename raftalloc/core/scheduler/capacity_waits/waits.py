@@ -166,7 +166,8 @@ def _stays_in_place(state: State, old: CapacityAwaited, need: CapacityAwaited) -
 
 def expected_to_end(state: State, horizon_ms: int, until_ms: int) -> Column:
     """Return the allocation rows that end within a horizon, or have no end and are younger than it."""
-    rows, columns = state.allocations.live_rows(), state.allocations.table.columns
+    rows = state.allocations.live_rows()
+    columns = state.allocations.table.columns
     work.spend(30 + len(rows) // 50)
     rows = rows[columns["reservation_id"][rows] == 0]
     ends = release_times(state, rows, victims=True)

@@ -46,7 +46,8 @@ def is_long_overdue(state: State, pending: PendingRequest) -> bool:
 
 def overdue_slots(state: State) -> SlotMask:
     """Select the buckets whose head `is_overdue`."""
-    buckets, ageing_ms = state.queue.buckets, state.queue.settings.ageing_ms
+    buckets = state.queue.buckets
+    ageing_ms = state.queue.settings.ageing_ms
     if not state.rules.overdue_holds or not ageing_ms:
         return np.zeros(len(buckets.status), np.bool_)
     slots: SlotMask = buckets.all_slots() & (buckets.queued_ms <= state.now_ms - ageing_ms)
@@ -66,7 +67,8 @@ def waiting_starts(state: State, head: PendingRequest) -> int:
         return 0
     if head.queued.terms.roles:
         return 1  # A plan lists each role once.
-    queue, count = state.queue, 0
+    queue = state.queue
+    count = 0
     for request_id in islice(queue.buckets.at(head.slot).requests, STARTS_MAX):
         pending = queue.requests[request_id]
         # Only the head is aged, so use the level that the others have earned.
@@ -84,7 +86,8 @@ def unplanned(
     Only those ahead of `overtaker` count, if it is given. The caller may append to `new_starts`
     while it iterates.
     """
-    queue, buckets = state.queue, state.queue.buckets
+    queue = state.queue
+    buckets = state.queue.buckets
     slots = overdue_slots(state)
     if not slots.any():
         return
@@ -98,7 +101,8 @@ def unplanned(
         slot = queue.requests[request_id].slot
         if slots[slot] and buckets.head[slot] == request_id:
             slots[slot] = is_outdated(state, plan) or _is_review_due(state, plan)
-    searches, waiting = FAILURES_MAX - np.count_nonzero(deferred), 0
+    searches = FAILURES_MAX - np.count_nonzero(deferred)
+    waiting = 0
     while searches > 0:
         _apply_plan_limits(state, slots, [*plans.values(), *new_starts])
         found = np.flatnonzero(slots)
@@ -136,7 +140,9 @@ def _is_review_due(state: State, plan: PlannedStart) -> bool:
 
 def must_wait_for_turn(state: State, queued: Queued, new_starts: Sequence[PlannedStart]) -> bool:
     """Return whether earlier overdue requests already idle enough of the nodes that one can use."""
-    request_id, requests, fleet = queued.request_id, state.queue.requests, state.fleet
+    request_id = queued.request_id
+    requests = state.queue.requests
+    fleet = state.fleet
     if not state.rules.bounded_holds or state.queue.settings.backfill == NO_BACKFILL:
         return False
     pending = requests[request_id]
@@ -150,7 +156,8 @@ def must_wait_for_turn(state: State, queued: Queued, new_starts: Sequence[Planne
     ]
     if not earlier or pending.queued.terms.alternatives:
         return False
-    demand, capacity = compile_pending(state, pending.queued), fleet.matrix.capacity
+    demand = compile_pending(state, pending.queued)
+    capacity = fleet.matrix.capacity
     usable = usable_nodes(state, demand)
     planned = [
         amounts
@@ -178,7 +185,8 @@ def usable_nodes(state: State, demand: Demand) -> Mask:
 
 def _apply_plan_limits(state: State, slots: SlotMask, plans: list[PlannedStart]) -> None:
     """Clear the slots behind `PLANS_MAX` overdue plans, or behind `depth` of their agent type."""
-    queue, buckets = state.queue, state.queue.buckets
+    queue = state.queue
+    buckets = state.queue.buckets
     ids = sorted({plan.event.request_id: None for plan in plans if not plan.is_claim})
     owners = [queue.requests[each] for each in ids if is_overdue(state, queue.requests[each])]
     if len(owners) >= PLANS_MAX:

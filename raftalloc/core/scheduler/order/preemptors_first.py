@@ -20,7 +20,8 @@ HEADS_MAX = 64
 
 def is_at_risk(state: State, pending: PendingRequest) -> bool:
     """Return whether a request must let its preemptors go first."""
-    settings, queued = state.queue.settings, pending.queued
+    settings = state.queue.settings
+    queued = pending.queued
     return (
         state.rules.preemptors_first
         and (settings.preemption != NO_PREEMPTION or settings.reclaim != NO_RECLAIM)
@@ -35,7 +36,8 @@ def find_preemptor(
     state: State, pending: PendingRequest, candidates: SlotMask
 ) -> PendingRequest | None:
     """Return the bucket head that takes the turn of `pending`, if both could start now."""
-    buckets, slots = state.queue.buckets, state.queue.buckets.all_slots()
+    buckets = state.queue.buckets
+    slots = state.queue.buckets.all_slots()
     if state.queue.settings.reclaim == NO_RECLAIM:
         slots = slots & buckets.above(pending.queued)
     if not (slots & candidates).any() or not _can_start(state, pending.queued):

@@ -56,7 +56,8 @@ def next_slot(state: State, slots: SlotMask) -> int:
             state, _current_request(state, other), _current_request(state, slot).queued
         ):
             break
-        slots, slot = rest, other
+        slots = rest
+        slot = other
     return slot
 
 
@@ -231,7 +232,9 @@ def _cache_dominant_kinds(state: State, slots: SlotMask) -> None:
 
 def _tiers(state: State) -> Column:
     """Combine class and share rank into one number for each row of `Queue.columns`."""
-    queue, fields, rows = state.queue, state.queue.columns.fields(), state.queue.columns.rows
+    queue = state.queue
+    fields = state.queue.columns.fields()
+    rows = state.queue.columns.rows
     work.spend(50 + len(rows) // 50)
     levels = fields.level
     if queue.settings.ageing_ms:
@@ -249,7 +252,8 @@ def _tiers(state: State) -> Column:
 
 def sort_keys(state: State) -> dict[int, SortKey]:
     """Return every pending request's sort key. O(pending + types log types)."""
-    ids, tiers = state.queue.columns.fields().request_id.tolist(), _tiers(state).tolist()
+    ids = state.queue.columns.fields().request_id.tolist()
+    tiers = _tiers(state).tolist()
     return {
         request_id: (*divmod(tier, RANKS_PER_CLASS), request_id)
         for request_id, tier in work.counted(zip(ids, tiers, strict=True), 1)
@@ -276,7 +280,8 @@ def position(state: State, request_id: int) -> int:
 
 def ahead_of(state: State, request_id: int) -> Mask:
     """Select the rows of `Queue.columns` that rank before a pending request."""
-    columns, tiers = state.queue.columns, _tiers(state)
+    columns = state.queue.columns
+    tiers = _tiers(state)
     is_earlier = columns.fields().request_id < request_id
     return tiers - is_earlier < int(tiers[columns.rows[request_id]])
 
@@ -290,16 +295,19 @@ class QueueRank:
     """The rank of a new or pending request. Valid only while the state is unchanged."""
 
     def __init__(self, state: State, queued: Queued) -> None:
-        self._state, self._queued = state, queued
+        self._state = state
+        self._queued = queued
         self._class, self._requester = _effective_rank(state, queued)
 
     def is_behind(self, pending: PendingRequest) -> bool:
         """Return whether this request ranks after `pending`."""
-        state, own_class = self._state, self._class
+        state = self._state
+        own_class = self._class
         if pending.queued.behind:
             other_class, other = _effective_rank(state, pending.queued)
         else:
-            other_class, other = _request_class(state, pending.queued), None
+            other_class = _request_class(state, pending.queued)
+            other = None
         if own_class != other_class:
             return other_class > own_class
         if own_class[0] < OVERDUE and state.queue.uses_shares():
@@ -315,15 +323,18 @@ class QueueRank:
 
 def _effective_rank(state: State, queued: Queued) -> tuple[tuple[int, int], drf.Requester]:
     """Return the class and fair-share key, or the preemptor's if those rank later."""
-    queue_class, requester = _request_class(state, queued), requester_key(state, queued)
+    queue_class = _request_class(state, queued)
+    requester = requester_key(state, queued)
     while preemptor := state.queue.requests.get(queued.behind):
         queued = preemptor.queued
-        other_class, other = _request_class(state, queued), requester_key(state, queued)
+        other_class = _request_class(state, queued)
+        other = requester_key(state, queued)
         order = compare_share_paths(
             drf.share_levels(state, requester), drf.share_levels(state, other)
         )
         if other_class < queue_class or (other_class == queue_class and order < 0):
-            queue_class, requester = other_class, other
+            queue_class = other_class
+            requester = other
     return queue_class, requester
 
 
@@ -379,7 +390,9 @@ class ProtectedStarts:
     def __init__(
         self, state: State, queued: Queued, extra_starts: tuple[PlannedStart, ...] = ()
     ) -> None:
-        self._state, self._queued, self._extra_starts = state, queued, extra_starts
+        self._state = state
+        self._queued = queued
+        self._extra_starts = extra_starts
         self._rank: QueueRank | None = None
         self._by_node: dict[str, list[PlannedStart]] = {}
 
@@ -394,7 +407,8 @@ class ProtectedStarts:
         return found
 
     def _holds_on(self, node_id: str) -> list[PlannedStart]:
-        state, queued = self._state, self._queued
+        state = self._state
+        queued = self._queued
         if not state.waits.holds or queued.request_id in state.planned_starts.claims:
             return []
         return [

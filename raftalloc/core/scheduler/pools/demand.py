@@ -82,7 +82,8 @@ class PendingDemand:
         """One that names an elastic pool is booked without a node instead, if that can grow."""
         state = self._state
         for template in work.counted(state.templates.by_id.values(), 2):
-            event, start_ms = template.event, awaited_start_ms(state, template)
+            event = template.event
+            start_ms = awaited_start_ms(state, template)
             if not start_ms or event.pool or event.nodes < 1:
                 continue
             demand = compile_reserved(state, event, event.demand)
@@ -94,7 +95,9 @@ class PendingDemand:
                     yield Batch(demand, event.nodes, pools, apart=True)
 
     def _migrations(self) -> Iterator[Batch]:
-        state, allocations, fleet = self._state, self._state.allocations, self._state.fleet
+        state = self._state
+        allocations = self._state.allocations
+        fleet = self._state.fleet
         rows = {
             row: None
             for node in fleet.drains
@@ -182,7 +185,8 @@ class PendingDemand:
 
     def _suitable_pools(self, demand: Demand) -> Column:
         """Return the pools that have room, and whose new nodes could take a member."""
-        pools, spec = np.flatnonzero(self._templates.members_per_node(demand)), demand.spec
+        pools = np.flatnonzero(self._templates.members_per_node(demand))
+        spec = demand.spec
         pools = pools[self._census.spare(pools) > 0]
         rules: tuple[Spread | Affinity, ...] = (*spec.spread, *spec.affinity)
         for rule in rules:
@@ -201,7 +205,8 @@ class PendingDemand:
 
     def _passes(self, demand: Demand, rule: Spread | Affinity, domain: str | None) -> bool:
         """Return whether a new node whose attribute is `domain` would satisfy a hard rule."""
-        state, labels = self._state, demand.spec.labels
+        state = self._state
+        labels = demand.spec.labels
         if rule == balancing_rule(state, demand.spec):
             return domain is not None
         is_affinity = isinstance(rule, Affinity) and not rule.anti
@@ -227,7 +232,9 @@ class PendingDemand:
 
     def _with_layout(self, option: Queued, batch: Batch) -> Batch:
         """Add a request's gang size and the rules for where its members go."""
-        state, spec, keys = self._state, batch.demand.spec, _exclusive_keys(batch.demand.spec)
+        state = self._state
+        spec = batch.demand.spec
+        keys = _exclusive_keys(batch.demand.spec)
         if not (option.gang or keys):
             return batch
         batch = replace(
@@ -249,7 +256,9 @@ class PendingDemand:
 
     def _room_on_existing_nodes(self, batch: Batch) -> int:
         """Count the members that fit now on nodes which the packing does not stand for."""
-        state, spec, capacity = self._state, batch.demand.spec, FreeCapacity(self._state)
+        state = self._state
+        spec = batch.demand.spec
+        capacity = FreeCapacity(self._state)
         mask = feasible_nodes(state, capacity, batch.demand) & ~self._census.is_spare(batch.pools)
         if spec.gang_layout == GANG_STRICT_PACK:
             (domain,) = self._domains(batch.pools, spec.gang_key)

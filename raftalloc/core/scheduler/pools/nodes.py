@@ -80,7 +80,8 @@ class NodeCensus:
 
     @cached_property
     def _is_retrying(self) -> Mask:
-        pools, now_ms = self._state.pools, self._state.now_ms
+        pools = self._state.pools
+        now_ms = self._state.now_ms
         found = [
             pools.retry_ms(pool) > now_ms and pools.backoffs[pool.name].failures <= GANG_RETRIES
             for pool in work.counted(self._pools, 2)
@@ -96,7 +97,9 @@ class NodeCensus:
         return np.isin(self._spare_in, pools)
 
     def _count(self, index: int) -> None:
-        state, fleet, pool = self._state, self._state.fleet, self._pools[index]
+        state = self._state
+        fleet = self._state.fleet
+        pool = self._pools[index]
         rows = pool_nodes(state, pool.name)
         managed = work.counted(state.pools.managed_in(pool.name), 1)
         absent = [each for each in managed if fleet.row(each.node_id) < 0]
@@ -116,7 +119,8 @@ class NodeCensus:
 
     def _stands_in_for_new(self, pool: PoolSet, row: int) -> bool:
         """An ordered node does even if it falls short of the template: the next would as well."""
-        state, node_id = self._state, self._state.fleet.ids[row]
+        state = self._state
+        node_id = self._state.fleet.ids[row]
         if state.fleet.allocations[row] or state.reservations.on_supplier(node_id):
             return False
         return node_id in state.pools.managed or matches_template(state, pool, row)
@@ -152,7 +156,8 @@ def is_in_use(state: State, pool: PoolSet, row: int) -> bool:
 
 def template_serves(state: State, pool: PoolSet, reservation: Reservation) -> bool:
     """Return whether a reservation names a pool, and would fit on a new node of it."""
-    booking, capacity = reservation.event, dict(pool.capacity)
+    booking = reservation.event
+    capacity = dict(pool.capacity)
     return (
         booking.pool == pool.name
         and satisfies(template_attributes(pool), booking.constraints)

@@ -19,7 +19,8 @@ class PoolRanking:
     """Compares templates. Pools are indexes of `node_templates`."""
 
     def __init__(self, state: State) -> None:
-        templates, backoffs = node_templates(state), state.pools.backoffs
+        templates = node_templates(state)
+        backoffs = state.pools.backoffs
         # A machine costs what its template states, whatever it registers.
         pools = [state.pools.by_name[pool.name] for pool in templates.pools]
         prices = [_price(state, pool) for pool in work.counted(pools, 20)]
@@ -49,7 +50,8 @@ class PoolRanking:
         """
         work.spend(30 + len(pools) // 4)
         nodes = -(-members // np.maximum(per_node, 1))
-        gpus, is_priced = self._gpus[pools], self._is_priced[pools]
+        gpus = self._gpus[pools]
+        is_priced = self._is_priced[pools]
         wastes_gpus = (gpus > 0) & (not demand.gpu)
         keys: list[Column | Mask] = [self.failed_ms(pools, since_ms), -self._preferences[pools]]
         if (is_priced | wastes_gpus).all():

@@ -66,7 +66,8 @@ def compute_pool_sizes(state: State, names: Sequence[str]) -> dict[str, PoolSize
         packing.add(batch)
     sizes = {}
     for index in work.counted(indexes, 10):
-        pool, counts = templates.pools[index], census.counts(index)
+        pool = templates.pools[index]
+        counts = census.counts(index)
         needed = packing.nodes_used.item(index)
         # A node with a distant reservation can be removed, but cannot be relied on for new work.
         wanted = counts.occupied + needed if needed else counts.in_use
@@ -103,7 +104,8 @@ class _Packing:
 
     def _pack(self, batch: Batch) -> None:
         work.spend(100 + len(batch.pools) // 20)
-        spare, used = self._census.spare(batch.pools), self.nodes_used[batch.pools]
+        spare = self._census.spare(batch.pools)
+        used = self.nodes_used[batch.pools]
         partial = np.zeros(len(used), np.int64)
         for position in np.flatnonzero(used)[-USED_POOLS_TRIED:].tolist():
             partial[position] = self._packers[batch.pools.item(position)].room_on_used_nodes(
@@ -120,7 +122,8 @@ class _Packing:
         for position in np.flatnonzero(room):
             if not left:
                 break
-            index, members = batch.pools.item(position), min(left, room.item(position))
+            index = batch.pools.item(position)
+            members = min(left, room.item(position))
             if index not in self._packers:
                 pool = self._pools[index]
                 self._packers[index] = TemplatePacker(self._state, pool, spare.item(position))
@@ -150,7 +153,8 @@ def _imminent_reservations(state: State) -> Iterator[Batch]:
 def _share(state: State, batch: Batch) -> int:
     """Return the largest share of its first template that a batch needs at once, in millionths."""
     work.spend(5)
-    capacity, first = node_templates(state).capacity, batch.pools.item(0)
+    capacity = node_templates(state).capacity
+    first = batch.pools.item(0)
     return batch.together * max(
         amount * 10**6 // capacity[column].item(first) for column, amount in batch.demand.node_parts
     )

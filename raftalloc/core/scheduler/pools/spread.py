@@ -36,7 +36,8 @@ class DomainBalancer:
     """Fills the emptiest domains first, and counts the members of earlier calls as placed."""
 
     def __init__(self, state: State, census: NodeCensus) -> None:
-        self._state, self._census = state, census
+        self._state = state
+        self._census = census
         self._domains: dict[str, Column] = {}
         self._planned: dict[Hashable, Column] = {}
 
@@ -45,7 +46,8 @@ class DomainBalancer:
 
         An empty pool that has failed the batch gets a share only if the others cannot help.
         """
-        census, pools = self._census, batch.pools
+        census = self._census
+        pools = batch.pools
         is_out = census.ranking.failed_ms(pools, batch.since_ms) > 0
         is_out[is_out] = [not census.counts(each).ready for each in pools[is_out].tolist()]
         has_choice = 0 < is_out.sum() < len(pools)
@@ -53,11 +55,15 @@ class DomainBalancer:
         return shares or self._split(batch, rule)
 
     def _split(self, batch: Batch, rule: Spread) -> Shares:
-        demand, pools = batch.demand, batch.pools
-        state, census, nodes = self._state, self._census, self._state.fleet.domains(rule.key)
+        demand = batch.demand
+        pools = batch.pools
+        state = self._state
+        census = self._census
+        nodes = self._state.fleet.domains(rule.key)
         work.spend(300 + len(nodes) // 4)
         templates = self._template_domains(rule.key)
-        size, domains = max(nodes.max(initial=0), templates.max()) + 1, templates[pools]
+        size = max(nodes.max(initial=0), templates.max()) + 1
+        domains = templates[pools]
         counts, existing, added, coming, planned = np.zeros((5, size), np.int64)
         planned = self._planned.setdefault((rule.key, rule.label, demand.tenant), planned)
         labelled = count_by_node(state, rule.label, demand.tenant)
@@ -85,7 +91,8 @@ class DomainBalancer:
 
     def _room_on_nodes(self, demand: Demand, domains: Column, mask: Mask) -> tuple[Column, Column]:
         """Return the domain of each unreserved node in `mask` that has room, and its members."""
-        state, capacity = self._state, FreeCapacity(self._state)
+        state = self._state
+        capacity = FreeCapacity(self._state)
         unspread = replace(demand, spec=replace(demand.spec, spread=()))
         rows = np.flatnonzero(mask & feasible_nodes(state, capacity, unspread))
         if state.reservations.any_upcoming():
@@ -98,7 +105,8 @@ class DomainBalancer:
     def _template_domains(self, key: str) -> Column:
         """Number each template's domain like `Fleet.domains`, with new numbers for empty ones."""
         if key not in self._domains:
-            fleet, numbers = self._state.fleet, {}
+            fleet = self._state.fleet
+            numbers = {}
             nodes = fleet.domains(key)
             values = [each.get(key, "") for each in node_templates(self._state).attributes]
             for unused, value in enumerate(dict.fromkeys(values), nodes.max(initial=0) + 1):

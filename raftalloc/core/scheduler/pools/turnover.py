@@ -29,7 +29,8 @@ class Turnover:
         observed = (each.boot_ms for each in state.pools.machines.values() if each.boot_ms)
         timeouts = (pool.startup_ms for pool in state.pools.elastic())
         self._boot_ms = min([min(observed, default=BOOT_MS_DEFAULT), *timeouts])
-        allocations, rows = state.allocations, state.allocations.live_rows()
+        allocations = state.allocations
+        rows = state.allocations.live_rows()
         work.spend(100 + len(rows) // 10)
         ends_ms = release_times(state, rows, victims=False)
         nodes = allocations.table.columns["node"][rows]
@@ -45,7 +46,9 @@ class Turnover:
 
     def take(self, head: PendingRequest, demand: Demand, members: int) -> int:
         """Return how many members of a queue bucket need no new node, and set their time aside."""
-        state, rows, until_ms = self._state, self._rows, head.queued_ms + self._boot_ms
+        state = self._state
+        rows = self._rows
+        until_ms = head.queued_ms + self._boot_ms
         is_plain = demand.node_parts and not (head.queued.gang or demand.spec.has_topology_rules)
         if not (is_plain and len(rows) and state.now_ms < until_ms):
             return 0

@@ -25,7 +25,9 @@ class DemandMix:
     epoch: int = field(default=0, compare=False)
 
     def set(self, event: WorkloadSet) -> None:
-        self.live, self.shapes, self.declared = event.live, event.shapes, event.declared
+        self.live = event.live
+        self.shapes = event.shapes
+        self.declared = event.declared
         self.epoch += 1
 
     def is_stale(self, live: int) -> bool:

@@ -81,8 +81,11 @@ class SupplierIndex:
             return
         self.ensure_size(0, int(suppliers.max()) + 1)
         order = suppliers.argsort(kind="stable")
-        rows, positions, suppliers = rows[order], positions[order], suppliers[order]
-        parts, same = 1 + PARTS_MAX * rows + positions, suppliers[1:] == suppliers[:-1]
+        rows = rows[order]
+        positions = positions[order]
+        suppliers = suppliers[order]
+        parts = 1 + PARTS_MAX * rows + positions
+        same = suppliers[1:] == suppliers[:-1]
         self.next_links[rows[:-1][same], positions[:-1][same]] = parts[1:][same]
         self.prev_links[rows[1:][same], positions[1:][same]] = parts[:-1][same]
         is_head = np.append(True, ~same)
@@ -96,7 +99,8 @@ def link_part(
     row: int, position: int, supplier: int, heads: Any, next_links: Any, prev_links: Any
 ) -> None:
     """Insert a part at the head of a supplier's list."""
-    part, old_head = 1 + PARTS_MAX * row + position, heads[supplier]
+    part = 1 + PARTS_MAX * row + position
+    old_head = heads[supplier]
     if old_head > 0:
         next_links[row, position] = old_head
         prev_links[(old_head - 1) // PARTS_MAX, (old_head - 1) % PARTS_MAX] = part
@@ -107,7 +111,8 @@ def unlink_part(
     row: int, position: int, supplier: int, heads: Any, next_links: Any, prev_links: Any
 ) -> None:
     """Remove a part from a supplier's list."""
-    next_part, prev_part = next_links[row, position], prev_links[row, position]
+    next_part = next_links[row, position]
+    prev_part = prev_links[row, position]
     if next_part > 0:
         prev_links[(next_part - 1) // PARTS_MAX, (next_part - 1) % PARTS_MAX] = prev_part
         next_links[row, position] = 0

@@ -183,10 +183,12 @@ class AllocationTable:
     def _parts_by_position(self, rows: Column) -> Iterator[tuple[int, Column, Mask]]:
         """Yield (position, rows with a part there, whether it is their first from its supplier)."""
         columns = self.table.columns
-        counts, suppliers = columns["kind_count"][rows], columns["suppliers"]
+        counts = columns["kind_count"][rows]
+        suppliers = columns["suppliers"]
         for position in range(max(1, int(counts.max(initial=0)))):
             occupied = rows[counts > position]
-            current, is_first = suppliers[occupied, position], np.ones(len(occupied), np.bool_)
+            current = suppliers[occupied, position]
+            is_first = np.ones(len(occupied), np.bool_)
             for earlier_position in range(position):
                 is_first &= suppliers[occupied, earlier_position] != current
             yield position, occupied, is_first
@@ -218,7 +220,8 @@ class AllocationTable:
 
     def sync_counts(self, free_count: int, high: int) -> None:
         """Update the row counts after the fast-path kernel has written to the arrays."""
-        self.table.free_count, self.table.high_water = free_count, high
+        self.table.free_count = free_count
+        self.table.high_water = high
         self.id_index.count = self.table.count()
 
     def _rebind_indexes(self) -> None:
@@ -243,7 +246,8 @@ class AllocationTable:
     def unlink(self, row: int) -> None:
         """Remove a row from the supplier index and from `timed_count`."""
         cells = self.table.cells
-        suppliers, count = cells["suppliers"], cells["kind_count"][row]
+        suppliers = cells["suppliers"]
+        count = cells["kind_count"][row]
         self.supplier_index.remove(row, [suppliers[row, at] for at in range(count)])
         self.timed_count -= cells["ends_ms"][row] > 0
 
@@ -308,10 +312,12 @@ class AllocationTable:
 
     def rebuild_indexes(self) -> None:
         """Rebuild the derived indexes after a restore."""
-        rows, columns = self.live_rows(), self.table.columns
+        rows = self.live_rows()
+        columns = self.table.columns
         self._rebind_indexes()
         self.id_index.rebuild(rows)
-        self.by_reservation, self.victims = {}, {}
+        self.by_reservation = {}
+        self.victims = {}
         by_position = [
             (occupied[is_first], position)
             for position, occupied, is_first in self._parts_by_position(rows)

@@ -290,7 +290,8 @@ class Fleet:
 
     def set_stage(self, node: PoolNodeChanged) -> None:
         """Track the nodes that the autoscaler would remove if they were idle."""
-        row, is_elastic = self.row(node.node_id), node.stage in (ACTIVE, IDLE)
+        row = self.row(node.node_id)
+        is_elastic = node.stage in (ACTIVE, IDLE)
         if row >= 0 and self.is_elastic[row] != is_elastic:
             self.is_elastic[row] = is_elastic
             self.filters.clear()
@@ -317,7 +318,8 @@ class Fleet:
         else:
             self.node_count -= 1
         self._update_totals(row, -1)
-        self.ids[row], self.registered[row] = "", None
+        self.ids[row] = ""
+        self.registered[row] = None
         self._set_attributes(row, {})
         self.states[row] = self.deadlines_ms[row] = self.serials[row] = 0
         self.serial[row] = 0
@@ -355,8 +357,10 @@ class Fleet:
         """
         rows, (_, kinds) = len(registered), capacity.shape
         assert rows == len(states) == len(deadlines_ms) == len(serials), "column lengths differ"
-        self.registered, self.states = list(registered), states
-        self.deadlines_ms, self.serials = deadlines_ms, serials
+        self.registered = list(registered)
+        self.states = states
+        self.deadlines_ms = deadlines_ms
+        self.serials = serials
         self.allocations = array("q", bytes(8 * rows))
         self.ids = [event.node_id if event else "" for event in registered]
         self._attributes = [{}] * rows
@@ -424,7 +428,8 @@ class Fleet:
     def _ensure_size(self, rows: int, kinds: int, devices: int) -> None:
         self.matrix.ensure_size(rows, kinds)
         old_rows, old_devices = self.device_used.shape
-        new_rows, new_devices = len(self.matrix.score), old_devices
+        new_rows = len(self.matrix.score)
+        new_devices = old_devices
         while new_devices < devices:
             new_devices *= 2
         if (new_rows, new_devices) == (old_rows, old_devices):

@@ -47,7 +47,8 @@ class Matrix:
         old_rows, old_kinds = self.capacity.shape
         if rows <= old_rows and kinds <= old_kinds:
             return
-        new_rows, new_kinds = old_rows, old_kinds
+        new_rows = old_rows
+        new_kinds = old_kinds
         while new_rows < rows:
             new_rows *= 2
         while new_kinds < kinds:

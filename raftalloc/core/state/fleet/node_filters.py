@@ -46,7 +46,8 @@ class NodeFilters:
             if self.tiers.shape[1] != len(tiers):
                 self._allocate(len(tiers))
         number = self.numbers[key] = len(self.numbers)
-        self.tiers[number], self.tier_counts[number] = tiers, tier_count
+        self.tiers[number] = tiers
+        self.tier_counts[number] = tier_count
         (rows,) = (excluded != self.excluded[number]).nonzero()
         self.excluded[number, rows] = excluded[rows]
         return number

@@ -202,7 +202,8 @@ class NodeIndex:
         if evicts:
             cache.entry_count[:] = cache.buckets[:] = tree.no_fit_bits[:] = self._full_runs = 0
         if spare_version and (evicts or spare_version != self._spare_version):
-            tree.horizons[:], tree.known_bits[:] = FOREVER_MS, 0
+            tree.horizons[:] = FOREVER_MS
+            tree.known_bits[:] = 0
         self._schedulable, self._filter_epoch = view
         return tree
 
@@ -223,18 +224,22 @@ class NodeIndex:
         self._tree = build_node_tree(
             rows, matrix.score, serial, part_kinds, matrix.free, is_booked=spare_version > 0
         )
-        self._members, self._score, self.full_scans = members, matrix.score, 0
+        self._members = members
+        self._score = matrix.score
+        self.full_scans = 0
         self._schedulable, self._filter_epoch = view
         return self._tree
 
     def finish_batch(self, matrix: Matrix, spare_version: int) -> None:
         """Record that the tree reflects every change made by the finished batch."""
-        self._matrix_version, self._spare_version = matrix.version, spare_version
+        self._matrix_version = matrix.version
+        self._spare_version = spare_version
 
 
 def first_fit(demand: int, nodes: NodeArrays, tree: NodeTree) -> int:
     """Return the first node in key order that suits a cached demand, or -1."""
-    cache, serial = tree.demand_cache, nodes.serial
+    cache = tree.demand_cache
+    serial = nodes.serial
     if cache.best[demand] >= 0:
         return int(cache.best[demand])
     min_score = cache.next_scores[demand]
@@ -246,7 +251,8 @@ def first_fit(demand: int, nodes: NodeArrays, tree: NodeTree) -> int:
             continue
         if demand_fits(leaf, tree.max_free, demand, cache):
             for position in range(tree.sizes[leaf]):
-                row, score = tree.rows[leaf, position], tree.keys[leaf, position]
+                row = tree.rows[leaf, position]
+                score = tree.keys[leaf, position]
                 if score >= min_score and node_suits(row, tree.node_free, demand, nodes, cache):
                     set_best_node(row, score, serial[row], demand, cache)
                     cache.next_scores[demand], cache.next_serials[demand] = score, serial[row]
@@ -287,7 +293,8 @@ def reindex_stale(nodes: NodeArrays, tree: NodeTree) -> None:
 
 def reposition_node(row: int, nodes: NodeArrays, tree: NodeTree) -> None:
     """Move a node to the position for its new score, splitting the leaf if it fills."""
-    score, serial = nodes.score[row], nodes.serial
+    score = nodes.score[row]
+    serial = nodes.serial
     remove_from_leaf(row, tree.leaf_by_row[row], tree)
     index = find_leaf(score, serial[row], tree)
     leaf = tree.order[index]
@@ -321,7 +328,8 @@ def remove_from_leaf(row: int, leaf: int, tree: NodeTree) -> None:
 
 def find_leaf(score: int, serial: int, tree: NodeTree) -> int:
     """Return the position in `order` of the leaf whose range contains (score, serial)."""
-    low, high = 0, tree.leaf_count[0] - 1
+    low = 0
+    high = tree.leaf_count[0] - 1
     while low < high:
         middle = (low + high + 1) // 2
         leaf = tree.order[middle]
@@ -346,14 +354,17 @@ def insert_into_leaf(row: int, score: int, leaf: int, serial: Column, tree: Node
         tree.rows[leaf, position] = tree.rows[leaf, position - 1]
         tree.keys[leaf, position] = other
         position -= 1
-    tree.rows[leaf, position], tree.keys[leaf, position] = row, score
+    tree.rows[leaf, position] = row
+    tree.keys[leaf, position] = score
     tree.sizes[leaf] += 1
     tree.leaf_by_row[row] = leaf
 
 
 def split_leaf(index: int, serial: Column, tree: NodeTree) -> None:
     """Move the upper half of the full leaf `order[index]` to a new leaf."""
-    full, new, half = tree.order[index], tree.leaf_count[0], tree.rows.shape[1] // 2
+    full = tree.order[index]
+    new = tree.leaf_count[0]
+    half = tree.rows.shape[1] // 2
     for later in range(new, index + 1, -1):
         tree.order[later] = tree.order[later - 1]
     tree.order[index + 1] = new
@@ -362,12 +373,14 @@ def split_leaf(index: int, serial: Column, tree: NodeTree) -> None:
         tree.scratch_rows[position] = tree.rows[full, half + position]
         tree.scratch_keys[position] = tree.keys[full, half + position]
     fill_leaf(new, 0, half, serial, tree)
-    tree.sizes[full], tree.is_loose[full] = half, 1
+    tree.sizes[full] = half
+    tree.is_loose[full] = 1
 
 
 def rebalance_leaves(serial: Column, tree: NodeTree) -> None:
     """Redistribute the nodes evenly. A new tree's nodes are already in `scratch_rows`."""
-    count, filled = 0, initial_leaf_fill(tree.rows.shape[1])
+    count = 0
+    filled = initial_leaf_fill(tree.rows.shape[1])
     for index in range(tree.leaf_count[0]):
         leaf = tree.order[index]
         for position in range(tree.sizes[leaf]):
@@ -391,7 +404,8 @@ def fill_leaf(leaf: int, first: int, count: int, serial: Column, tree: NodeTree)
             tree.scratch_keys[first + position],
         )
         tree.leaf_by_row[row] = leaf
-    tree.sizes[leaf], tree.no_fit_bits[leaf] = count, 0
+    tree.sizes[leaf] = count
+    tree.no_fit_bits[leaf] = 0
     for demand in range(_DEMANDS_MAX):
         tree.horizons[leaf, demand] = FOREVER_MS
     tree.scores[leaf], tree.serials[leaf] = tree.keys[leaf, 0], serial[tree.rows[leaf, 0]]
@@ -432,7 +446,8 @@ class DemandCache(NamedTuple):
 def new_demand_cache() -> DemandCache:
     sizes, *search_state = np.zeros((9, _DEMANDS_MAX), np.int64)
     slots, amounts = np.zeros((2, _DEMANDS_MAX, KINDS_PER_REQUEST_MAX), np.int64)
-    known, homes = np.zeros(1, np.int64), np.zeros(_HASH_BUCKETS, np.int64)
+    known = np.zeros(1, np.int64)
+    homes = np.zeros(_HASH_BUCKETS, np.int64)
     return DemandCache(known, homes, sizes, slots, amounts, *search_state)
 
 
@@ -492,7 +507,8 @@ def demand_fits(row: int, free: Column, demand: int, cache: DemandCache) -> bool
 
 def node_suits(row: int, free: Column, demand: int, nodes: NodeArrays, cache: DemandCache) -> bool:
     """Return whether a node passes a cached demand's filter and has the capacity and GPUs."""
-    number, gpu = cache.filters[demand], cache.gpus[demand]
+    number = cache.filters[demand]
+    gpu = cache.gpus[demand]
     return bool(
         demand_fits(row, free, demand, cache)
         and nodes.tiers[number, row] == cache.tiers[demand]
@@ -535,13 +551,16 @@ def update_demand_cache(
             cache.next_scores[demand], cache.next_serials[demand] = best, cache.serials[demand]
             set_best_node(row, score, serial, demand, cache)
         else:
-            cache.next_scores[demand], cache.next_serials[demand] = score, serial
+            cache.next_scores[demand] = score
+            cache.next_serials[demand] = serial
     return no_fit_bits
 
 
 def set_best_node(row: int, score: int, serial: int, demand: int, cache: DemandCache) -> None:
     """Record a node as the best fit for a cached demand."""
-    cache.best[demand], cache.scores[demand], cache.serials[demand] = row, score, serial
+    cache.best[demand] = row
+    cache.scores[demand] = score
+    cache.serials[demand] = serial
 
 
 COMPILED: Final = (

@@ -57,7 +57,9 @@ def find_best_node(
 
     Ties go to the best fit. The node is -1 if none lasts until `least_ms`.
     """
-    tiers, best, best_ms = nodes.tiers[demand.filter], -1, least_ms - 1
+    tiers = nodes.tiers[demand.filter]
+    best = -1
+    best_ms = least_ms - 1
     for row in range(len(nodes.schedulable)):
         if tiers[row] == CLOSED or not nodes.schedulable[row]:
             continue
@@ -65,7 +67,8 @@ def find_best_node(
         if (wins_tie or best_ms < end_ms) and fits_now(row, demand, nodes):
             until_ms = node_horizon(row, demand, end_ms, nodes, spare)
             if until_ms > best_ms or (until_ms == best_ms and wins_tie):
-                best, best_ms = row, until_ms
+                best = row
+                best_ms = until_ms
     return best, best_ms
 
 
@@ -135,7 +138,8 @@ def has_capacity(row: int, demand: NodeDemand, on_node: Mask, free: Column) -> b
 
 def has_devices(free: IntBuffer, excluded: int, gpu: int) -> bool:
     """Return whether a node's GPUs can supply a fraction of one, or enough whole ones."""
-    units, available = min(gpu, DEVICE_UNITS), 0
+    units = min(gpu, DEVICE_UNITS)
+    available = 0
     for device in range(len(free)):
         if free[device] >= units and not excluded >> device & 1:
             available += units
@@ -145,14 +149,19 @@ def has_devices(free: IntBuffer, excluded: int, gpu: int) -> bool:
 def pick_devices(free: IntBuffer, excluded: int, gpu: int) -> int:
     """Return the fullest GPU that fits a fraction, or the first whole ones; 0 if there are none."""
     units = min(gpu, DEVICE_UNITS)
-    picked, missing, least = 0, gpu // units, DEVICE_UNITS + 1
+    picked = 0
+    missing = gpu // units
+    least = DEVICE_UNITS + 1
     for device in range(len(free)):
         if free[device] < units or excluded >> device & 1:
             continue
         if missing > 0:
-            picked, missing, least = picked | bit(device), missing - 1, free[device]
+            picked = picked | bit(device)
+            missing = missing - 1
+            least = free[device]
         elif free[device] < least:
-            picked, least = bit(device), free[device]
+            picked = bit(device)
+            least = free[device]
     return 0 if missing > 0 else picked
 
 

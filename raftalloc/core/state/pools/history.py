@@ -39,7 +39,9 @@ class Machines:
 
     def add(self, template: PoolSet, node: NodeRegistered, boot_ms: int) -> Machines:
         """Expect the median of the template and the last two machines, which ignores one outlier."""
-        real, last, labels = dict(node.capacity), dict(self.last_capacity), dict(node.attributes)
+        real = dict(node.capacity)
+        last = dict(self.last_capacity)
+        labels = dict(node.attributes)
         seen = tuple((key, labels[key]) for key, _ in template.attributes)
         is_confirmed = self.boot_ms and template.devices and node.devices == self.last_devices
         devices = node.devices if is_confirmed else template.devices

@@ -221,7 +221,8 @@ class QueueBuckets:
 
     def block(self, slot: int | Column, status: int, quota_row: int) -> None:
         """Record why one or several buckets are blocked."""
-        self.status[slot], self.quota_row[slot] = status, quota_row
+        self.status[slot] = status
+        self.quota_row[slot] = quota_row
 
     def clear_blocker(self, queued: Queued) -> None:
         """Reset a request's bucket to `UNKNOWN` so that it is retried."""
@@ -311,14 +312,18 @@ class QueueBuckets:
         bucket = QueueBucket(key, slot)
         self.by_key[key] = bucket
         self._slots[slot] = bucket
-        self.status[slot], self.quota_row[slot], self.dominant[slot] = UNKNOWN, -1, -1
+        self.status[slot] = UNKNOWN
+        self.quota_row[slot] = -1
+        self.dominant[slot] = -1
         return bucket
 
     def _close(self, bucket: QueueBucket) -> None:
         slot = bucket.slot
         del self.by_key[bucket.key]
         self._slots[slot] = None
-        self.status[slot], self.quota_row[slot], self.candidate[slot] = EMPTY, -1, _NO_CANDIDATE
+        self.status[slot] = EMPTY
+        self.quota_row[slot] = -1
+        self.candidate[slot] = _NO_CANDIDATE
         self._types.release(int(self.agent_type[slot]))
         self._types.sweep()
         self._families.release(int(self.family[slot]))

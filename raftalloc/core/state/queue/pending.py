@@ -179,7 +179,8 @@ class Queue:
         )
 
     def _index_head(self, head: PendingRequest) -> None:
-        buckets, slot = self.buckets, head.slot
+        buckets = self.buckets
+        slot = head.slot
         buckets.head[slot], buckets.level[slot] = head.queued.request_id, head.level
         buckets.queued_ms[slot], buckets.next_plan_ms[slot] = head.queued_ms, head.next_plan_ms
         buckets.duration_ms[slot] = head.queued.duration_ms
@@ -188,7 +189,8 @@ class Queue:
         self, split_demand: SplitDemand, kinds: int, *, per_agent: bool, per_workflow: bool
     ) -> None:
         """Regroup all requests in O(pending), optionally into separate buckets per agent or workflow."""
-        pending, self.requests = list(self.requests.values()), {}
+        pending = list(self.requests.values())
+        self.requests = {}
         self._by_type = None
         self.principal_counts.clear()
         self.exclusive_counts.clear()
@@ -241,7 +243,8 @@ class Queue:
 
     def ageing_due_ms(self, pending: PendingRequest) -> int:
         """Return when a request next gains a priority class, or 0 if never."""
-        level, ageing_ms = pending.level, self.settings.ageing_ms
+        level = pending.level
+        ageing_ms = self.settings.ageing_ms
         if not ageing_ms or self.base_class(pending.queued.priority) + level >= OVERDUE:
             return 0
         return pending.queued_ms + ageing_ms * (level + 1)

@@ -121,7 +121,8 @@ class PlannedStarts:
     def consume(self, granted: Granted) -> tuple[str, ...]:
         """Remove the member closest to a grant from its request's plan; return its suppliers."""
         plan = self.by_id[granted.request_id]
-        event, member = plan.event, _closest_member(plan.event, granted)
+        event = plan.event
+        member = _closest_member(plan.event, granted)
         (node_id,), nodes = _split(event.nodes, member, event.members)
         used_suppliers, suppliers = _split(event.suppliers, member, event.members)
         used_devices, devices = _split(event.devices, member, event.members)
@@ -169,7 +170,9 @@ class PlannedStarts:
 
 def _closest_member(event: Promised, granted: Granted) -> int:
     """Return the planned member with a grant's placement, else one on its node, else the last."""
-    member, kinds, devices = -1, len(event.demand), len(event.devices) // event.members
+    member = -1
+    kinds = len(event.demand)
+    devices = len(event.devices) // event.members
     while True:
         try:
             member = event.nodes.index(granted.node_id, member + 1)
@@ -184,7 +187,8 @@ def _closest_member(event: Promised, granted: Granted) -> int:
 def _split(items: tuple[T, ...], member: int, members: int) -> tuple[tuple[T, ...], tuple[T, ...]]:
     """Return one member's share of `items`, and the rest."""
     size = len(items) // members
-    start, end = member * size, (member + 1) * size
+    start = member * size
+    end = (member + 1) * size
     return items[start:end], items[:start] + items[end:]
 
 
@@ -200,11 +204,9 @@ def build_planned_start(event: Promised) -> PlannedStart:
     """Total a plan's resources by supplier and device, over all members."""
     amounts: dict[str, dict[str, int]] = {}
     devices: dict[str, dict[int, int]] = {}
-    nodes, suppliers, planned_devices = (
-        iter(event.nodes),
-        iter(event.suppliers),
-        iter(event.devices),
-    )
+    nodes = iter(event.nodes)
+    suppliers = iter(event.suppliers)
+    planned_devices = iter(event.devices)
     for demand, count in member_demands(event.demand, event.members, event.roles):
         devices_per_member = len(event.devices) // max(1, count)
         if event.roles:

@@ -135,7 +135,8 @@ class Account:
         self.spent += self.rate * (now_ms - self.as_of_ms)
         if self.budget.kind == COST:  # Add the fraction that `rate_of` rounded away.
             self.spent += self.load % SCALED_PER_PICO * (now_ms - self.as_of_ms) // SCALED_PER_PICO
-        self.as_of_ms, self.rate = now_ms, rate
+        self.as_of_ms = now_ms
+        self.rate = rate
 
     def rate_of(self, load: int) -> int:
         return load // SCALED_PER_PICO if self.budget.kind == COST else load
@@ -167,7 +168,9 @@ class Account:
                 self._apply_waivers(now_ms)
 
     def _apply_waivers(self, now_ms: int) -> None:
-        self.spent, self.as_of_ms, self.waivers = self._accrued(now_ms), now_ms, ()
+        self.spent = self._accrued(now_ms)
+        self.as_of_ms = now_ms
+        self.waivers = ()
 
     def _accrued(self, at_ms: int) -> int:
         """Return the spending in this period or step by `at_ms`, less the waivers."""
@@ -220,7 +223,8 @@ class Account:
 
     def renew(self, now_ms: int) -> int:
         """Close all elapsed periods and return the unit-ms spent in the first."""
-        period, length_ms = self.budget.period, self.budget.length_ms
+        period = self.budget.period
+        length_ms = self.budget.length_ms
         closed = self._accrued(self.ends_ms)
         while self.ends_ms <= now_ms:
             spent = self._accrued(self.ends_ms) if period == ROLLING else 0
@@ -353,13 +357,15 @@ class Budgets:
         self, row: int, spec: QuotaSpec, column: Callable[[str], int], now_ms: int
     ) -> None:
         """Replace a quota's budgets. Spending carries over if kind and period are unchanged."""
-        before, tracked = self.by_row.pop(row, []), self.workflows.pop(row, OrderedDict())
+        before = self.by_row.pop(row, [])
+        tracked = self.workflows.pop(row, OrderedDict())
         previous = self.workflow_budgets.pop(row, [])
         if spec.budgets or spec.workflow_budgets:
             budgets = [(each, column(each.kind)) for each in spec.budgets]
             self.by_row[row] = _carry_over(before, budgets, now_ms)
         if budgets := [(each, column(each.kind)) for each in spec.workflow_budgets]:
-            self.workflow_budgets[row], self.workflows[row] = budgets, tracked
+            self.workflow_budgets[row] = budgets
+            self.workflows[row] = tracked
             for workflow in work.counted(list(tracked) if budgets != previous else (), 20):
                 was_running = any(account.load for account in tracked[workflow])
                 tracked[workflow] = _carry_over(tracked[workflow], budgets, now_ms)
@@ -418,10 +424,8 @@ class Budgets:
                 spent = split_unit_ms(after.renew(now_ms))
                 yield BudgetRenewed(name, *budget.key, *spent, after.ends_ms, workflow)
             else:
-                spent, reached = (
-                    split_unit_ms(account.spent_at(now_ms)),
-                    account.threshold_at(now_ms),
-                )
+                spent = split_unit_ms(account.spent_at(now_ms))
+                reached = account.threshold_at(now_ms)
                 yield BudgetReached(
                     name,
                     *budget.key,
@@ -472,12 +476,14 @@ def timer_owner(subject: int | str) -> tuple[int, str]:
 def _carry_over(
     before: Sequence[Account], budgets: Sequence[tuple[Budget, int]], now_ms: int
 ) -> list[Account]:
-    by_key, accounts = {account.budget.key: account for account in before}, []
+    by_key = {account.budget.key: account for account in before}
+    accounts = []
     for budget, column in budgets:
         ends_ms = period_end_ms(budget.period, budget.length_ms, now_ms)
         account = by_key.get(budget.key) or Account(budget, column, ends_ms, now_ms)
         if account.budget != budget:
-            account.budget, account.reached = budget, 0
+            account.budget = budget
+            account.reached = 0
         accounts.append(account)
     return accounts
 

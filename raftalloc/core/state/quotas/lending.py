@@ -123,7 +123,8 @@ class Lending:
         """Yield the headroom under each bound separately, leaf first. `available` is the least."""
         spare = 0  # Unused private quota, which the ancestors' bounds do not restrict.
         for row in chain[:-1]:
-            private, load = int(self.private[row, kind]), int(self.load[row, kind])
+            private = int(self.private[row, kind])
+            load = int(self.load[row, kind])
             spare += max(0, private - load)
             borrowing = int(self.borrowing[row, kind])
             if borrowing != NO_LIMIT:
@@ -157,7 +158,8 @@ class Lending:
     ) -> Headroom:
         headroom = self._root_headroom(chain[-1], kind, get_load, booked)
         for row in chain[-2::-1]:
-            private, load = int(self.private[row, kind]), get_load(row)
+            private = int(self.private[row, kind])
+            load = get_load(row)
             borrowing = int(self.borrowing[row, kind])
             if borrowing != NO_LIMIT:
                 shared = int(self.quota[row, kind]) - private
@@ -196,7 +198,8 @@ class Lending:
     def charge(self, chain: Iterable[int], kind: int, amount: int) -> None:
         """Add a signed charge to `chain[0]` and propagate the non-private part upward."""
         for row in chain:
-            load, private = int(self.load[row, kind]), int(self.private[row, kind])
+            load = int(self.load[row, kind])
+            private = int(self.private[row, kind])
             self.load[row, kind] = load + amount
             amount = parent_load_delta(load, amount, private)
             if not amount:
@@ -256,7 +259,8 @@ class Lending:
             self.load[row] += load
             self._set_private(row)
             new_quota, new_load = self._contribution(row)
-            quota, load = new_quota - old_quota, new_load - old_load
+            quota = new_quota - old_quota
+            load = new_load - old_load
 
     def _set_private(self, row: int) -> None:
         limited = self.lending[row] != NO_LIMIT

@@ -32,7 +32,8 @@ def is_less(a: Share, b: Share) -> bool:
 def compare_share_paths(a: SharePath, b: SharePath) -> int:
     """Return -1, 0 or 1 as path `a` sorts before, with or after path `b`."""
     for share_a, share_b in zip_longest(a, b, fillvalue=ZERO_SHARE):
-        left, right = share_a[0] * share_b[1], share_b[0] * share_a[1]
+        left = share_a[0] * share_b[1]
+        right = share_b[0] * share_a[1]
         if left != right:
             return -1 if left < right else 1
     return 0

@@ -53,7 +53,8 @@ def tenant_of(state: State, principal: str, agent_type: str) -> str:
 
 def allocation_tenant(state: State, row: int) -> str:
     """Return the tenant of a request that resizes, moves or requeues an allocation."""
-    get, text = state.allocations.get, state.strings.text
+    get = state.allocations.get
+    text = state.strings.text
     return tenant_of(state, text(get(row, "principal")), text(get(row, "agent_type")))
 
 
@@ -82,7 +83,8 @@ def tenant_filter(state: State, principal: str, agent_type: str) -> Callable[[st
 
 def path_at(state: State, name: str, index: int) -> list[str]:
     """Return an agent type and the quotas that were above it after a log entry."""
-    quotas, path = state.quotas, [name]
+    quotas = state.quotas
+    path = [name]
     while path[-1] != ROOT and len(path) <= QUOTA_DEPTH_MAX:
         parent = quotas.lineage.parent_at(path[-1], index)
         path.append((quotas.parent_name(path[-1]) if parent is None else parent) or DEFAULT)
@@ -133,7 +135,8 @@ class Agent(NamedTuple):
         return agent_id == self.agent_id and in_tenant(state, self.tenant, agent_type)
 
     def owns_row(self, state: State, row: int) -> bool:
-        get, text = state.allocations.get, state.strings.text
+        get = state.allocations.get
+        text = state.strings.text
         return self.owns(state, text(get(row, "agent")), text(get(row, "agent_type")))
 
     def select(self, state: State, rows: Column) -> Column:

@@ -178,7 +178,9 @@ class Quotas:
             self.child_counts.append(0)
             self.weights.append(WEIGHT_ONE)
         self.ensure_size(len(self.names), self.limit.shape[1])
-        self.names[row], self.parents[row], self.implicit[row] = name, parent, implicit
+        self.names[row] = name
+        self.parents[row] = parent
+        self.implicit[row] = implicit
         self._rows[name] = row
         if parent >= 0:
             self._attach(row, parent)
@@ -277,9 +279,13 @@ class Quotas:
             table.pop(row, None)
         self._detach(row, self.parents[row])
         del self._rows[self.names[row]]
-        self.names[row], self.parents[row], self.implicit[row] = "", -1, False
+        self.names[row] = ""
+        self.parents[row] = -1
+        self.implicit[row] = False
         self.weights[row] = WEIGHT_ONE
-        self.limit[row], self.used[row], self.held[row] = NO_LIMIT, 0, 0
+        self.limit[row] = NO_LIMIT
+        self.used[row] = 0
+        self.held[row] = 0
         self.free_rows.append(row)
 
     def change(self, row: int, kind: int, *, used: int = 0, held: int = 0) -> None:
@@ -319,7 +325,8 @@ class Quotas:
     def ensure_size(self, rows: int, kinds: int) -> None:
         """Grow by doubling until (rows, kinds) fit."""
         old_rows, old_kinds = self.limit.shape
-        new_rows, new_kinds = old_rows, old_kinds
+        new_rows = old_rows
+        new_kinds = old_kinds
         while new_rows < rows:
             new_rows *= 2
         while new_kinds < kinds:

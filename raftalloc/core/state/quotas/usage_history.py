@@ -65,7 +65,8 @@ _ROOTS: Final = _roots()
 def power_of_two(numerator: int, denominator: int) -> int:
     """Return 2^(numerator / denominator) in fixed point, rounded down and monotonic."""
     doublings, rest = divmod(numerator, denominator)
-    bits, result = (rest << _EXPONENT_BITS) // denominator, FIXED_ONE
+    bits = (rest << _EXPONENT_BITS) // denominator
+    result = FIXED_ONE
     for bit, root in enumerate(_ROOTS, 1):
         if bits >> (_EXPONENT_BITS - bit) & 1:
             result = result * root // FIXED_ONE
@@ -115,7 +116,8 @@ class UsageHistory:
 
     def scaled_usage(self, row: int, charged: Amounts, at_ms: int) -> Amounts:
         """Return a quota's historical usage times `weight(at_ms)`, given its current charges."""
-        weight, offsets = self.weight(at_ms), self.offsets.get(row, {})
+        weight = self.weight(at_ms)
+        offsets = self.offsets.get(row, {})
         result = {kind: amount * weight for kind, amount in charged.items()}
         for kind, offset in offsets.items():
             result[kind] = result.get(kind, 0) - offset

@@ -68,7 +68,9 @@ class Steps(NamedTuple):
 def accumulate(keys: Column, times: Column, deltas: Column) -> Steps:
     """Sum timed changes into one step function per key, each starting from 0."""
     order = np.lexsort((times, keys))
-    keys, times, deltas = keys[order], times[order], deltas[order]
+    keys = keys[order]
+    times = times[order]
+    deltas = deltas[order]
     levels = deltas.cumsum()
     levels -= (levels - deltas)[keys.searchsorted(keys)]
     is_last = np.ones(len(keys), np.bool_)
@@ -192,10 +194,13 @@ class Bookings:
 
         Both arrays have shape `(quotas, kinds)`.
         """
-        columns, parent_of = self.columns, np.array(parents)
+        columns = self.columns
+        parent_of = np.array(parents)
         entries = np.flatnonzero((columns.start_ms > 0) & (columns.slot >= 0))
-        quotas, slots = columns.quota[entries], columns.slot[entries]
-        depths, ancestors = np.zeros(len(parent_of), np.int64), parent_of
+        quotas = columns.quota[entries]
+        slots = columns.slot[entries]
+        depths = np.zeros(len(parent_of), np.int64)
+        ancestors = parent_of
         while (has_ancestor := ancestors >= 0).any():
             depths += has_ancestor
             ancestors = np.where(has_ancestor, parent_of[ancestors], -1)

@@ -80,7 +80,8 @@ class SpareCapacity:
 
     def reset(self, shape: tuple[int, int, int], booked_rows: Iterable[int]) -> None:
         """Start an empty table."""
-        self.arrays, self.shape = _allocate(*shape, 0), shape
+        self.arrays = _allocate(*shape, 0)
+        self.shape = shape
         self.size = self._in_use = 0
         self.missing = dict.fromkeys(booked_rows)
         self.version += 1
@@ -98,7 +99,8 @@ class SpareCapacity:
 
     def get(self, row: int) -> Profile:
         """Return views of a row's points, valid until the next `fill`."""
-        arrays, points = self.arrays, self._points(row)
+        arrays = self.arrays
+        points = self._points(row)
         return Profile(arrays.times[points], arrays.free.T[points], arrays.device_free[points])
 
     def fill(self, row: int, profile: Profile) -> None:
@@ -106,7 +108,8 @@ class SpareCapacity:
         count = len(profile.times)
         if self.size + count > len(self.arrays.times):
             self._compact(count)
-        self.arrays.first[row], self.arrays.counts[row] = self.size, count
+        self.arrays.first[row] = self.size
+        self.arrays.counts[row] = count
         self.arrays.rows[self._points(row)] = row
         for stored, values in zip(self.get(row), profile, strict=True):
             stored[:] = values
@@ -121,7 +124,8 @@ class SpareCapacity:
 
     def _compact(self, extra: int) -> None:
         """Close the gaps left by `invalidate`, and make room for at least `extra` more points."""
-        old, live = self.arrays, np.flatnonzero(self.arrays.times < FOREVER_MS)
+        old = self.arrays
+        live = np.flatnonzero(self.arrays.times < FOREVER_MS)
         size = self.size = len(live)
         new = self.arrays = _allocate(*self.shape, (size + extra) * 3 // 2)
         new.first[:], new.counts[:] = live.searchsorted(old.first), old.counts

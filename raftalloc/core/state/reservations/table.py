@@ -120,7 +120,8 @@ class GroupAmounts:
 
     def update(self, reservation: Reservation) -> None:
         """Copy a reservation's remaining units."""
-        event, self._most_remaining = reservation.event, None
+        event = reservation.event
+        self._most_remaining = None
         for kind, amount in reservation.remaining.items():
             self.remaining[kind][self._positions[event.reservation_id]] = amount
         if reservation.open and reservation.remaining != dict(event.demand):
@@ -289,7 +290,8 @@ class Reservations:
         reservation = self.by_id.pop(reservation_id)
         self._unlink(reservation)
         self.at_risk.pop(reservation_id, None)
-        event, group_id = reservation.event, reservation.group_id
+        event = reservation.event
+        group_id = reservation.group_id
         _discard(self._by_agent, event.agent_id, reservation_id)
         self.groups[group_id].remove(reservation_id)
         if not self.groups[group_id].by_id:
@@ -334,10 +336,8 @@ class Reservations:
 
     def bookings_of(self, agent_id: str, column: int) -> BookingColumns:
         """Return an agent's upcoming and open bookings of one kind."""
-        ids, columns = (
-            np.fromiter(self._by_agent.get(agent_id, ()), np.int64),
-            self.bookings.columns,
-        )
+        ids = np.fromiter(self._by_agent.get(agent_id, ()), np.int64)
+        columns = self.bookings.columns
         work.spend(50 + len(columns.slot) // 20)
         entries = np.flatnonzero(columns.slot == column)
         return self.bookings.select(entries[np.isin(columns.reservation_id[entries], ids)])

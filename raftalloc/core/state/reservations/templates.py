@@ -35,7 +35,8 @@ class Template:
 
     def end_ms(self, start_ms: int) -> int:
         """Return an occurrence's end. Daylight saving can bring the next start forward to cut it short."""
-        end_ms, later = start_ms + self.event.duration_ms, bisect_right(self.schedule, start_ms)
+        end_ms = start_ms + self.event.duration_ms
+        later = bisect_right(self.schedule, start_ms)
         has_next = 0 < later < len(self.schedule) and self.schedule[later - 1] == start_ms
         return min(end_ms, self.schedule[later]) if has_next else end_ms
 

@@ -50,7 +50,8 @@ class Sleepers:
     _claims: dict[str, _Claims] = field(default_factory=dict)
 
     def add(self, record: RateDrawn) -> None:
-        place, amounts = place_of(record), dict(record.claim)
+        place = place_of(record)
+        amounts = dict(record.claim)
         self.records[record.holder] = record
         insort(self.groups.setdefault(group_of(record), []), place)
         if not record.claim:
@@ -89,7 +90,8 @@ class Sleepers:
         claims = self._claims.get(scope)
         if claims is None:
             return 0
-        column, position = claims.columns[dimension], bisect_left(claims.places, place)
+        column = claims.columns[dimension]
+        position = bisect_left(claims.places, place)
         # Callers join near the back and are served at the front, so the nearer end is close.
         if 2 * position <= len(column):
             total = sum(column[:position])

@@ -172,7 +172,8 @@ class Api:
                 await response.aclose()
 
     async def _write(self, method: str, path: str, body: Object, media: str, **more: str) -> Object:
-        params, headers = {"fieldManager": FIELD_MANAGER, **more}, {"Content-Type": media}
+        params = {"fieldManager": FIELD_MANAGER, **more}
+        headers = {"Content-Type": media}
         return await self._call(BasicRequest(method, path, None, params, body, headers))
 
     async def _call(self, request: BasicRequest) -> Object:

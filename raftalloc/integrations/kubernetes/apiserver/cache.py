@@ -45,7 +45,9 @@ class Cache(Generic[T]):
 
         It must not raise. The selectors are written as for kubectl.
         """
-        self._api, self._resource, self._project = api, resource, project
+        self._api = api
+        self._resource = resource
+        self._project = project
         selectors = {"labelSelector": labels, "fieldSelector": fields}
         self._selectors = {name: value for name, value in selectors.items() if value}
         self._listeners: list[Callable[[str, T | None, T | None], None]] = []

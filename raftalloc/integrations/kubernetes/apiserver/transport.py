@@ -83,7 +83,8 @@ class _Body(httpx2.AsyncByteStream):
 
 def _find_proxy(server: str) -> str | None:
     """Read the proxy variables once. aiohttp would read them, and ~/.netrc, for every request."""
-    url, proxies = urlsplit(server), getproxies()
+    url = urlsplit(server)
+    proxies = getproxies()
     return None if proxy_bypass(url.netloc) else proxies.get(url.scheme) or proxies.get("all")
 
 

@@ -67,7 +67,10 @@ class MetricsServer:
     def __init__(
         self, api: Api, client: Client, certificate: HttpsCertificate, host: str, port: int
     ) -> None:
-        self._api, self._certificate, self._host, self._port = api, certificate, host, port
+        self._api = api
+        self._certificate = certificate
+        self._host = host
+        self._port = port
         self._reader = metric_values.MetricReader(client)
         self._proxy: front_proxy.FrontProxy | None = None
 

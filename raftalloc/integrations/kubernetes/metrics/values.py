@@ -89,7 +89,8 @@ def parse_query(metric: str, selector: str) -> Query:
 
 def _split_requirements(selector: str) -> list[tuple[str, bool, list[str]]]:
     """Return the label, negation and values of each requirement."""
-    requirements, position = [], 0
+    requirements = []
+    position = 0
     while position < len(selector):
         if not (match := _REQUIREMENT.match(selector, position)):
             remedy = "use the forms quota=team and priority in (high,critical)"
@@ -140,7 +141,8 @@ class MetricReader:
         ]
         if query.metric == QUEUE_DEPTH:
             return Fraction(sum(total.members for total in selected))
-        kind, base = query.kind, quantities.base_kind(query.kind)
+        kind = query.kind
+        base = quantities.base_kind(query.kind)
         if kind != base and not any(kind in total.resources for total in backlog):
             await self._fetch_fleet_use(kind)  # A misspelled subtype must not read as no demand.
         amount = sum(total.resources.get(kind, 0) for total in selected)

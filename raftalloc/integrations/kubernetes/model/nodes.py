@@ -79,7 +79,9 @@ class Node:
 
 
 def project_node(body: Object) -> Node:
-    metadata, spec, status = body["metadata"], body.get("spec", {}), body.get("status", {})
+    metadata = body["metadata"]
+    spec = body.get("spec", {})
+    status = body.get("status", {})
     allocatable = parse_resource_list(status.get("allocatable"))
     gpu_resource = next((name for name in GPU_RESOURCES if allocatable[name]), "")
     for name in set(GPU_RESOURCES) - {gpu_resource}:

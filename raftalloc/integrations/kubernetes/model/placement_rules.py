@@ -32,7 +32,8 @@ class PodSelector(NamedTuple):
 
 def has_constraints(spec: Object) -> bool:
     """Return whether a node may refuse the pod for a reason that raftalloc does not model."""
-    affinity, spread = spec.get("affinity", {}), spec.get("topologySpreadConstraints", ())
+    affinity = spec.get("affinity", {})
+    spread = spec.get("topologySpreadConstraints", ())
     containers = (*spec["containers"], *spec.get("initContainers", ()))
     return bool(
         spec.get("resourceClaims")
@@ -73,7 +74,8 @@ def project_service(body: Object) -> PodSelector | None:
 
 
 def _parse_label_selector(selector: Object) -> tuple[Requirement, ...]:
-    labels, expressions = selector.get("matchLabels", {}), selector.get("matchExpressions", ())
+    labels = selector.get("matchLabels", {})
+    expressions = selector.get("matchExpressions", ())
     return (
         *(Requirement(key, "In", (value,)) for key, value in labels.items()),
         *(Requirement(e["key"], e["operator"], tuple(e.get("values", ()))) for e in expressions),

@@ -146,25 +146,34 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
     A group member that has succeeded is kept, because it counts towards the group's size.
     `known` is the last version of a pod with this name.
     """
-    metadata, spec, status = body["metadata"], body["spec"], body.get("status", {})
-    namespace, name, uid = metadata["namespace"], metadata["name"], metadata["uid"]
-    annotations, node = metadata.get("annotations", {}), spec.get("nodeName", "")
+    metadata = body["metadata"]
+    spec = body["spec"]
+    status = body.get("status", {})
+    namespace = metadata["namespace"]
+    name = metadata["name"]
+    uid = metadata["uid"]
+    annotations = metadata.get("annotations", {})
+    node = spec.get("nodeName", "")
     gates = [gate["name"] for gate in spec.get("schedulingGates", ())]
-    is_gated, is_deleting = naming.GATE in gates, "deletionTimestamp" in metadata
+    is_gated = naming.GATE in gates
+    is_deleting = "deletionTimestamp" in metadata
     recorded = (
         {} if gates else membership.read_term(uid, spec) or _remembered_membership(uid, known)
     )
     labels = metadata.get("labels", {})
     named = (recorded or annotations).get(naming.ALLOCATION_ANNOTATION, "")
     allocation_id = 0 if gates else _whole_number(named)
-    is_managed, phase = bool(is_gated or allocation_id), status.get("phase")
+    is_managed = bool(is_gated or allocation_id)
+    phase = status.get("phase")
     group = (recorded or labels).get(naming.GROUP_LABEL, "") if is_managed else ""
     if phase == "Failed" or (phase == "Succeeded" and not group):
         return None
     if not node and is_deleting:
         return None
     requests = {**effective_requests(spec, status), "pods": 1000}
-    resources, group_size, problem = to_amounts(requests), 0, ""
+    resources = to_amounts(requests)
+    group_size = 0
+    problem = ""
     try:
         if is_managed:
             resources |= parse_annotations(annotations)
@@ -227,7 +236,8 @@ def effective_requests(spec: Object, status: Object) -> Counter[str]:
     conditions = {each["type"]: each.get("reason") for each in status.get("conditions", ())}
 
     def current(container: Object) -> Counter[str]:
-        wanted, used = _requests(container), actual.get(container["name"])
+        wanted = _requests(container)
+        used = actual.get(container["name"])
         if used is None:
             return wanted
         return used if conditions.get("PodResizePending") == "Infeasible" else wanted | used

@@ -69,7 +69,8 @@ class AffinityBuilder:
         return affinity
 
     def _prefer(self, pod: Pod, allocation: Allocation, restrictions: Restrictions) -> list[Object]:
-        spec, node = requirements(pod), allocation.node_id
+        spec = requirements(pod)
+        node = allocation.node_id
         ranks_nodes = spec.has_preferences or self._view.services.selects(
             pod.namespace, spec.labels
         )
@@ -96,7 +97,8 @@ class AffinityBuilder:
         self, pod: Pod, allocation: Allocation
     ) -> tuple[Restrictions, set[str]]:
         """An exclusion is final, so wait while it depends on where other pods will bind."""
-        amounts, nodes = Counter(pod.node_resources), self._view.nodes.items
+        amounts = Counter(pod.node_resources)
+        nodes = self._view.nodes.items
         self._withdraw(pod.uid)
         while True:
             found = await self._view.restrictions.read(pod.namespace, allocation.ends_ms)

@@ -77,7 +77,9 @@ class Handover:
         stuck: Container[int],
         restart: Callable[[str], Awaitable[None]],
     ) -> None:
-        self._view, self._headroom, self._stuck = view, headroom, stuck
+        self._view = view
+        self._headroom = headroom
+        self._stuck = stuck
         self._restart = restart
         self._blocked: dict[str, Sequence[Pod]] = {}
         self._declined: set[object] = set()
@@ -136,7 +138,8 @@ class Handover:
                 del self.approvals[agent]
                 if agent in self._blocked:
                     await self._restart(agent)
-        started, has_approved = monotonic(), False
+        started = monotonic()
+        has_approved = False
         for agent, pods in sorted(self._blocked.items(), key=lambda item: _order(item[1][0])):
             if self._is_blocked(agent) and await self._consider(agent, pods):
                 has_approved = True
@@ -147,7 +150,8 @@ class Handover:
             self.queue.add_after("", min(max(SWEEP_SECONDS, pause), 30 * SWEEP_SECONDS))
 
     def _is_outdated(self, agent: str, approval: Approval) -> bool:
-        allocations, held = self._view.allocations, self._view.allocations.of(agent)
+        allocations = self._view.allocations
+        held = self._view.allocations.of(agent)
         if agent in self._blocked and any(a.node_id or allocations.victims(a.id) for a in held):
             return False
         return monotonic() > approval.made + APPROVAL_SECONDS
@@ -175,10 +179,12 @@ class Handover:
             return False
 
     async def _find_reason(self, pods: Sequence[Pod], *, is_constrained: bool) -> Approval | None:
-        view, first = self._view, pods[0]
+        view = self._view
+        first = pods[0]
         restrictions = await view.restrictions.read(first.namespace)
         options = Prediction(view, self._expected(), restrictions, self._stuck).place(pods)
-        nodes, is_hidden = [each.node for each in options], any(each.is_hidden for each in options)
+        nodes = [each.node for each in options]
+        is_hidden = any(each.is_hidden for each in options)
         has_victims = any(each.victims for each in options)
         if is_hidden and not has_victims:
             return Approval(pods, "Kubernetes has room for the pod", nodes)

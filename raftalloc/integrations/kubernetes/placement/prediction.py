@@ -41,7 +41,9 @@ class Prediction:
         restrictions: Restrictions | None = None,
         stuck: Container[int] = (),
     ) -> None:
-        self._view, self._restrictions, self._stuck = view, restrictions, stuck
+        self._view = view
+        self._restrictions = restrictions
+        self._stuck = stuck
         self._arriving: dict[str, list[Pod]] = {}
         self._leaving: set[str] = set()
         for pod, node in expected:
@@ -55,7 +57,8 @@ class Prediction:
             if previous and shape(previous) == shape(pod):
                 changed = [self._view.nodes.items[options.pop(chosen[-1].node).node]]
             else:
-                options, changed = {}, list(self._view.nodes.items.values())
+                options = {}
+                changed = list(self._view.nodes.items.values())
             for option in self.options(pod, changed):
                 options[option.node] = option
                 if len(pods) == 1 and not (option.victims or option.is_hidden):
@@ -68,7 +71,9 @@ class Prediction:
         return chosen
 
     def options(self, pod: Pod, nodes: Iterable[Node]) -> Iterator[Option]:
-        spec, amounts, restrictions = requirements(pod), pod.node_resources, self._restrictions
+        spec = requirements(pod)
+        amounts = pod.node_resources
+        restrictions = self._restrictions
         for node in nodes:
             is_permitted = restrictions is None or restrictions.permits(node.name, amounts)
             if is_permitted and node.accepts(spec) and (option := self._try(pod, node)):

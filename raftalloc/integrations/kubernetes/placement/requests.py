@@ -36,7 +36,8 @@ def _gpu_models(view: View, pod: Pod) -> list[str]:
     """Return the models that keep whole GPUs and slices apart, or [] if any device will do."""
     if GPU not in pod.resources or pod.gated is None:
         return []
-    slices, resource = sorted(filter(is_gpu_slice, pod.requests)), pod.gated.gpu_resource
+    slices = sorted(filter(is_gpu_slice, pod.requests))
+    resource = pod.gated.gpu_resource
     nodes = [
         node for node in view.nodes.items.values() if resource and node.gpu_resource == resource
     ]

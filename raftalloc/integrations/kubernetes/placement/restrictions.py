@@ -24,7 +24,8 @@ class Restrictions:
     """
 
     def __init__(self, view: View, response: fleet_pb2.ListRestrictionsResponse) -> None:
-        self._view, self._response = view, response
+        self._view = view
+        self._response = response
         self.closed = {each.node_id for each in response.nodes if each.closed}
         self.room = {each.node_id: self._room(each) for each in response.nodes if each.limited}
 
@@ -51,7 +52,8 @@ class Restrictions:
     @cached_property
     def avoided(self) -> set[str]:
         """The nodes that are throttled, or kept for a waiting request or a group's missing pod."""
-        allocations, named = self._view.allocations.of_groups(), self._view.occupancy.named
+        allocations = self._view.allocations.of_groups()
+        named = self._view.occupancy.named
         kept = {each.node_id for each in allocations if each.id not in named}
         planned = {each.node_id for each in self._response.nodes if each.avoided}
         return (kept | planned) & self._view.nodes.items.keys()

@@ -42,7 +42,8 @@ def import_limits(
     tightest: dict[str, Fraction] = {}
     for hard in hard_limits:
         for key, text in hard.items():
-            name, amount = _ALIASES.get(key, key), parse_quantity(text)
+            name = _ALIASES.get(key, key)
+            amount = parse_quantity(text)
             tightest[name] = min(amount, tightest.get(name, amount))
     return {
         kind: min(

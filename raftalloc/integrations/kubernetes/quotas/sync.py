@@ -63,7 +63,8 @@ def _project_namespace(body: Object) -> _Namespace:
 
 
 def _project_resource_quota(body: Object) -> _ResourceQuota:
-    metadata, spec = body["metadata"], body.get("spec", {})
+    metadata = body["metadata"]
+    spec = body.get("spec", {})
     is_labelled = PUBLISHED_LABELS.items() <= metadata.get("labels", {}).items()
     return _ResourceQuota(
         uid=metadata["uid"],
@@ -78,7 +79,9 @@ class QuotaSync:
 
     def __init__(self, view: View, recorder: Recorder) -> None:
         api = self._api = view.api
-        self._view, self._client, self._recorder = view, view.client, recorder
+        self._view = view
+        self._client = view.client
+        self._recorder = recorder
         self._margins: defaultdict[str, Margins] = defaultdict(Margins)
         self._namespaces = Cache(api, NAMESPACES, _project_namespace)
         self._resource_quotas = Cache(api, RESOURCE_QUOTAS, _project_resource_quota)

@@ -36,7 +36,10 @@ class Follower:
         load: Callable[[], Awaitable[int]],
         apply: Callable[[events_pb2.WatchResponse], Awaitable[None]],
     ) -> None:
-        self._client, self._events, self._load, self._apply = client, events, load, apply
+        self._client = client
+        self._events = events
+        self._load = load
+        self._apply = apply
         self.synced = asyncio.Event()
         self.problem = "raftalloc has not been read yet"
 

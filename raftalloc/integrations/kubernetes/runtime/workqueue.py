@@ -36,7 +36,9 @@ class WorkQueue:
     """
 
     def __init__(self, name: str, reconcile: Callable[[str], Awaitable[None]], workers: int = 1):
-        self.name, self._reconcile, self._workers = name, reconcile, workers
+        self.name = name
+        self._reconcile = reconcile
+        self._workers = workers
         self._ready: asyncio.Queue[str] = asyncio.Queue()
         self._dirty: set[str] = set()
         self._active: set[str] = set()

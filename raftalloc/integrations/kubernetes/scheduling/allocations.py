@@ -27,7 +27,9 @@ class AllocationCache:
     """
 
     def __init__(self, client: Client, cluster: str) -> None:
-        self._client, self._cluster, self._principal = client, cluster, ""
+        self._client = client
+        self._cluster = cluster
+        self._principal = ""
         self._by_id: dict[int, Allocation] = {}
         self._by_agent: dict[str, dict[int, None]] = {}
         self._by_node: dict[str, dict[int, None]] = {}
@@ -88,7 +90,8 @@ class AllocationCache:
 
     async def _apply(self, response: events_pb2.WatchResponse) -> None:
         ids = list({each.subject: None for each in response.events if not self._has_seen(each)})
-        forgotten, found = set(self._forgotten), []
+        forgotten = set(self._forgotten)
+        found = []
         for start in range(0, len(ids), _IDS_MAX):
             found += await self._client.allocator.get_many(ids[start : start + _IDS_MAX])
         for allocation_id, each in zip(ids, found, strict=True):

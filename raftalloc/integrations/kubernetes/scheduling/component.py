@@ -45,7 +45,8 @@ class Scheduling:
         bind_timeout: float,
         headroom: Mapping[str, int],
     ) -> None:
-        self.view, self._recorder = View(client, api, cluster), recorder
+        self.view = View(client, api, cluster)
+        self._recorder = recorder
         self._discovery = NodeDiscovery(self.view)
         self._scheduler = PodScheduler(
             self.view, recorder, self._discovery.settled, bind_timeout, headroom
@@ -67,7 +68,8 @@ class Scheduling:
         return self.view.problem or starting
 
     def sample(self) -> ControllerSample:
-        view, scheduler = self.view, self._scheduler
+        view = self.view
+        scheduler = self._scheduler
         queues = (
             self._discovery.queue,
             scheduler.queue,

@@ -19,7 +19,8 @@ class Members:
     """Follows the pod cache, and calls `changed` with each agent whose pods or allocations change."""
 
     def __init__(self, view: View, changed: Callable[[str], None]) -> None:
-        self._view, self._changed = view, changed
+        self._view = view
+        self._changed = changed
         self._by_agent: dict[str, dict[str, Pod]] = {}
         self._outdated: set[str] = set()
         self._departed: set[str] = set()
@@ -73,7 +74,8 @@ class Members:
         return cached == _summarize(pod for pod in pods if pod and agent in (pod.agent, pod.group))
 
     async def _read(self, agent: str) -> list[Object]:
-        subject, api = naming.parse_agent(agent), self._view.api
+        subject = naming.parse_agent(agent)
+        api = self._view.api
         assert subject is not None, "the allocation cache admits only well-formed agent IDs"
         if not subject.is_group and len(subject.name) < naming.POD_NAME_MAX:
             body = await api.get(PODS.path(subject.namespace, subject.name))

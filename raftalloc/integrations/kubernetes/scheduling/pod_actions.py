@@ -60,7 +60,8 @@ async def discard(api: Api, pod: Pod, message: str) -> bool:
     A pod cannot be gated again. Its owner replaces it, and one without an owner is left as failed.
     """
     if pod.owner:
-        path, preconditions = PODS.path(pod.namespace, pod.name), {"resourceVersion": pod.version}
+        path = PODS.path(pod.namespace, pod.name)
+        preconditions = {"resourceVersion": pod.version}
         return await unless_changed(api.delete(path, preconditions=preconditions))
     patch = {
         "metadata": {"resourceVersion": pod.version},

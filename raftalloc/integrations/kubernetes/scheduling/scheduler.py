@@ -70,8 +70,11 @@ class PodScheduler:
         bind_timeout: float,
         headroom: Mapping[str, int],
     ) -> None:
-        self._view, self._recorder, self._nodes_settled = view, recorder, nodes_settled
-        self._allocator, self._allocations = view.client.allocator, view.allocations
+        self._view = view
+        self._recorder = recorder
+        self._nodes_settled = nodes_settled
+        self._allocator = view.client.allocator
+        self._allocations = view.allocations
         self.actions: Counter[str] = Counter()
         self.queue = WorkQueue("pods", self._reconcile, WORKERS)
         self._members = Members(view, self.queue.add)
@@ -157,10 +160,8 @@ class PodScheduler:
 
     def fits(self, pod: Pod, allocation: Allocation) -> bool:
         node = self._view.nodes.items.get(allocation.node_id)
-        approval, is_unplaced = (
-            self.handover.approvals.get(pod.agent),
-            allocation.node_id == UNPLACED,
-        )
+        approval = self.handover.approvals.get(pod.agent)
+        is_unplaced = allocation.node_id == UNPLACED
         kinds = pod.resources.keys() - (approval.unknown_kinds if approval else ())
         return (
             allocation.state == Allocation.STATE_LIVE
@@ -296,7 +297,8 @@ class PodScheduler:
         by_id = {each.id: each for each in held}
 
         async def check(pod: Pod) -> None:
-            allocation, delay = by_id.get(pod.allocation_id), None
+            allocation = by_id.get(pod.allocation_id)
+            delay = None
             if allocation and owners.get(allocation.id) is pod:
                 delay = await self._supervisor.check(pod, allocation)
             elif allocation and pod.owns(allocation):

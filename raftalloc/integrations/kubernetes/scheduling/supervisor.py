@@ -62,8 +62,11 @@ class Supervisor:
         bind_timeout: float,
         requeuer: Requeuer,
     ) -> None:
-        self._view, self._recorder, self._actions = view, recorder, actions
-        self._bind_timeout, self._requeuer = bind_timeout, requeuer
+        self._view = view
+        self._recorder = recorder
+        self._actions = actions
+        self._bind_timeout = bind_timeout
+        self._requeuer = requeuer
         self._unbound_since: dict[str, float] = {}
         self._refused_since: dict[str, float] = {}
         self.victims = VictimReview(view)
@@ -77,7 +80,8 @@ class Supervisor:
 
     def avoided_nodes(self, pods: Iterable[Pod]) -> list[str]:
         """Return the nodes that recently refused a sibling, by a rule that raftalloc cannot see."""
-        now, owners = asyncio.get_running_loop().time(), {pod.owner for pod in pods}
+        now = asyncio.get_running_loop().time()
+        owners = {pod.owner for pod in pods}
         self._avoided = {key: until for key, until in self._avoided.items() if until > now}
         return sorted({node for owner, node in self._avoided if owner in owners})[:_AVOIDED_MAX]
 
@@ -194,7 +198,8 @@ class Supervisor:
         return None
 
     async def _resize(self, pod: Pod, allocation: Allocation) -> float | None:
-        held, wanted = dict(allocation.resources), pod.resources
+        held = dict(allocation.resources)
+        wanted = pod.resources
         provided = {kind: n for kind, n in held.items() if kind_scope(kind) == PROVIDER}
         if pod.problem:
             wanted = provided | pod.node_resources

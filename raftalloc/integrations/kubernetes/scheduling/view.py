@@ -25,7 +25,9 @@ class View:
     """The nodes and pods of the Kubernetes cluster named `cluster`, and their allocations."""
 
     def __init__(self, client: Client, api: Api, cluster: str) -> None:
-        self.client, self.api, self.cluster = client, api, cluster
+        self.client = client
+        self.api = api
+        self.cluster = cluster
         self.nodes = Cache(api, NODES, project_node)
         self.pods: Cache[Pod] = Cache(api, PODS, self.project_pod)
         self.occupancy = Occupancy(self.pods)

@@ -26,7 +26,9 @@ class WaitReporter:
     """Explains each pending request at doubling intervals, and records an event if the cause is new."""
 
     def __init__(self, view: View, recorder: Recorder, handover: Handover) -> None:
-        self._view, self._recorder, self._handover = view, recorder, handover
+        self._view = view
+        self._recorder = recorder
+        self._handover = handover
         self._waiting: dict[str, Sequence[Pod]] = {}
         self._intervals: dict[str, float] = {}
         self.queue = WorkQueue("explanations", self._explain)

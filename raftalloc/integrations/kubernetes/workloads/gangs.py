@@ -68,7 +68,8 @@ def match(
     pods: Sequence[Pod], spare: Sequence[Allocation], fits: Callable[[Pod, Allocation], bool]
 ) -> list[tuple[Pod, Allocation]]:
     """Pair pods with allocations in order, first with those of exactly their size."""
-    free, pairs = sorted(spare, key=lambda each: each.id), []
+    free = sorted(spare, key=lambda each: each.id)
+    pairs = []
     if len(pods) == len(free) and all(map(fits, pods, free)):
         return list(zip(pods, free, strict=True))
     for is_exact in (True, False):

@@ -63,8 +63,12 @@ class GroupScheduler:
     def __init__(
         self, view: View, members: Members, scheduler: PodScheduler, requeuer: Requeuer
     ) -> None:
-        self._view, self._jobs, self._members = view, view.jobs, members
-        self._scheduler, self._queue, self._requeuer = scheduler, scheduler.queue, requeuer
+        self._view = view
+        self._jobs = view.jobs
+        self._members = members
+        self._scheduler = scheduler
+        self._queue = scheduler.queue
+        self._requeuer = requeuer
         self._singles: dict[str, set[str]] = {}
         self._since: dict[str, dict[Hashable, float]] = {}
         self._jobs.subscribe(self._queue.add)
@@ -79,7 +83,8 @@ class GroupScheduler:
     async def serve(
         self, agent: str, pods: list[Pod], held: list[Allocation], spare: list[Allocation]
     ) -> None:
-        jobs, by_id = self._jobs.of(agent), {each.id: each for each in held}
+        jobs = self._jobs.of(agent)
+        by_id = {each.id: each for each in held}
         waiting = self._find_waiting(agent, pods, jobs)
         group = _Group(agent, jobs, pods, held, spare, waiting, self._since.get(agent, {}))
         if running := [pod for pod in pods if self._is_running(pod, by_id)]:
@@ -133,7 +138,9 @@ class GroupScheduler:
     # Before a group runs
 
     async def _start(self, group: _Group) -> None:
-        agent, scheduler, may_differ = group.agent, self._scheduler, not self._view.pins
+        agent = group.agent
+        scheduler = self._scheduler
+        may_differ = not self._view.pins
         gang = form_gang(group.waiting, self._members.of(agent), group.jobs, may_differ=may_differ)
         if gang.obstacle:
             reason = "InvalidGroup" if gang.is_invalid else "WaitingForGroup"

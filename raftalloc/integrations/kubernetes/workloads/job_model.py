@@ -74,15 +74,19 @@ def count_wanted(job: Job, members: Iterable[Pod]) -> int:
 
 def project_job(body: Object, cluster: str) -> Job | None:
     """Return a Job's fields, or None if it has ended or is not the controller's to suspend."""
-    metadata, spec, status = body["metadata"], body["spec"], body.get("status", {})
-    template, pod_metadata = spec["template"]["spec"], spec["template"].get("metadata", {})
+    metadata = body["metadata"]
+    spec = body["spec"]
+    status = body.get("status", {})
+    template = spec["template"]["spec"]
+    pod_metadata = spec["template"].get("metadata", {})
     conditions = {each["type"] for each in status.get("conditions", ()) if each["status"] == "True"}
     group = pod_metadata.get("labels", {}).get(naming.GROUP_LABEL)
     is_prepared = bool(group) and {"name": naming.GATE} in template.get("schedulingGates", ())
     has_ended = "deletionTimestamp" in metadata or conditions.intersection(_ENDING)
     if has_ended or not _is_queued(body, is_prepared=is_prepared):
         return None
-    finished, completions = _count_finished(status), spec.get("completions")
+    finished = _count_finished(status)
+    completions = spec.get("completions")
     wanted = min(spec.get("parallelism", 1), GROUP_SIZE_MAX)
     if completions is not None:
         wanted = max(0, min(wanted, completions - finished))
@@ -142,7 +146,8 @@ def _parse_time(text: str) -> float:
 
 
 def _project_template(body: Object, membership: Object, cluster: str) -> ExpectedPod:
-    template, metadata = body["spec"]["template"], body["metadata"]
+    template = body["spec"]["template"]
+    metadata = body["metadata"]
     written = template.get("metadata", {})
     metadata = {
         **metadata,

@@ -33,7 +33,9 @@ class Requeuer:
         actions: Counter[str],
         bind_timeout: float,
     ) -> None:
-        self._view, self._members, self._recorder = view, members, recorder
+        self._view = view
+        self._members = members
+        self._recorder = recorder
         self._actions, self.bind_timeout, self._clock = actions, bind_timeout, SystemClock()
         self._delays: dict[str, tuple[float, float]] = {}
         """The length and the end of each group's last delay."""
@@ -73,7 +75,8 @@ class Requeuer:
     async def requeue_unbound(self, pod: Pod, message: str) -> bool:
         """Requeue the group of a pod that was not bound in time, unless it can run without the pod."""
         pods = [each for each in self._members.active(pod.group) if not each.is_deleting]
-        members, jobs = self._members.of(pod.group), self._view.jobs.of(pod.group)
+        members = self._members.of(pod.group)
+        jobs = self._view.jobs.of(pod.group)
         is_short = sum(bool(each.node) for each in pods) < count_needed([pod, *pods], members, jobs)
         return is_short and await self.requeue(pod.group, message)
 
@@ -92,7 +95,8 @@ class Requeuer:
         return True
 
     async def _end(self, group: str, pods: list[Pod], message: str) -> None:
-        api, jobs = self._view.api, self._view.jobs
+        api = self._view.api
+        jobs = self._view.jobs
         for pod in {each.owner: each for each in pods if each.node}.values():
             await pod_actions.evict(api, pod, dry_run=True)
         # Unbound pods go last: after a failure or a crash, they start the next attempt.

@@ -75,7 +75,8 @@ def _lasts_otherwise(
 
 def _can_get_nodes(state: State, leaving: list[Reservation]) -> bool:
     """Return whether their pools can add a node in time for each, and for all that already wait."""
-    templates, reservations = node_templates(state), state.reservations
+    templates = node_templates(state)
+    reservations = state.reservations
     for each in work.counted(leaving, 10):
         if each.event.pool not in templates.indexes or not all(each.event.suppliers):
             return False

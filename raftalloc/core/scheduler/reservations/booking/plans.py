@@ -26,7 +26,8 @@ class PlansAhead:
 
     def __init__(self, state: State, command: Reserve, owner_id: int) -> None:
         self._holds = waits.holds_ahead(state, command.priority, owner_id)
-        self._state, self._command = state, command
+        self._state = state
+        self._command = command
         self._plans = [
             plan
             for request_id, plan in work.counted(state.planned_starts.by_id.items(), 3)

@@ -40,7 +40,8 @@ def check_window_quota(
     def agent_booked(column: int) -> int:
         if state.rules.guaranteed_reservations:
             return _agent_change(state, command, tenant, column, window, evictable)
-        kind, booked = state.kinds.names[column], state.reservations.upcoming()
+        kind = state.kinds.names[column]
+        booked = state.reservations.upcoming()
         agent_bookings = [
             reservation.event
             for reservation in booked

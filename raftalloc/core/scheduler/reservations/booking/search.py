@@ -75,7 +75,9 @@ class Planner:
         owner_id: int,
     ) -> None:
         self._tenant = tenant
-        self._state, self._command, self._demand = state, command, demand
+        self._state = state
+        self._command = command
+        self._demand = demand
         self._evictable, self._plans = evictable, PlansAhead(state, command, owner_id)
         self._series = LaterOccurrences(state, command, owner_id)
         self._eligible = eligible_nodes(state, demand)
@@ -87,7 +89,8 @@ class Planner:
 
     def at(self, start_ms: int, end_ms: int = 0, *, may_grow: bool = True) -> Plan | Rejection:
         """Plan the window from `start_ms`, which by default has the requested duration."""
-        state, command = self._state, self._command
+        state = self._state
+        command = self._command
         end_ms = end_ms or (start_ms + command.duration_ms if command.duration_ms else FOREVER_MS)
         if rejection := check_reservation_limit(state, self._nodes):
             return rejection
@@ -101,7 +104,8 @@ class Planner:
         if len(slots) < self._nodes and command.tentative:
             ended = expected_to_end(state, FOREVER_MS, state.now_ms)
             if hoped := self.place_after(start_ms, end_ms, ended):
-                slots, occupied = hoped, self._occupied_rows(hoped, start_ms, end_ms)
+                slots = hoped
+                occupied = self._occupied_rows(hoped, start_ms, end_ms)
         if len(slots) < self._nodes:
             return self.check_satisfiable() or self._shortage(len(slots))
         if not command.demand:  # The size of whole nodes is known only now.
@@ -134,7 +138,8 @@ class Planner:
         return best
 
     def _sweep(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
-        state, command = self._state, self._command
+        state = self._state
+        command = self._command
         attempt = cache(partial(self.at, may_grow=may_grow))
         first = attempt(from_ms)
         if isinstance(first, Plan):
@@ -161,7 +166,8 @@ class Planner:
 
     def check_satisfiable(self) -> Rejection | None:
         """Return a rejection if the reservation would not fit an idle fleet."""
-        state, demand = self._state, self._demand
+        state = self._state
+        demand = self._demand
         if demand.parts and max_members_when_empty(state, demand) < 1:
             return unsatisfiable_rejection(state, demand, 1)
         if demand.parts and self._nodes == 1:
@@ -213,7 +219,8 @@ class Planner:
 
     def _count_suited(self, mask: Mask) -> int:
         """Count the nodes in `mask` that are large enough."""
-        state, rows = self._state, np.flatnonzero(mask)
+        state = self._state
+        rows = np.flatnonzero(mask)
         if not self._demand.parts:
             return int(suits_whole(state, self._demand)[rows].sum())
         return int(np.count_nonzero(members_when_empty(state, self._demand, rows)))
@@ -240,7 +247,8 @@ class Planner:
     def _occupied_rows(
         self, slots: list[Slot], start_ms: int, end_ms: int
     ) -> tuple[list[int], ...]:
-        capacity, found = self._capacity(start_ms, end_ms, self._evictable), []
+        capacity = self._capacity(start_ms, end_ms, self._evictable)
+        found = []
         for resources, placement in work.counted(slots, 10):
             short = []
             for column, amount in self._state.kinds.columns(resources).items():
@@ -260,7 +268,8 @@ class Planner:
     def _capacity(self, start_ms: int, end_ms: int, ended: Column | None = None) -> FreeCapacity:
         expected = self._series.during(start_ms, end_ms)
         window = partial(window_capacity, self._state, start_ms, end_ms, expected=expected)
-        capacity, victims = window(ended=ended), self._plans.victims(start_ms, end_ms)
+        capacity = window(ended=ended)
+        victims = self._plans.victims(start_ms, end_ms)
         if not victims:
             return self._plans.subtract_from(capacity, start_ms, end_ms)
         # Either the victims stay or their preemptors start, but never both.
@@ -289,7 +298,8 @@ class Planner:
 
     def _whole_nodes(self, capacity: FreeCapacity) -> list[Slot]:
         """Choose the smallest nodes that are entirely free."""
-        state, fleet = self._state, self._state.fleet
+        state = self._state
+        fleet = self._state.fleet
         sizes = fleet.matrix.capacity
         is_free = (capacity.free == sizes).all(axis=1) & suits_whole(state, self._demand)
         rows = np.flatnonzero(is_free & self._eligible)
@@ -310,7 +320,8 @@ class Planner:
 
     def _template_demand(self) -> Demand | None:
         """Return the demand for one new node of the requested pool, if one could serve it."""
-        state, command = self._state, self._command
+        state = self._state
+        command = self._command
         pool = state.pools.by_name.get(command.pool)
         if pool is None or not pool.capacity or command.nodes == ALL_NODES:
             return None
@@ -329,7 +340,8 @@ class Planner:
         self, capacity: FreeCapacity, count: int, start_ms: int, end_ms: int
     ) -> list[Slot]:
         """Book providers now and nodes later, if the pool can grow for all that wait for it."""
-        state, demand = self._state, self._template_demand()
+        state = self._state
+        demand = self._template_demand()
         assert demand is not None, "the pool cannot grow"
         pool = state.pools.as_registered(state.pools.by_name[self._command.pool])
         packer = TemplatePacker(state, pool, growth_left(state, pool))

@@ -26,7 +26,8 @@ class LaterOccurrences:
     """The series ahead of a reservation: those of higher priority, or the same and older."""
 
     def __init__(self, state: State, command: Reserve, owner_id: int) -> None:
-        self._state, self._command = state, command
+        self._state = state
+        self._command = command
         templates = state.templates.by_id if state.rules.booking_precedence else {}
         self._series = [
             each
@@ -44,7 +45,8 @@ class LaterOccurrences:
 
     def during(self, start_ms: int, end_ms: int) -> BookingColumns | None:
         """Return the bookings to expect in a window, or None if there are none."""
-        found, reservations = [], self._state.reservations
+        found = []
+        reservations = self._state.reservations
         for series in work.counted(self._series, 1):
             windows = self._windows(series, start_ms, end_ms) if series.through_ms < end_ms else []
             if windows and (groups := reservations.booked_by(series.event.reservation_id)):

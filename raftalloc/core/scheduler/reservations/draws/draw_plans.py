@@ -128,7 +128,8 @@ def _check_quota(
     state: State, reservation: Reservation, queued: Queued, extra: Demand
 ) -> Rejection | None:
     """Check limits for the unreserved kinds, without bursts because nothing could end one."""
-    booking, count = reservation.event, queued.count
+    booking = reservation.event
+    count = queued.count
     charge = checks.Charge(
         queued.agent_type, queued.agent_id, extra.parts, count, booking.end_ms, tenant=queued.tenant
     )
@@ -149,7 +150,8 @@ def place_unreserved(
         extra = replace(extra, spec=replace(extra.spec, spread=(), affinity=()), throttleable=False)
     placements = []
     for reservation_id in work.counted(plan.reservation_ids):
-        booking, nodes = state.reservations.by_id[reservation_id].event, None
+        booking = state.reservations.by_id[reservation_id].event
+        nodes = None
         if plan.reserved.node_parts:
             nodes = np.arange(len(capacity.free)) == state.fleet.row(booking.node_id)
         placement = place(state, capacity, extra, booking.end_ms, nodes)

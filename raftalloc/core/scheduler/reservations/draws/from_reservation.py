@@ -41,7 +41,8 @@ def plan_reserved(
 
     Of several nodes, each takes at most its entry in `limits`, which is indexed by fleet row.
     """
-    subject, booking = str(queued.reservation_id), group.first.event
+    subject = str(queued.reservation_id)
+    booking = group.first.event
     if len(group.by_id) == 1:
         rejection = _check_draw(state, group.first, queued, demand)
         return rejection or [booking.reservation_id] * queued.count
@@ -133,7 +134,9 @@ def _place_in_room(
     state: State, room: dict[int, int], queued: Queued, demand: Demand, members: int
 ) -> list[int]:
     """Apply topology rules and gang layouts, given the members that fit in each reservation."""
-    fleet, capacity, by_id = state.fleet, FreeCapacity(state).copy(), state.reservations.by_id
+    fleet = state.fleet
+    capacity = FreeCapacity(state).copy()
+    by_id = state.reservations.by_id
     work.spend(50 + len(room) // 2 + len(fleet.ids) // 20)
     by_row = {fleet.row(by_id[each].event.node_id): each for each in room}
     by_row.pop(-1, None)
@@ -225,7 +228,8 @@ def _check_remaining(reservation: Reservation, queued: Queued) -> Rejection | No
     for kind, amount in queued.demand:
         remaining = reservation.remaining.get(kind, 0)
         if remaining < amount * queued.count:
-            requested, subject = min(amount * queued.count, NUMBER_MAX), str(queued.reservation_id)
+            requested = min(amount * queued.count, NUMBER_MAX)
+            subject = str(queued.reservation_id)
             numbers = ((f"asked.{kind}", requested), (f"left.{kind}", remaining))
             return Rejection(
                 rejections.RESERVATION_EXHAUSTED, f"resources.{kind}", subject, numbers
@@ -262,7 +266,8 @@ def _check_available(
     state: State, reservation: Reservation, demand: Demand, count: int
 ) -> Rejection | None:
     """Check that the reserved capacity has suppliers, and that departing work has vacated it."""
-    reservation_id, matrix = reservation.event.reservation_id, state.fleet.matrix
+    reservation_id = reservation.event.reservation_id
+    matrix = state.fleet.matrix
     numbers = (("id", reservation_id),)
     for column, amount in demand.parts if state.rules.guaranteed_reservations else ():
         kind = state.kinds.names[column]
@@ -349,7 +354,8 @@ def _check_budgets(
 
 def _check_suppliers(state: State, reservation: Reservation, demand: Demand) -> Rejection | None:
     """Check the constraints, pools and states of the suppliers of the requested kinds."""
-    fleet, node = state.fleet, state.fleet.row(reservation.event.node_id)
+    fleet = state.fleet
+    node = state.fleet.row(reservation.event.node_id)
     has_pools = state.rules.pools
     constraints = demand.constraints_and_pool if has_pools else demand.constraints
     if demand.node_parts and not fleet.constraint_mask(constraints)[node]:

@@ -63,19 +63,23 @@ def start_new(state: State, queued: Queued) -> Generator[Event, None, Rejection 
 
 def check_waitable(state: State, queued: Queued) -> Rejection | None:
     """Return a rejection if a draw could not start even in an open and unused window."""
-    subject, booking = str(queued.reservation_id), state.find_reservation(queued.reservation_id)
+    subject = str(queued.reservation_id)
+    booking = state.find_reservation(queued.reservation_id)
     if booking is None:
         return Rejection(rejections.UNKNOWN_RESERVATION, "reservation_id", subject)
     if not may_draw(state, booking, queued.principal, queued.agent_type):
         return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {subject}")
     if isinstance(booking, ReservationDefined):
-        reserved, nodes = booking.demand, booking.nodes if booking.nodes > 0 else queued.count
+        reserved = booking.demand
+        nodes = booking.nodes if booking.nodes > 0 else queued.count
     else:
         group = state.reservations.groups[booking.group_id or booking.reservation_id]
-        reserved, nodes = draw_plans.largest_amounts(group), len(group.by_id)
+        reserved = draw_plans.largest_amounts(group)
+        nodes = len(group.by_id)
     own, other = draw_plans.split_request(state, reserved, next_members(queued))
     for kind, amount in own.demand if reserved else ():
-        needed, size = amount * -(-own.count // nodes), dict(reserved).get(kind, 0)
+        needed = amount * -(-own.count // nodes)
+        size = dict(reserved).get(kind, 0)
         if needed > size:
             numbers = ((f"asked.{kind}", min(needed, NUMBER_MAX)), (f"limit.{kind}", size))
             return Rejection(rejections.RESERVATION_EXHAUSTED, "resources", subject, numbers)
@@ -91,7 +95,8 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
 
 def serve_reservations(state: State) -> Iterator[Event]:
     """Serve the waiting draws, then the members of shared reservations. Leftover work stays due."""
-    left, groups = ADMITTED_MAX, {}
+    left = ADMITTED_MAX
+    groups = {}
     for number in work.counted(sorted(state.queue.buckets.draws), 5):
         group = state.reservations.find_group(number)
         if group is None and number not in state.templates.by_id:
@@ -112,12 +117,15 @@ def serve_reservations(state: State) -> Iterator[Event]:
 
 
 def _serve(state: State, group: Group, most: int) -> Generator[Event, None, int]:
-    queue, granted, blocked = state.queue, 0, 0
+    queue = state.queue
+    granted = 0
+    blocked = 0
     heads = sorted(rank(state, each.queued) for each in draw_plans.waiting_heads(state, group))
     while heads and granted < most and blocked < draw_plans.BLOCKED_MAX:
         work.spend()
         pending = queue.requests[heapq.heappop(heads)[1]]
-        queued, bucket = pending.queued, queue.buckets.at(pending.slot)
+        queued = pending.queued
+        bucket = queue.buckets.at(pending.slot)
         plan = _plan_among_members(state, next_members(queued))
         if isinstance(plan, Rejection):
             if draw_plans.needs_more_capacity(state, group, queued, plan):

@@ -89,7 +89,8 @@ def check_turn(state: State, reservation: Reservation, queued: Queued) -> Reject
 
 def serve_pending(state: State) -> Generator[Event, None, None]:
     """Offer each shared reservation to its members' pending requests, up to `ADMITTED_MAX`."""
-    granted, waiting = 0, WaitingMembers(state)
+    granted = 0
+    waiting = WaitingMembers(state)
     for group in _groups(state, state.reservations.shared, waiting.tenants):
         if not waiting.may_fit(group):
             continue
@@ -114,7 +115,8 @@ def find_suitable(state: State, queued: Queued) -> Group | None:
     reservations = state.reservations
     if not (reservations.shared or reservations.shared_later):
         return None
-    tenants, options = state.tenant_names(queued.agent_type), _options(state, queued)
+    tenants = state.tenant_names(queued.agent_type)
+    options = _options(state, queued)
     groups = (
         *_groups(state, reservations.shared, tenants),
         *_groups(state, reservations.shared_later, tenants),

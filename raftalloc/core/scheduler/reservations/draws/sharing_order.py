@@ -120,7 +120,8 @@ class _Shares:
         self._by_member[self.member(agent_type)].update(amounts)
 
     def _dominant(self, quota: str, used: Counter[int]) -> int:
-        row, scale = self._state.quotas.row(quota), _SHARE_ONE * WEIGHT_ONE
+        row = self._state.quotas.row(quota)
+        scale = _SHARE_ONE * WEIGHT_ONE
         weight = max(self._state.quotas.weights[row], 1) if row >= 0 else WEIGHT_ONE
         shares = (n * scale // (self._totals[kind] * weight) for kind, n in used.items() if n)
         return max(shares, default=0)
@@ -128,7 +129,8 @@ class _Shares:
 
 def _usage(state: State, group: Group) -> dict[str, Counter[int]]:
     if group.usage is None:
-        group.usage, allocations = {}, state.allocations
+        group.usage = {}
+        allocations = state.allocations
         rows = (row for each in group.by_id for row in allocations.by_reservation.get(each, ()))
         for row in work.counted(rows, 10):
             if not state.is_uncharged(row):
@@ -190,7 +192,8 @@ class Turns:
         self._add_buckets(waiting.within(group, largest))
 
     def _add_buckets(self, slots: Column) -> None:
-        queue, buckets = self._state.queue, self._state.queue.buckets
+        queue = self._state.queue
+        buckets = self._state.queue.buckets
         work.spend(50 + len(slots))
         bases = np.array([queue.base_class(priority) for priority in range(CRITICAL + 1)])
         classes = np.minimum(bases[buckets.priority[slots]] + buckets.level[slots], CRITICAL)
