@@ -26,6 +26,18 @@ _SMALL_MESSAGE_BYTES: Final = 2_048
 _TAG_BYTES_MAX: Final = 5
 
 
+def has_unknown_fields(message: Message, data: bytes | None = None) -> bool:
+    """Return whether a message has an unknown field at any depth. `data` is its encoding, if known."""
+    if data is None:
+        data = message.SerializeToString()
+    # Discarding in place avoids a copy, which would cost as much as parsing.
+    message.DiscardUnknownFields()
+    if message.ByteSize() == len(data):
+        return False
+    message.ParseFromString(data)  # Restore what was discarded.
+    return True
+
+
 def first_unknown_field(message: Message) -> int | None:
     """Return the number of the first unknown top-level field, or None."""
     data = message.SerializeToString()

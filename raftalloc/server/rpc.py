@@ -151,6 +151,7 @@ class Rpc:
     Attributes:
         supports_history: Whether the request can select a historical state, which any replica can
             serve.
+        is_batch: Whether the request holds serialized requests, which its servicer decodes.
         handler: Takes (request, Call). A coroutine function, or an async generator for a stream.
     """
 
@@ -169,6 +170,7 @@ class Rpc:
     client_streams: bool
     server_streams: bool
     supports_history: bool
+    is_batch: bool
     handler: Callable[[Any, Call], Any]
 
 
@@ -223,6 +225,7 @@ def _build_rpc(service: ServiceDescriptor, method: MethodDescriptor, servicer: o
         client_streams=method.client_streaming,
         server_streams=method.server_streaming,
         supports_history=_supports_history(method),
+        is_batch=method.input_type.full_name in _UNPARSED,
         handler=getattr(servicer, method.name),
     )
 

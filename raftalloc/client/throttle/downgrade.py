@@ -14,7 +14,8 @@ RETRY_S: Final = 60.0
 
 
 def is_unknown_field(error: RaftallocError) -> bool:
-    return isinstance(error, InvalidRequest) and error.field.startswith("field ")
+    """Return whether the error's field is a path such as `field 9` or `caller.field 9`."""
+    return isinstance(error, InvalidRequest) and error.field.split(".")[-1].startswith("field ")
 
 
 def downgrade(request: DrawRequest) -> None:

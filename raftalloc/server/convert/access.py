@@ -13,7 +13,7 @@ from raftalloc.core.model import access
 from raftalloc.errors import InvalidRequest
 from raftalloc.security.names import is_valid_name
 from raftalloc.server import validation
-from raftalloc.server.convert.requests import parse_priority, reject_unknown_fields
+from raftalloc.server.convert.requests import parse_priority
 
 if TYPE_CHECKING:
     from raftalloc.core.model.records import Outcome
@@ -26,9 +26,7 @@ _TOKEN: Final = re.compile(r"[!-~]+")
 
 
 def parse_bind(request: pb.BindRequest) -> access.Bind:
-    reject_unknown_fields(request)
     binding = request.binding
-    reject_unknown_fields(binding)
     role = _parse_name("role", binding.role)
     return access.Bind(
         _parse_name("principal", binding.principal),
@@ -40,7 +38,6 @@ def parse_bind(request: pb.BindRequest) -> access.Bind:
 
 
 def parse_unbind(request: pb.UnbindRequest) -> access.Unbind:
-    reject_unknown_fields(request)
     return access.Unbind(
         _parse_name("principal", request.principal),
         validation.optional_name("role", request.role),
@@ -50,8 +47,6 @@ def parse_unbind(request: pb.UnbindRequest) -> access.Unbind:
 
 
 def parse_set_role(request: pb.SetRoleRequest) -> access.SetRole:
-    reject_unknown_fields(request)
-    reject_unknown_fields(request.role)
     name = _parse_custom_role(request.role.name)
     listed = request.role.permissions
     if not listed:
@@ -66,17 +61,14 @@ def parse_permission(field: str, name: str) -> str:
 
 
 def parse_delete_role(request: pb.DeleteRoleRequest) -> access.DeleteRole:
-    reject_unknown_fields(request)
     return access.DeleteRole(_parse_custom_role(request.name))
 
 
 def parse_set_default_role(request: pb.SetDefaultRoleRequest) -> access.SetDefaultRole:
-    reject_unknown_fields(request)
     return access.SetDefaultRole(_parse_name("role", request.role))
 
 
 def parse_issue_token(request: pb.IssueTokenRequest) -> access.IssueToken:
-    reject_unknown_fields(request)
     if not _TOKEN.fullmatch(request.token):
         remedy = "use random printable ASCII characters, without spaces"
         raise InvalidRequest("token", "is empty or cannot be sent in a header", remedy)
@@ -91,12 +83,10 @@ def parse_issue_token(request: pb.IssueTokenRequest) -> access.IssueToken:
 
 
 def parse_revoke_token(request: pb.RevokeTokenRequest) -> access.RevokeToken:
-    reject_unknown_fields(request)
     return access.RevokeToken(validation.required_id("token_id", request.token_id))
 
 
 def parse_revoke_certificate(request: pb.RevokeCertificateRequest) -> access.RevokeCertificate:
-    reject_unknown_fields(request)
     text = validation.required_name("serial", request.serial)
     match = _SERIAL.fullmatch(text.strip().lower().removeprefix("serial=").replace(":", ""))
     if match is None:
@@ -106,9 +96,7 @@ def parse_revoke_certificate(request: pb.RevokeCertificateRequest) -> access.Rev
 
 
 def parse_set_limits(request: pb.SetPrincipalLimitsRequest) -> access.SetPrincipalLimits:
-    reject_unknown_fields(request)
     limits = request.limits
-    reject_unknown_fields(limits)
     names = ("sessions", "keys", "pending", "watchers", "calls_per_second")
     return access.SetPrincipalLimits(
         _parse_name("principal", limits.principal),

@@ -31,8 +31,8 @@ from raftalloc.core.columnar.columns import broadcast
 from raftalloc.errors import Forbidden
 from raftalloc.server.convert import batch_request
 from raftalloc.server.convert.request_cache import BATCH_MAX
-from raftalloc.server.convert.requests import reject_unknown_fields
 from raftalloc.server.rpc import parse_message
+from raftalloc.server.unknown_fields import reject_top_level_unknown_fields
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -79,7 +79,7 @@ def parse(request: Message, principal: str, cache: RequestCache, check: Check) -
 
     Raises InvalidRequest or Forbidden for the first invalid request.
     """
-    reject_unknown_fields(request)
+    reject_top_level_unknown_fields(request)
     columnar = _parse_columnar(
         unparsed.as_type(unparsed.BatchRequest, request).requests, principal, cache, check
     )

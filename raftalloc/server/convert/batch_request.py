@@ -33,6 +33,7 @@ from raftalloc.server.convert.request_cache import (
     reject_idempotency,
 )
 from raftalloc.server.rpc import parse_message
+from raftalloc.server.unknown_fields import reject_top_level_unknown_fields
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -122,7 +123,7 @@ def _is_canonical(request: Any) -> bool:
 def _parse_message(
     request: allocator_pb2.ApplyRequest, principal: str, cache: RequestCache, check: Check
 ) -> ParsedBatch:
-    requests.reject_unknown_fields(request)
+    reject_top_level_unknown_fields(request)  # One in a form fails only the rows that use it.
     form = request.form[:]
     if not form:
         raise InvalidRequest("form", "is empty", f"send 1 to {BATCH_MAX} rows")

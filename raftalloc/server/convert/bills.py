@@ -10,7 +10,6 @@ from raftalloc.core.model.throttle import COST_MAX, REQUESTS, max_costs
 from raftalloc.core.throttle.billing import new_meter
 from raftalloc.core.throttle.budgets import is_budgeted
 from raftalloc.core.throttle.callers import recorded_route
-from raftalloc.server.convert.requests import reject_unknown_fields
 from raftalloc.server.validation import int_in_range
 
 if TYPE_CHECKING:
@@ -23,7 +22,6 @@ _HOLDS: Final = ("keep", "need", "want")
 
 
 def parse_bill(field: str, bill: pb.Bill, maximum: int = COST_MAX) -> Vector:
-    reject_unknown_fields(bill)
     counts = sorted((each.name, count) for each, count in bill.ListFields())
     for name, count in counts:
         int_in_range(f"{field}.{name}", count, 0, maximum)
@@ -39,7 +37,6 @@ def parse_estimate(request: pb.AcquireRequest) -> Vector:
 def parse_reading(request: pb.DrawRequest) -> MeterReading:
     if not request.HasField("billing"):
         return NO_READING
-    reject_unknown_fields(request.billing)
     bills = {
         each.name: parse_bill(
             f"billing.{each.name}", bill, COST_MAX if each.name in _HOLDS else _TOTAL_MAX

@@ -22,7 +22,6 @@ IDS_MAX: Final = 10_000
 
 
 def parse_rebind(request: allocator_pb2.RebindRequest) -> bindings.Rebind:
-    requests.reject_unknown_fields(request)
     demand = requests.parse_demand(request.resources, ())[0] if request.resources else ()
     for kind, amount in demand:
         if kind_scope(kind) != NODE:
@@ -39,7 +38,6 @@ def parse_rebind(request: allocator_pb2.RebindRequest) -> bindings.Rebind:
 
 
 def parse_replace_victims(request: allocator_pb2.ReplaceVictimsRequest) -> bindings.ReplaceVictims:
-    requests.reject_unknown_fields(request)
     return bindings.ReplaceVictims(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
         token=requests.parse_fencing_token(request.fencing_token),
@@ -62,7 +60,6 @@ def replace_victims_response(
 def list_restrictions(
     request: fleet_pb2.ListRestrictionsRequest, state: State, principal: str
 ) -> fleet_pb2.ListRestrictionsResponse:
-    requests.reject_unknown_fields(request)
     cluster = validation.required_name("cluster", request.cluster)
     agent_type = validation.required_name("agent_type", request.agent_type)
     until_ms = validation.int_in_range("until_ms", request.until_ms, 0, 1 << 62)

@@ -23,7 +23,7 @@ from raftalloc.core.model.pricing import effective_times
 from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
-from raftalloc.server.convert.requests import parse_fencing_token, reject_unknown_fields
+from raftalloc.server.convert.requests import parse_fencing_token
 from raftalloc.values.zones import parse_zone
 
 if TYPE_CHECKING:
@@ -35,14 +35,12 @@ CURRENCY_LENGTH_MAX: Final = 16
 
 
 def parse_set_prices(request: analytics_pb2.SetPricesRequest) -> SetPrices:
-    reject_unknown_fields(request)
     prices = parse_price_list(request.prices)
     return SetPrices(prices.prices, prices.token_prices, prices.currency, prices.timezone)
 
 
 def parse_price_list(given: analytics_pb2.PriceList) -> PricesSet:
     """Convert a price list, sorted so that equal lists give equal commands."""
-    reject_unknown_fields(given)
     validation.max_items("prices.rates", given.rates, PRICES_MAX)
     validation.max_items("prices.token_rates", given.token_rates, TOKEN_PRICES_MAX)
     if given.currency:
@@ -79,7 +77,6 @@ def parse_price_list(given: analytics_pb2.PriceList) -> PricesSet:
 
 
 def parse_rate(field: str, rate: ledger_pb2.Rate) -> Price:
-    reject_unknown_fields(rate)
     validation.vector(f"{field}.kind", {rate.kind: 1}, 1, 1)
     validation.optional_name(f"{field}.node_class", rate.node_class)
     micros = validation.int_in_range(f"{field}.micros_per_hour", rate.micros_per_hour, 0, RATE_MAX)
@@ -91,7 +88,6 @@ def parse_rate(field: str, rate: ledger_pb2.Rate) -> Price:
 
 
 def _parse_token_rate(field: str, rate: analytics_pb2.TokenRate) -> TokenPrice:
-    reject_unknown_fields(rate)
     return TokenPrice(
         validation.required_name(f"{field}.provider", rate.provider),
         validation.one_of(f"{field}.dimension", rate.dimension, BILLED_DIMENSIONS),
@@ -136,7 +132,6 @@ def prices_to_proto(stored: PricesSet) -> analytics_pb2.PriceList:
 
 
 def parse_report_use(request: analytics_pb2.ReportUseRequest) -> ReportUse:
-    reject_unknown_fields(request)
     used = validation.vector("used", request.used, KINDS_PER_REQUEST_MAX, 0)
     peak = validation.vector("peak", request.peak, KINDS_PER_REQUEST_MAX, 0)
     if not used:

@@ -34,8 +34,6 @@ Response = TypeVar(
 
 def parse_set_pool(request: pools_pb2.SetPoolRequest) -> pools.SetPool:
     spec = request.spec
-    for message in (request, spec, spec.elastic):
-        requests.reject_unknown_fields(message)
     command = pools.SetPool(
         name=validation.required_name("name", spec.name),
         version=validation.int_in_range("version", request.version, ANY_VERSION, 1 << 62),
@@ -90,12 +88,10 @@ def _with_template(command: pools.SetPool, elastic: pools_pb2.Elasticity) -> poo
 
 
 def parse_delete_pool(request: pools_pb2.DeletePoolRequest) -> pools.DeletePool:
-    requests.reject_unknown_fields(request)
     return pools.DeletePool(validation.required_name("name", request.name))
 
 
 def parse_move_nodes(request: pools_pb2.MoveNodesRequest) -> pools.MoveNodes:
-    requests.reject_unknown_fields(request)
     if not request.node_ids:
         raise InvalidRequest("node_ids", "is empty", f"send 1 to {MOVED_MAX} node IDs")
     validation.max_items("node_ids", request.node_ids, MOVED_MAX)
@@ -115,17 +111,14 @@ def parse_move_nodes(request: pools_pb2.MoveNodesRequest) -> pools.MoveNodes:
 
 
 def parse_scale_pool(request: pools_pb2.ScalePoolRequest) -> pools.ScalePool:
-    requests.reject_unknown_fields(request)
     return pools.ScalePool(validation.required_name("name", request.name))
 
 
 def parse_abandon_order(request: pools_pb2.AbandonOrderRequest) -> pools.AbandonOrder:
-    requests.reject_unknown_fields(request)
     return pools.AbandonOrder(validation.required_name("node_id", request.node_id))
 
 
 def parse_confirm_removal(request: pools_pb2.ConfirmRemovalRequest) -> pools.ConfirmRemoval:
-    requests.reject_unknown_fields(request)
     return pools.ConfirmRemoval(validation.required_name("node_id", request.node_id))
 
 

@@ -86,7 +86,6 @@ _SHARE_MAX: Final = 100 * PERMILLE
 
 def parse_apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.ApplyQuotas:
     """Convert a set of quota updates and deletions. Each name may appear only once."""
-    requests.reject_unknown_fields(request)
     validation.max_items("nodes", request.nodes, NODES_MAX)
     validation.max_items("deleted", request.deleted, NODES_MAX)
     if not request.nodes and not request.deleted:
@@ -113,7 +112,6 @@ def parse_apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.Apply
 
 
 def _parse_deletion(field: str, message: quotas_pb2.QuotaDeletion) -> tuple[str, int]:
-    requests.reject_unknown_fields(message)
     name = validation.required_name(f"{field}.name", message.name)
     return name, _parse_version(field, message)
 
@@ -126,7 +124,6 @@ def _parse_version(field: str, message: quotas_pb2.QuotaDeletion | quotas_pb2.Qu
 
 def _parse_node(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
     work.spend(100)
-    requests.reject_unknown_fields(message)
     name = validation.required_name(f"{field}.name", message.name)
     parent = validation.optional_name(f"{field}.parent", message.parent)
     if name == ROOT and parent:
@@ -148,7 +145,6 @@ def _parse_node(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
 
 
 def _parse_quota_spec(field: str, name: str, message: quotas_pb2.Allowance) -> QuotaSpec:
-    requests.reject_unknown_fields(message)
     if name == ROOT and (message.borrowing_limits or message.lending_limits):
         problem = "the root quota cannot borrow or lend"
         raise InvalidRequest(
@@ -218,7 +214,6 @@ def _parse_budgets(field: str, messages: Sequence[quotas_pb2.Budget]) -> tuple[B
 
 
 def parse_delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> DelegateBudget:
-    requests.reject_unknown_fields(request)
     agent_id = validation.required_name("agent_id", request.agent_id)
     if not request.token:
         raise InvalidRequest(
@@ -245,7 +240,6 @@ def parse_delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> Delegate
 
 
 def _parse_budget(field: str, message: quotas_pb2.Budget) -> Budget:
-    requests.reject_unknown_fields(message)
     if is_billed_kind(message.kind):
         validation.required_name(f"{field}.kind", message.kind)
         if message.kind != COST and message.at_zero == PREEMPT:
@@ -307,7 +301,6 @@ def check_targets(field: str, limits: Vector, quota_spec: QuotaSpec) -> None:
 
 
 def _parse_adjustment(field: str, message: quotas_pb2.Adjustment) -> Adjustment:
-    requests.reject_unknown_fields(message)
     name = validation.required_name(f"{field}.name", message.name)
     if message.target not in TARGET_NAMES:
         choices = ", ".join(TARGET_NAMES.values())
@@ -341,7 +334,6 @@ def _parse_duration(field: str, value: int) -> int:
 
 
 def _parse_condition(field: str, message: quotas_pb2.Adjustment.Condition) -> Condition:
-    requests.reject_unknown_fields(message)
     if message.measure not in MEASURE_NAMES:
         choices = ", ".join(MEASURE_NAMES.values())
         raise InvalidRequest(f"{field}.measure", "is missing or invalid", f"use one of: {choices}")

@@ -14,7 +14,6 @@ from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
-from raftalloc.server.convert import requests
 from raftalloc.server.convert.rollups import (
     LEVEL_DEFAULT,
     check_period,
@@ -33,14 +32,12 @@ SECOND_MS: Final = 1000
 
 def check_report(request: ledger_pb2.ReportRequest) -> None:
     """Validate a report request and normalize its keywords. Raises InvalidRequest."""
-    requests.reject_unknown_fields(request)
     request.by = validation.one_of("by", request.by, GROUPINGS)
     check_period(request.from_ms, request.until_ms)
     validation.int_in_range("level", request.level, 0, QUOTA_DEPTH_MAX)
     validation.max_items("rates", request.rates, RATES_MAX)
     for index, rate in enumerate(request.rates):
         field = f"rates[{index}]"
-        requests.reject_unknown_fields(rate)
         if rate.effective_ms:
             remedy = "omit it, or use Analytics.Cost with the stored prices"
             raise InvalidRequest(f"{field}.effective_ms", "is only for a price list", remedy)
@@ -118,7 +115,6 @@ def _split(unit_ms: int) -> tuple[int, int, str]:
 
 def parse_history(request: events_pb2.HistoryRequest) -> HistoryQuery:
     """Validate a history request. Raises InvalidRequest."""
-    requests.reject_unknown_fields(request)
     return HistoryQuery(
         agent_id=validation.optional_name("agent_id", request.agent_id),
         workflow_id=validation.optional_name("workflow_id", request.workflow_id),

@@ -20,6 +20,7 @@ from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
+from raftalloc.server.unknown_fields import reject_top_level_unknown_fields, reject_unknown_fields
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -110,6 +111,7 @@ class RequestCache:
             if request is None:
                 request = allocator_pb2.AllocateRequest.FromString(data)
                 reject_idempotency(request)
+            reject_unknown_fields(request)
             command = requests.parse_allocate(request, self._default_policy)
             if self._state is not None:
                 command = match_agent_type(self._state, command, request.agent_type, self._within)
@@ -144,6 +146,8 @@ class RequestCache:
         envelopes = []
         for row, request in enumerate(requests):
             try:
+                # The cache checks the rest of the request.
+                reject_top_level_unknown_fields(request.idempotency, "idempotency.")
                 envelopes.append(self.parse_envelope(request, principal))
             except InvalidRequest as error:
                 field = f"requests[{row}].{error.field}"

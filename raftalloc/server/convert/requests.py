@@ -13,7 +13,6 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api import node_values
-from raftalloc.api.unparsed import first_unknown_field
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.core import work
 from raftalloc.core.model import commands, node_layers
@@ -47,8 +46,6 @@ from raftalloc.service.leader.heartbeats import REPORT_TTL_MS
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from google.protobuf.message import Message
-
     from raftalloc.api.v1 import queue_pb2, quotas_pb2
 
 CONSTRAINTS_MAX: Final = 16
@@ -78,18 +75,6 @@ SHARES_MAX: Final = 10_000
 """Measurements per heartbeat: enough for ten kinds on each of 1,000 nodes."""
 
 
-def reject_unknown_fields(message: Message) -> None:
-    """Raise InvalidRequest for an unknown field, which protobuf would silently ignore."""
-    number = first_unknown_field(message)
-    if number is not None:
-        message_name = message.DESCRIPTOR.full_name
-        raise InvalidRequest(
-            f"field {number}",
-            f"is not a known field of {message_name}",
-            "omit it or upgrade the server",
-        )
-
-
 def infer_agent_type(agent_id: str) -> str:
     """Derive the default agent type by removing a trailing `_<digits>` from the id."""
     match = _NUMBERED.fullmatch(agent_id)
@@ -98,7 +83,6 @@ def infer_agent_type(agent_id: str) -> str:
 
 def parse_origin(principal: str, idempotency: types_pb2.Idempotency) -> commands.Origin:
     """Combine the principal with the request's validated idempotency fields."""
-    reject_unknown_fields(idempotency)
     session = idempotency.session
     sequence = idempotency.sequence
     key = idempotency.key
@@ -139,7 +123,6 @@ def parse_allocate(
     request: allocator_pb2.AllocateRequest, default_policy: placement.DefaultPolicy
 ) -> commands.Allocate:
     work.spend()
-    reject_unknown_fields(request)
     if request.HasField("columns"):
         raise InvalidRequest(
             "columns", "is not allowed in this call", "send columns through AllocateStream"
@@ -240,7 +223,6 @@ def _parse_requeue(request: allocator_pb2.AllocateRequest, wait_ms: int) -> bool
 
 
 def parse_renew(request: allocator_pb2.RenewRequest) -> commands.Renew:
-    reject_unknown_fields(request)
     return commands.Renew(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
         token=parse_fencing_token(request.fencing_token),
@@ -250,7 +232,6 @@ def parse_renew(request: allocator_pb2.RenewRequest) -> commands.Renew:
 
 
 def parse_resize(request: allocator_pb2.ResizeRequest) -> commands.Resize:
-    reject_unknown_fields(request)
     demand, _ = parse_demand(request.resources, ())
     return commands.Resize(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
@@ -261,7 +242,6 @@ def parse_resize(request: allocator_pb2.ResizeRequest) -> commands.Resize:
 
 
 def parse_migrate(request: allocator_pb2.MigrateRequest) -> commands.Migrate:
-    reject_unknown_fields(request)
     return commands.Migrate(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
         to=validation.optional_name("to_node_id", request.to_node_id),
@@ -270,7 +250,6 @@ def parse_migrate(request: allocator_pb2.MigrateRequest) -> commands.Migrate:
 
 
 def parse_terminate(request: allocator_pb2.TerminateRequest) -> commands.Terminate:
-    reject_unknown_fields(request)
     return commands.Terminate(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
         reason=validation.required_line("reason", request.reason),
@@ -279,7 +258,6 @@ def parse_terminate(request: allocator_pb2.TerminateRequest) -> commands.Termina
 
 
 def parse_release(request: allocator_pb2.ReleaseRequest) -> commands.Release:
-    reject_unknown_fields(request)
     return commands.Release(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
         token=parse_fencing_token(request.fencing_token),
@@ -288,7 +266,6 @@ def parse_release(request: allocator_pb2.ReleaseRequest) -> commands.Release:
 
 
 def parse_renew_wait(request: allocator_pb2.RenewWaitRequest) -> commands.RenewWait:
-    reject_unknown_fields(request)
     return commands.RenewWait(
         request_id=validation.required_id("request_id", request.request_id),
         agent_id=validation.required_name("agent_id", request.agent_id),
@@ -296,7 +273,6 @@ def parse_renew_wait(request: allocator_pb2.RenewWaitRequest) -> commands.RenewW
 
 
 def parse_cancel(request: allocator_pb2.CancelRequest) -> commands.Cancel:
-    reject_unknown_fields(request)
     return commands.Cancel(
         request_id=validation.required_id("request_id", request.request_id),
         agent_id=validation.required_name("agent_id", request.agent_id),
@@ -326,7 +302,6 @@ def parse_registration(
     if request.static and merge.heartbeat:
         raise InvalidRequest("merge.heartbeat", "contradicts static", "set only one of them")
     for values in (request, merge.discovered, merge.previous):
-        reject_unknown_fields(values)
         counts_discovered_gpus = values.capacity.get(GPU) and not values.devices
         _parse_node_values(
             fleet_pb2.RegisterNodeRequest(
@@ -343,7 +318,6 @@ def parse_registration(
 
 
 def _check_merge(merge: fleet_pb2.NodeMerge) -> None:
-    reject_unknown_fields(merge)
     if merge.source not in node_values.SOURCES:
         raise InvalidRequest("merge.source", "is required", "use SOURCE_OPERATOR, for example")
     is_operator = merge.source == merge.SOURCE_OPERATOR
@@ -365,7 +339,6 @@ def _check_merge(merge: fleet_pb2.NodeMerge) -> None:
 
 
 def _parse_node_values(request: fleet_pb2.RegisterNodeRequest) -> commands.RegisterNode:
-    reject_unknown_fields(request)
     validation.max_items("devices", request.devices, DEVICES_PER_NODE_MAX)
     validation.max_items("attributes", request.attributes, ATTRIBUTES_MAX)
     node_id = validation.required_name("node_id", request.node_id)
@@ -409,7 +382,6 @@ def parse_node_ids(values: Sequence[str]) -> list[str]:
 
 
 def parse_drain(request: fleet_pb2.DrainRequest) -> commands.Drain:
-    reject_unknown_fields(request)
     return commands.Drain(
         node_id=validation.required_name("node_id", request.node_id),
         deadline_ms=validation.time_ms("deadline_ms", request.deadline_ms),
@@ -419,7 +391,6 @@ def parse_drain(request: fleet_pb2.DrainRequest) -> commands.Drain:
 
 def parse_set_quota(request: quotas_pb2.SetQuotaRequest) -> commands.SetQuota:
     """Convert a request that replaces a quota's limits. A limit of 0 forbids the kind."""
-    reject_unknown_fields(request)
     return commands.SetQuota(
         name=validation.required_name("agent_type", request.agent_type),
         parent=validation.optional_name("parent", request.parent),
@@ -430,7 +401,6 @@ def parse_set_quota(request: quotas_pb2.SetQuotaRequest) -> commands.SetQuota:
 
 def parse_set_queue(request: queue_pb2.SetQueueRequest) -> commands.SetQueue:
     """Convert a queue settings update. Unset fields keep their current values."""
-    reject_unknown_fields(request)
     _check_enum("order", request.order, commands.ORDER_NAMES)
     _check_enum("backfill", request.backfill, commands.BACKFILL_NAMES)
     _check_enum("preemption", request.preemption, commands.PREEMPTION_NAMES)
@@ -558,7 +528,6 @@ def parse_constraints(values: Sequence[types_pb2.Constraint]) -> tuple[commands.
 
 
 def _parse_constraint(field: str, value: types_pb2.Constraint) -> commands.Constraint:
-    reject_unknown_fields(value)
     operator = _OPERATORS.get(value.operator)
     if operator is None:
         choices = ", ".join(commands.OPERATOR_NAMES.values())
@@ -615,7 +584,6 @@ def parse_measurements(request: fleet_pb2.HeartbeatRequest) -> dict[str, dict[st
 
 
 def parse_measure_node(request: fleet_pb2.MeasureNodeRequest) -> MeasureNode:
-    reject_unknown_fields(request)
     node_id = validation.required_name("node_id", request.node_id)
     return MeasureNode(node_id, _parse_load("shares", request.shares), REPORT_TTL_MS)
 

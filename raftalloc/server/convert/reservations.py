@@ -39,7 +39,6 @@ _Reservation: Final = reservations_pb2.Reservation
 
 
 def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
-    requests.reject_unknown_fields(request)
     workflow_id = validation.required_name("workflow_id", request.workflow_id)
     agent_id = validation.optional_name("agent_id", request.agent_id)
     agent_type = validation.optional_name("agent_type", request.agent_type)
@@ -151,12 +150,10 @@ def _parse_cron(text: str, duration_ms: int) -> str:
 
 
 def parse_cancel(request: reservations_pb2.CancelReservationRequest) -> commands.CancelReservation:
-    requests.reject_unknown_fields(request)
     return commands.CancelReservation(validation.required_id("id", request.id))
 
 
 def parse_trigger(request: reservations_pb2.TriggerRequest) -> FireTrigger:
-    requests.reject_unknown_fields(request)
     return FireTrigger(validation.required_name("name", request.name))
 
 

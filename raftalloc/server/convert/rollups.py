@@ -15,7 +15,6 @@ from raftalloc.api.v1 import rollups_pb2, types_pb2
 from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
-from raftalloc.server.convert import requests
 from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
@@ -29,7 +28,6 @@ LEVEL_DEFAULT: Final = 1
 
 def parse_query(request: rollups_pb2.RollupsRequest) -> Query:
     """Validate a request. Raises InvalidRequest."""
-    requests.reject_unknown_fields(request)
     measures = _parse_keywords("measures", request.measures, MEASURE_NAMES)
     if not measures:
         raise InvalidRequest("measures", "is required", validation.suggest("", MEASURE_NAMES))
@@ -106,7 +104,6 @@ def _parse_filters(request: rollups_pb2.RollupsRequest) -> dict[str, tuple[str, 
     filters = {}
     for position, (name, each) in enumerate(zip(names, request.filters, strict=True)):
         field = f"filters[{position}].values"
-        requests.reject_unknown_fields(each)
         validation.max_items(field, each.values, FILTER_VALUES_MAX)
         if not each.values:
             raise InvalidRequest(field, "is empty", "list the values to keep, or omit the filter")

@@ -18,7 +18,6 @@ from raftalloc.server.convert import bills
 from raftalloc.server.convert.requests import (
     infer_agent_type,
     parse_priority,
-    reject_unknown_fields,
 )
 from raftalloc.server.validation import int_in_range, optional_name, required_name
 
@@ -60,7 +59,6 @@ def parse_key(
     message: pb.RateLimit | pb.GetLimitRequest | pb.DeleteLimitRequest, prefix: str = ""
 ) -> tuple[str, str]:
     """Return the provider and scope that identify a limit."""
-    reject_unknown_fields(message)
     name = required_name(f"{prefix}name", message.name)
     quota = optional_name(f"{prefix}quota", message.quota)
     agent_id = optional_name(f"{prefix}agent_id", message.agent_id)
@@ -74,7 +72,6 @@ def parse_key(
 
 
 def parse_set_limit(request: pb.SetLimitRequest) -> throttle.SetRateLimit:
-    reject_unknown_fields(request)
     limit = request.limit
     name, scope = parse_key(limit, "limit.")
     for field, policy in (("limit.breaker", limit.breaker), ("limit.adaptive", limit.adaptive)):
@@ -116,14 +113,12 @@ def parse_delete_limit(request: pb.DeleteLimitRequest) -> throttle.DeleteRateLim
 
 
 def parse_resume(request: pb.ResumeProviderRequest) -> throttle.ResumeProvider:
-    reject_unknown_fields(request)
     quota = optional_name("quota", request.quota)
     return throttle.ResumeProvider(required_name("name", request.name), (quota,) if quota else ())
 
 
 def parse_await_turn(request: pb.AwaitTurnRequest) -> tuple[tuple[str, str], int]:
     """Return the provider and holder, and the time to wait."""
-    reject_unknown_fields(request)
     sleeper = required_name("name", request.name), _parse_holder("holder", request.holder)
     return sleeper, int_in_range("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)
 
@@ -158,7 +153,6 @@ def downgrade(command: CallCommand) -> CallCommand:
 
 
 def parse_draw(request: pb.DrawRequest) -> throttle.DrawRate:
-    reject_unknown_fields(request)
     return throttle.DrawRate(
         caller=parse_caller(request.caller),
         holder=_parse_holder("holder", request.holder),
@@ -180,7 +174,6 @@ def parse_draw(request: pb.DrawRequest) -> throttle.DrawRate:
 
 
 def parse_acquire(request: pb.AcquireRequest, default_id: str) -> throttle.AcquirePermit:
-    reject_unknown_fields(request)
     if request.hold_ms:
         int_in_range("hold_ms", request.hold_ms, throttle.HOLD_MS, HOLD_MS_MAX)
     return throttle.AcquirePermit(
@@ -196,7 +189,6 @@ def parse_acquire(request: pb.AcquireRequest, default_id: str) -> throttle.Acqui
 
 
 def parse_settle(request: pb.SettleRequest) -> throttle.SettlePermit:
-    reject_unknown_fields(request)
     return throttle.SettlePermit(
         name=required_name("name", request.name),
         permit_id=_parse_holder("permit_id", request.permit_id),
@@ -218,7 +210,6 @@ def parse_caller(caller: pb.ThrottleCaller) -> throttle.Caller:
 def _parse_caller(data: bytes) -> throttle.Caller:
     """Cached, because every draw of a limiter repeats its caller."""
     caller = pb.ThrottleCaller.FromString(data)
-    reject_unknown_fields(caller)
     allocation_id = validation.optional_id("caller.allocation_id", caller.allocation_id)
     name = (optional_name if allocation_id else required_name)("caller.name", caller.name)
     agent_id = optional_name("caller.agent_id", caller.agent_id)
@@ -239,7 +230,6 @@ def parse_call_cost(cost: pb.Cost) -> Vector:
 def _parse_cost(field: str, cost: pb.Cost, maximum: int = COST_MAX) -> Vector:
     if not cost.ByteSize():
         return ()
-    reject_unknown_fields(cost)
     return tuple(
         (dimension, int_in_range(f"{field}.{dimension}", amount, 0, maximum))
         for dimension in DIMENSIONS
@@ -255,7 +245,6 @@ def _parse_holder(field: str, value: str) -> str:
 
 
 def _parse_feedback(feedback: pb.Feedback) -> throttle.Feedback:
-    reject_unknown_fields(feedback)
     return throttle.Feedback(
         int_in_range("feedback.successes", feedback.successes, 0, _CALLS_MAX),
         int_in_range("feedback.failures", feedback.failures, 0, _CALLS_MAX),
@@ -281,7 +270,6 @@ def _parse_rates(limit: pb.RateLimit) -> tuple[throttle.Rate, ...]:
     validation.max_items("limit.rates", limit.rates, throttle.RATES_MAX)
     rates: dict[tuple[str, int], throttle.Rate] = {}
     for position, message in enumerate(limit.rates):
-        reject_unknown_fields(message)
         field = f"limit.rates[{position}]"
         rate = throttle.Rate(
             validation.one_of(f"{field}.dimension", message.dimension, DIMENSIONS),
@@ -310,7 +298,6 @@ def _parse_settings(
     field: str, message: Message, ranges: Mapping[str, tuple[int, int]]
 ) -> dict[str, int]:
     """Return the settings that are not left at 0."""
-    reject_unknown_fields(message)
     return {
         name: int_in_range(f"{field}.{name}", value, low, high)
         for name, (low, high) in ranges.items()

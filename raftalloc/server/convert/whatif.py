@@ -48,7 +48,6 @@ def check_step_count(steps: Sized) -> None:
 
 def step_name(step: simulation_pb2.WhatIfStep) -> str:
     """Return the name of the step's `what` field. Raises InvalidRequest if it is unset."""
-    requests.reject_unknown_fields(step)
     name = step.WhichOneof("what")
     if name is None:
         raise InvalidRequest("what", "is required", "set one operation per step")
@@ -109,7 +108,6 @@ def _cancel(request: allocator_pb2.CancelRequest, state: State) -> commands.Comm
 
 
 def _adjust_quota(request: simulation_pb2.AdjustQuotaStep, state: State) -> commands.Command:
-    requests.reject_unknown_fields(request)
     name = validation.required_name("agent_type", request.agent_type)
     (rule,) = parse_adjustments("adjustment", [request.adjustment])
     node = quotas.current_quota_node(state, name)
@@ -122,7 +120,6 @@ def _adjust_quota(request: simulation_pb2.AdjustQuotaStep, state: State) -> comm
 
 
 def _change_quota(request: simulation_pb2.ChangeQuotaStep, state: State) -> commands.Command:
-    requests.reject_unknown_fields(request)
     name = validation.required_name("node.name", request.node.name)
     current = quotas.current_quota_node(state, name)
     node = (

@@ -69,12 +69,10 @@ def _cancel_response(
 
 
 def _cordon(request: fleet_pb2.CordonRequest) -> commands.Cordon:
-    requests.reject_unknown_fields(request)
     return commands.Cordon(validation.required_name("node_id", request.node_id))
 
 
 def _uncordon(request: fleet_pb2.UncordonRequest) -> commands.Uncordon:
-    requests.reject_unknown_fields(request)
     return commands.Uncordon(validation.required_name("node_id", request.node_id))
 
 
@@ -95,7 +93,6 @@ def _drain_response(
 
 
 def _remove_node(request: fleet_pb2.RemoveNodeRequest) -> commands.RemoveNode:
-    requests.reject_unknown_fields(request)
     return commands.RemoveNode(validation.required_name("node_id", request.node_id), request.force)
 
 
@@ -115,7 +112,6 @@ def _apply_quotas_response(
 
 
 def _delete_quota(request: quotas_pb2.DeleteQuotaRequest) -> commands.DeleteQuota:
-    requests.reject_unknown_fields(request)
     return commands.DeleteQuota(validation.required_name("agent_type", request.agent_type))
 
 
@@ -126,7 +122,6 @@ def _delegate_response(
 
 
 def _return_budget(request: quotas_pb2.ReturnBudgetRequest) -> commands.ReturnBudget:
-    requests.reject_unknown_fields(request)
     return commands.ReturnBudget(
         validation.int_in_range("delegation_id", request.delegation_id, 1, 1 << 62)
     )

@@ -11,7 +11,7 @@ from raftalloc.core.model import access
 from raftalloc.errors import Forbidden
 from raftalloc.server import validation
 from raftalloc.server.convert import access as convert
-from raftalloc.server.convert.requests import parse_priority, reject_unknown_fields
+from raftalloc.server.convert.requests import parse_priority
 
 if TYPE_CHECKING:
     from raftalloc.server.auth.policy import AccessPolicy
@@ -33,7 +33,6 @@ class AccessServicer:
         writer.add_handlers(self, "Access")
 
     async def ListAccess(self, request: pb.ListAccessRequest, call: Call) -> pb.ListAccessResponse:
-        reject_unknown_fields(request)
         only = validation.optional_name("principal", request.principal)
         tables = self._engine.state.access
         now_ms = self._clock.now_ms()
@@ -69,7 +68,6 @@ class AccessServicer:
         )
 
     async def WhoAmI(self, request: pb.WhoAmIRequest, call: Call) -> pb.WhoAmIResponse:
-        reject_unknown_fields(request)
         limits = self._engine.state.access.limits.get(call.principal)
         method = "token" if call.is_token else "certificate" if call.certificates else "none"
         return pb.WhoAmIResponse(
@@ -81,7 +79,6 @@ class AccessServicer:
         )
 
     async def CanI(self, request: pb.CanIRequest, call: Call) -> pb.CanIResponse:
-        reject_unknown_fields(request)
         permission = convert.parse_permission("permission", request.permission)
         target = Target(
             "quota" if request.quota else "pool",

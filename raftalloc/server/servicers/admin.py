@@ -16,7 +16,6 @@ from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
 from raftalloc.server import validation
 from raftalloc.server.auth.policy import AccessPolicy
-from raftalloc.server.convert import requests
 from raftalloc.server.servicers.members import ReplicasServicer
 from raftalloc.server.status import NO_OTHER_REPLICA
 from raftalloc.service.fsm.failures import PROCEDURE, describe_failure
@@ -90,7 +89,6 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.StatusRequest, call: Call
     ) -> admin_pb2.StatusResponse:
         """Report the status of this replica, whether or not it is the leader."""
-        requests.reject_unknown_fields(request)
         try:
             lowest, stored = await self._store.bounds()
         except DataDirectoryError:  # `store_problems` reports it.
@@ -192,7 +190,6 @@ class AdminServicer(ReplicasServicer):
     async def TransferLeadership(
         self, request: admin_pb2.TransferLeadershipRequest, call: Call
     ) -> admin_pb2.TransferLeadershipResponse:
-        requests.reject_unknown_fields(request)
         others = [
             member.replica_id
             for member in self._consensus.members
@@ -219,7 +216,6 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.SnapshotRequest, call: Call
     ) -> admin_pb2.SnapshotResponse:
         """Write a state snapshot now."""
-        requests.reject_unknown_fields(request)
         index, path, size = await self._engine.snapshot()
         return admin_pb2.SnapshotResponse(index=index, path=path, bytes=size)
 
@@ -227,7 +223,6 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.RaiseRulesRequest, call: Call
     ) -> admin_pb2.RaiseRulesResponse:
         """Switch to a newer rules version if every member supports it. Idempotent."""
-        requests.reject_unknown_fields(request)
         version = request.version
         if version < 1:
             raise InvalidRequest("version", f"{version} is out of range", "use version 1 or higher")
@@ -253,7 +248,6 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.ResumeSchedulingRequest, call: Call
     ) -> admin_pb2.ResumeSchedulingResponse:
         """Leave recovery mode, unless that would stop the replicas again. Idempotent."""
-        requests.reject_unknown_fields(request)
         # Bring the state and its clock up to date: a new leader may not have applied the pause yet.
         outcome = await self._writer.execute(Tick(), types_pb2.Idempotency(), call)
         if not self._engine.state.recovery.paused_index:
@@ -267,7 +261,6 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.ConfirmTimeRequest, call: Call
     ) -> admin_pb2.ConfirmTimeResponse:
         """Resume retention. Idempotent."""
-        requests.reject_unknown_fields(request)
         outcome = await self._writer.execute(Tick(), types_pb2.Idempotency(), call)
         if step_ms := self._engine.unconfirmed_step_ms:
             outcome = await self._writer.execute(ConfirmTime(), types_pb2.Idempotency(), call)
@@ -276,7 +269,6 @@ class AdminServicer(ReplicasServicer):
     async def RecordBackup(
         self, request: admin_pb2.RecordBackupRequest, call: Call
     ) -> admin_pb2.RecordBackupResponse:
-        requests.reject_unknown_fields(request)
         index = validation.optional_id("backup_index", request.backup_index)
         command = RecordBackup(index) if index else Tick()
         if self._engine.rules_version < RULES_3:

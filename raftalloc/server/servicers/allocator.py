@@ -96,7 +96,6 @@ class AllocatorServicer:
         self, request: allocator_pb2.OpenSessionRequest, call: Call
     ) -> allocator_pb2.OpenSessionResponse:
         """Open an idempotency session."""
-        requests.reject_unknown_fields(request)
         origin = requests.keyed_origin(call.principal, "key", request.key)
         envelope = CommandEnvelope(OpenSession(), origin)
         result = await self._writer.submit([envelope], call)
@@ -194,7 +193,6 @@ class AllocatorServicer:
 
     async def Get(self, request: allocator_pb2.GetRequest, call: Call) -> allocator_pb2.GetResponse:
         """Look up one id in any state, or many ids that are live or pending."""
-        requests.reject_unknown_fields(request)
         call.trailing[INDEX] = str(self._engine.index)
         if request.ids:
             if request.id:
@@ -207,14 +205,12 @@ class AllocatorServicer:
     async def List(
         self, request: allocator_pb2.ListRequest, call: Call
     ) -> allocator_pb2.ListResponse:
-        requests.reject_unknown_fields(request)
         return list_page(self._engine.state, request, call.view(self._engine.state))
 
     async def Explain(
         self, request: allocator_pb2.ExplainRequest, call: Call
     ) -> allocator_pb2.ExplainResponse:
         """Explain a pending request, a past decision or a hypothetical request."""
-        requests.reject_unknown_fields(request)
         is_set = [request.HasField("request"), bool(request.request_id), bool(request.event_index)]
         if sum(is_set) != 1:
             problem = "more than one subject is set" if sum(is_set) else "is required"

@@ -23,7 +23,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.quotas.tree import QUOTA_DEPTH_MAX, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
-from raftalloc.server.convert import costs, requests
+from raftalloc.server.convert import costs
 from raftalloc.server.status import rejection_to_error
 from raftalloc.values.zones import parse_zone
 
@@ -82,7 +82,6 @@ class AnalyticsServicer:
         self, request: analytics_pb2.ForecastRequest, call: Call
     ) -> analytics_pb2.ForecastResponse:
         """Forecast demand against the current capacity and budgets."""
-        requests.reject_unknown_fields(request)
         _check_kind(request.kind)
         forecast.check_horizon(request.horizon_ms or HOUR_MS)
         state = self._engine.state
@@ -125,7 +124,6 @@ class AnalyticsServicer:
         self, request: analytics_pb2.GetPricesRequest, call: Call
     ) -> analytics_pb2.GetPricesResponse:
         """Return the price list."""
-        requests.reject_unknown_fields(request)
         prices = costs.prices_to_proto(self._engine.state.prices)
         return analytics_pb2.GetPricesResponse(prices=prices, index=self._engine.index)
 
@@ -147,7 +145,6 @@ def _unknown_quota(view: View) -> Exception:
 
 
 def _check_period(request: Any) -> None:
-    requests.reject_unknown_fields(request)
     from_ms = validation.time_ms("from_ms", request.from_ms)
     if 0 < validation.time_ms("until_ms", request.until_ms) <= from_ms:
         raise InvalidRequest("until_ms", "is not after the start", "use a later end time")

@@ -14,7 +14,6 @@ from raftalloc.audit.records import RecordFilter
 from raftalloc.core import work
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
 from raftalloc.server import validation
-from raftalloc.server.convert import requests
 from raftalloc.server.convert.events import EVENT_TYPES
 from raftalloc.server.convert.rollups import lost_to_proto
 from raftalloc.server.status import AUDIT_CHAIN_BROKEN
@@ -39,7 +38,6 @@ class AuditServicer:
     async def Read(
         self, request: audit_pb2.AuditReadRequest, call: Call
     ) -> audit_pb2.AuditReadResponse:
-        requests.reject_unknown_fields(request)
         wanted = _parse_filter(request.filter)
         limit = validation.page_size(request.page_size, PAGE_RECORDS_MAX)
         match = _CURSOR.fullmatch(request.cursor)
@@ -65,7 +63,6 @@ class AuditServicer:
     async def Export(
         self, request: audit_pb2.AuditExportRequest, call: Call
     ) -> audit_pb2.AuditExportResponse:
-        requests.reject_unknown_fields(request)
         wanted = _parse_filter(request.filter)
         cursor = ExportCursor.parse(request.cursor)
         if request.cursor and cursor is None:
@@ -83,7 +80,6 @@ class AuditServicer:
     async def GetDigest(
         self, request: audit_pb2.AuditDigestRequest, call: Call
     ) -> audit_pb2.AuditDigestResponse:
-        requests.reject_unknown_fields(request)
         with _reporting_damage():
             chain = await self._trail.chain_at(validation.required_id("index", request.index))
             loss = None if chain else await self._trail.loss_at(request.index)
@@ -96,7 +92,6 @@ class AuditServicer:
 
 def _parse_filter(message: audit_pb2.AuditFilter) -> RecordFilter:
     """Validate a filter. Raises InvalidRequest."""
-    requests.reject_unknown_fields(message)
     since_ms = validation.time_ms("filter.since_ms", message.since_ms)
     until_ms = validation.time_ms("filter.until_ms", message.until_ms)
     if 0 < until_ms < since_ms:

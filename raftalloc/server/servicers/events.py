@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import events_pb2
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
-from raftalloc.server.convert import requests
 from raftalloc.server.convert.events import EVENT_TYPES, event_to_proto
 from raftalloc.server.convert.reports import parse_history
 from raftalloc.service.reads.tenant_events import OwnerCache, TenantEvents
@@ -44,7 +43,6 @@ class EventsServicer:
         self, request: events_pb2.WatchRequest, call: Call
     ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
         """Stream stored events from an index, then follow new ones."""
-        requests.reject_unknown_fields(request)
         from_index = validation.optional_id("from_index", request.from_index)
         stream = self._watches.watch(from_index, _parse_filter(request.filter))
         async with aclosing(self._confine(stream, call)) as batches:
@@ -74,7 +72,6 @@ class EventsServicer:
 
     async def Read(self, request: events_pb2.ReadRequest, call: Call) -> events_pb2.ReadResponse:
         """Return a page of events in log order."""
-        requests.reject_unknown_fields(request)
         limit = validation.page_size(request.page_size)
         from_index = validation.optional_id("from_index", request.from_index)
         events_max = validation.optional_id("events_max", request.events_max)
@@ -97,7 +94,6 @@ class EventsServicer:
         self, request: events_pb2.ReadBlocksRequest, call: Call
     ) -> events_pb2.ReadBlocksResponse:
         """Return a page of event blocks in their stored encoding."""
-        requests.reject_unknown_fields(request)
         limit = validation.page_size(request.page_size)
         page = await self._watches.read_blocks(
             validation.optional_id("from_index", request.from_index), limit
@@ -121,7 +117,6 @@ class EventsServicer:
         self, request: events_pb2.TimelineRequest, call: Call
     ) -> events_pb2.TimelineResponse:
         """List the life-cycle events of a workflow or agent, newest first."""
-        requests.reject_unknown_fields(request)
         owner = EventFilter(
             agent_id=validation.optional_name("agent_id", request.agent_id),
             workflow_id=validation.optional_name("workflow_id", request.workflow_id),
@@ -145,7 +140,6 @@ class EventsServicer:
 def _parse_filter_change(
     request: events_pb2.WatchManyRequest, *, is_first: bool = True
 ) -> FilterChange:
-    requests.reject_unknown_fields(request)
     if request.from_index and not is_first:
         raise InvalidRequest(
             "from_index", "is allowed only in the first message", "omit it or open a new stream"
@@ -164,7 +158,6 @@ def _watch_many_response(batch: WatchBatch) -> events_pb2.WatchManyResponse:
 
 
 def _parse_filter(message: events_pb2.EventFilter, field: str = "filter") -> EventFilter:
-    requests.reject_unknown_fields(message)
     types = f"{field}.types"
     validation.max_items(types, message.types, len(EVENT_TYPES))
     return EventFilter(

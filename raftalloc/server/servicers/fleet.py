@@ -123,7 +123,6 @@ class FleetServicer:
         self, request: fleet_pb2.HeartbeatRequest, call: Call
     ) -> fleet_pb2.HeartbeatResponse:
         """Record node liveness and load in the ticker, which is active only on the leader."""
-        requests.reject_unknown_fields(request)
         node_ids = requests.parse_node_ids(request.node_ids)
         measured = requests.parse_measurements(request)
         if not call.scope.is_cluster_wide:
@@ -151,7 +150,6 @@ class FleetServicer:
         self, request: fleet_pb2.ListNodesRequest, call: Call
     ) -> fleet_pb2.ListNodesResponse:
         """Return a page of nodes and providers, or the one named by `node_id`."""
-        requests.reject_unknown_fields(request)
         limit = validation.page_size(
             request.page_size, node_columns.PAGE_MAX if request.in_columns else validation.PAGE_MAX
         )

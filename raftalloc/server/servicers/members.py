@@ -14,7 +14,6 @@ from raftalloc.ports import RaftMember
 from raftalloc.raft.membership import REPLICA_LEADS
 from raftalloc.security.names import is_dialable, is_ip_address
 from raftalloc.server import validation
-from raftalloc.server.convert import requests
 
 if TYPE_CHECKING:
     from raftalloc.config import Config
@@ -39,7 +38,6 @@ class ReplicasServicer:
         self, request: admin_pb2.ListReplicasRequest, call: Call
     ) -> admin_pb2.ListReplicasResponse:
         """List the members and their replication progress."""
-        requests.reject_unknown_fields(request)
         await self._consensus.read_index()
         consensus = self._consensus
         progress = consensus.progress()
@@ -72,7 +70,6 @@ class ReplicasServicer:
         self, request: admin_pb2.AddReplicaRequest, call: Call
     ) -> admin_pb2.AddReplicaResponse:
         """Add a replica, initially as a learner."""
-        requests.reject_unknown_fields(request)
         member = RaftMember(
             replica_id=_parse_new_replica_id(request.replica_id),
             raft=_parse_address("raft_address", request.raft_address),
@@ -86,7 +83,6 @@ class ReplicasServicer:
     async def RemoveReplica(
         self, request: admin_pb2.RemoveReplicaRequest, call: Call
     ) -> admin_pb2.RemoveReplicaResponse:
-        requests.reject_unknown_fields(request)
         index = await self._consensus.remove_member(_parse_replica_id(request.replica_id))
         return admin_pb2.RemoveReplicaResponse(index=index)
 
@@ -97,7 +93,6 @@ class ReplicasServicer:
 
         The leader cannot be replaced, since it has every acknowledged write.
         """
-        requests.reject_unknown_fields(request)
         replica_id = _parse_replica_id(request.replica_id)
         if self._consensus.is_leader and replica_id == self._consensus.leader_id:
             raise Rejected(

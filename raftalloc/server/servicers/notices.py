@@ -11,7 +11,6 @@ from raftalloc.core import work
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import read_allocation
 from raftalloc.server import validation
-from raftalloc.server.convert.requests import reject_unknown_fields
 from raftalloc.server.convert.responses import allocation_to_proto
 from raftalloc.service.watch.changes import ChangeNotifier
 
@@ -52,7 +51,6 @@ class NoticesServicer:
     async def Follow(
         self, request: notices_pb2.FollowRequest, call: Call
     ) -> notices_pb2.FollowResponse:
-        reject_unknown_fields(request)
         validation.max_items("held", request.held, FOLLOWED_IDS_MAX)
         validation.max_items("sessions", request.sessions, FOLLOWED_SESSIONS_MAX)
         seconds = _parse_wait(request.wait_ms)
@@ -78,7 +76,6 @@ class NoticesServicer:
     async def WaitForGrant(
         self, request: notices_pb2.WaitForGrantRequest, call: Call
     ) -> notices_pb2.WaitForGrantResponse:
-        reject_unknown_fields(request)
         request_id = validation.required_id("request_id", request.request_id)
         seconds = _parse_wait(request.wait_ms)
         if not seconds or not self._is_pending(request_id, call):

@@ -10,7 +10,7 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import pools as views
 from raftalloc.server import validation
-from raftalloc.server.convert import pools, requests
+from raftalloc.server.convert import pools
 from raftalloc.server.status import rejection_to_error
 
 if TYPE_CHECKING:
@@ -33,7 +33,6 @@ class PoolsServicer:
         self, request: pools_pb2.GetPoolRequest, call: Call
     ) -> pools_pb2.GetPoolResponse:
         """Return a pool with its members."""
-        requests.reject_unknown_fields(request)
         name = validation.required_name("name", request.name)
         state = self._state_now()
         found = views.pools(state, name)
@@ -46,7 +45,6 @@ class PoolsServicer:
         self, request: pools_pb2.ListPoolsRequest, call: Call
     ) -> pools_pb2.ListPoolsResponse:
         """List all pools."""
-        requests.reject_unknown_fields(request)
         state = self._state_now()
         found = views.pools(state)
         if view := call.view(state):

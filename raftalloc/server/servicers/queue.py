@@ -9,7 +9,7 @@ from raftalloc.core import work
 from raftalloc.core.query import views
 from raftalloc.core.query.backlog import sum_backlog
 from raftalloc.server import validation
-from raftalloc.server.convert import requests, responses
+from raftalloc.server.convert import responses
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
@@ -30,7 +30,6 @@ class QueueServicer:
         self, request: queue_pb2.GetQueueRequest, call: Call
     ) -> queue_pb2.GetQueueResponse:
         """Return the queue settings and length, and optionally the backlog."""
-        requests.reject_unknown_fields(request)
         state = self._engine.state
         response = queue_pb2.GetQueueResponse(
             settings=responses.queue_settings_to_proto(state.queue.settings),
@@ -50,7 +49,6 @@ class QueueServicer:
         self, request: queue_pb2.ListQueueRequest, call: Call
     ) -> queue_pb2.ListQueueResponse:
         """List pending requests in scheduling order."""
-        requests.reject_unknown_fields(request)
         limit = validation.page_size(request.page_size)
         after = validation.optional_id("page_after", request.page_after)
         state = self._engine.state

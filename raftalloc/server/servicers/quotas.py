@@ -14,7 +14,7 @@ from raftalloc.core.query import agent_usage, views
 from raftalloc.core.quota.spending import qualify_workflow
 from raftalloc.core.state.quotas.tree import ROOT
 from raftalloc.server import validation
-from raftalloc.server.convert import quotas, requests
+from raftalloc.server.convert import quotas
 from raftalloc.server.status import rejection_to_error
 from raftalloc.service.reads.past_states import LogPosition
 
@@ -61,7 +61,6 @@ class QuotasServicer:
     async def GetQuotaUsage(
         self, request: quotas_pb2.GetQuotaUsageRequest, call: Call
     ) -> quotas_pb2.GetQuotaUsageResponse:
-        requests.reject_unknown_fields(request)
         name = validation.required_name("agent_type", request.agent_type)
         quota = views.quota(self._engine.state, name)
         if quota is None or not call.scope.covers(self._engine.state, name):
@@ -74,7 +73,6 @@ class QuotasServicer:
         self, request: quotas_pb2.ListQuotasRequest, call: Call
     ) -> quotas_pb2.ListQuotasResponse:
         """List all quotas or one subtree, optionally with implicit quotas and agents."""
-        requests.reject_unknown_fields(request)
         state = self._engine.state
         under = validation.optional_name("under", request.under)
         if self._historical is not None and _is_expensive(state, request):

@@ -16,7 +16,7 @@ from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.server import validation
 from raftalloc.server.auth.reservations import confine_reservation
-from raftalloc.server.convert import requests, reservations
+from raftalloc.server.convert import reservations
 from raftalloc.server.status import rejection_to_error
 from raftalloc.service import series
 
@@ -64,7 +64,6 @@ class ReservationsServicer:
         self, request: reservations_pb2.GetReservationRequest, call: Call
     ) -> reservations_pb2.GetReservationResponse:
         """Return a reservation that has not ended."""
-        requests.reject_unknown_fields(request)
         reservation_id = validation.required_id("id", request.id)
         found = reservations.find(self._engine.state, reservation_id)
         view = call.view(self._engine.state)
@@ -78,7 +77,6 @@ class ReservationsServicer:
         self, request: reservations_pb2.ListReservationsRequest, call: Call
     ) -> reservations_pb2.ListReservationsResponse:
         """List reservations and templates."""
-        requests.reject_unknown_fields(request)
         state = self._engine.state
         workflow_id = validation.optional_name("workflow_id", request.workflow_id)
         found = reservations.find_all(state, workflow_id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import simulation_pb2
-from raftalloc.server.convert import requests, whatif
+from raftalloc.server.convert import whatif
 from raftalloc.service.reads.past_states import LogPosition
 
 if TYPE_CHECKING:
@@ -25,7 +25,6 @@ class SimulationServicer:
         self, request: simulation_pb2.WhatIfRequest, call: Call
     ) -> simulation_pb2.WhatIfResponse:
         """Simulate from the current state. Historical calls go directly to the worker."""
-        requests.reject_unknown_fields(request)
         whatif.check_step_count(request.steps)
         return await self._historical.read(
             LogPosition(), PATH, request, simulation_pb2.WhatIfResponse, call

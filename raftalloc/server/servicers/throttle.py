@@ -33,7 +33,6 @@ from raftalloc.server import validation
 from raftalloc.server.auth.simulation import check_simulated
 from raftalloc.server.convert import throttle_requests as requests
 from raftalloc.server.convert import throttle_responses as responses
-from raftalloc.server.convert.requests import reject_unknown_fields
 from raftalloc.server.status import rejection_to_error
 
 if TYPE_CHECKING:
@@ -77,7 +76,6 @@ class ThrottleReads:
         return pb.GetLimitResponse(status=status, index=self._engine.index)
 
     async def ListLimits(self, request: pb.ListLimitsRequest, call: Call) -> pb.ListLimitsResponse:
-        reject_unknown_fields(request)
         only = validation.optional_name("name", request.name)
         state = self._engine.state
         now_ms = self._now_ms()
@@ -96,7 +94,6 @@ class ThrottleReads:
     async def ExplainThrottle(
         self, request: pb.ExplainThrottleRequest, call: Call
     ) -> pb.ExplainThrottleResponse:
-        reject_unknown_fields(request)
         caller = requests.parse_caller(request.caller)
         cost = requests.parse_call_cost(request.cost)
         state = self._engine.state

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import ledger_pb2, rollups_pb2
 from raftalloc.core.query import views
 from raftalloc.server import validation
-from raftalloc.server.convert import requests, responses
+from raftalloc.server.convert import responses
 from raftalloc.server.convert.reports import check_report
 from raftalloc.server.convert.rollups import parse_query
 from raftalloc.service.fsm.retention import first_index_since
@@ -40,7 +40,6 @@ class UsageServicer:
         self, request: usage_pb2.UtilizationRequest, call: Call
     ) -> usage_pb2.UtilizationResponse:
         """Return fleet-wide utilization by resource kind."""
-        requests.reject_unknown_fields(request)
         state = self._engine.state
         # State time does not advance in an idle cluster, but clients use this value as "now".
         at_ms = max(self._clock.now_ms(), state.now_ms)
@@ -70,7 +69,6 @@ class UsageServicer:
         self, request: rollups_pb2.RollupProgressRequest, call: Call
     ) -> rollups_pb2.RollupProgressResponse:
         """Return how far the rollups are behind the log."""
-        requests.reject_unknown_fields(request)
         return rollups_pb2.RollupProgressResponse(
             index=self._rollups.index, head_index=self._engine.index
         )
@@ -79,7 +77,6 @@ class UsageServicer:
         self, request: rollups_pb2.ExportRollupsRequest, call: Call
     ) -> rollups_pb2.ExportRollupsResponse:
         """Return a part of this replica's rollups, for a backup."""
-        requests.reject_unknown_fields(request)
         offset = validation.optional_id("offset", request.offset)
         export_id = validation.optional_id("export_id", request.export_id)
         export_id = export_id or await self._rollups.call("begin_export")

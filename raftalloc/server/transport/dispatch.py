@@ -1,7 +1,7 @@
 """Dispatch API calls, whether they arrive as bytes over gRPC or as in-process messages.
 
 interceptor (limits, deadline, logs, metrics) -> route (local or leader) -> parse -> gate ->
-authorize -> servicer -> redact
+authorize -> reject unknown fields -> servicer -> redact
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from raftalloc.server.status import LEADER
 from raftalloc.server.transport.call_audit import RECORDED_CLASSES, CallAuditor
 from raftalloc.server.transport.streams import InFlightWindow, map_ordered
 from raftalloc.server.transport.turnstile import Turnstile
+from raftalloc.server.unknown_fields import reject_unknown_fields
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
@@ -260,6 +261,8 @@ class Dispatcher:
     async def _serve(self, rpc: Rpc, request: Message, call: Call, is_historical: bool) -> Message:
         """Authorize a call, run its handler and redact the result. Runs inside the gate."""
         await self._admit(rpc, call)
+        if not rpc.is_batch:  # A batch may be shed first, and its rows can fail one by one.
+            reject_unknown_fields(request)
         if is_historical and self._historical.may_lack(request, call):
             await self._leadership.catch_up()
         handler = partial(self._historical.handle, rpc) if is_historical else rpc.handler
@@ -315,6 +318,10 @@ class Dispatcher:
     ) -> AsyncGenerator[Message, None]:
         """Authorize again before each message, so that a revocation applies to open streams."""
         await self._admit(rpc, call)
+        if isinstance(request, Message):
+            reject_unknown_fields(request)
+        else:
+            request = _without_unknown_fields(request)
         with self._authorizer.open_stream(call.principal):
             async with aclosing(rpc.handler(request, call)) as responses:
                 async for response in responses:
@@ -371,6 +378,12 @@ def _rank_call(rpc: Rpc, request: bytes | Message) -> int:
     if isinstance(request, bytes):
         request = parse_message(rpc.request_type, request)
     return rank_unparsed(request)
+
+
+async def _without_unknown_fields(requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
+    async for request in requests:
+        reject_unknown_fields(request)
+        yield request
 
 
 async def _next_response(responses: AsyncIterator[Message]) -> Message | None:

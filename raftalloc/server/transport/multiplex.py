@@ -31,6 +31,7 @@ from raftalloc.server.rpc import (
     parse_message,
 )
 from raftalloc.server.status import RETRY_AFTER, PassedOn, Status, error_to_status
+from raftalloc.server.unknown_fields import reject_unknown_fields
 from raftalloc.tracing.switch import CONTEXT_KEYS
 
 if TYPE_CHECKING:
@@ -139,6 +140,7 @@ class CallStream:
     def _receive(self, message: MultiplexRequest) -> None:
         validation.max_items("calls", message.calls, CALLS_PER_MESSAGE_MAX)
         validation.max_items("cancel", message.cancel, CALLS_PER_MESSAGE_MAX)
+        reject_unknown_fields(message)
         for sent in message.calls:
             if sent.id in self._open:
                 raise InvalidRequest("id", f"call {sent.id} is still open", "use a new ID")

@@ -11,7 +11,6 @@ from raftalloc.api.v1 import admin_pb2
 from raftalloc.core.codec.entries import encode_state
 from raftalloc.core.state.root import State
 from raftalloc.server import validation
-from raftalloc.server.convert import requests
 from raftalloc.server.rpc import Call, build_historical_rpc_table
 from raftalloc.server.servicers.allocator import AllocatorServicer
 from raftalloc.server.servicers.fleet import FleetServicer
@@ -54,7 +53,6 @@ class StateServicer:
         self, request: admin_pb2.ReadStateRequest, call: Call
     ) -> admin_pb2.ReadStateResponse:
         """Return the chunk that starts at `offset`."""
-        requests.reject_unknown_fields(request)
         offset = validation.optional_id("offset", request.offset)
         state = self._view.state
         if state is not self._cached_state or state.index != self._index:

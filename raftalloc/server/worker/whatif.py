@@ -20,7 +20,7 @@ from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.auth.simulation import check_simulated
-from raftalloc.server.convert import explain, requests, responses, whatif
+from raftalloc.server.convert import explain, responses, whatif
 from raftalloc.server.convert.events import event_to_proto
 from raftalloc.server.convert.pools import move_nodes_response
 from raftalloc.server.convert.responses import allocate_response
@@ -57,7 +57,6 @@ class WhatIfServicer:
         self, request: simulation_pb2.WhatIfRequest, call: Call
     ) -> simulation_pb2.WhatIfResponse:
         """Run the steps in order. Raises InvalidRequest naming the invalid step."""
-        requests.reject_unknown_fields(request)
         whatif.check_step_count(request.steps)
         state = self._view.state
         fork = Fork(state, now_ms=self._view.now_ms())

@@ -253,31 +253,6 @@ def test_too_many_kinds_are_rejected_before_iteration():
         validation.vector("resources", HugeMapping(), 8, 1)
 
 
-def unknown_field(message):
-    """Return a copy of the message with an unknown field."""
-    return type(message).FromString(message.SerializeToString() + b"\xd8\x04\x01")  # field 75
-
-
-@pytest.mark.parametrize(
-    ("convert", "message"),
-    [
-        (allocate, request()),
-        (requests.parse_renew, allocator_pb2.RenewRequest()),
-        (requests.parse_release, allocator_pb2.ReleaseRequest()),
-        (requests.parse_cancel, allocator_pb2.CancelRequest()),
-        (parse_reserve, reservations_pb2.ReserveRequest()),
-        (requests.parse_register_node, fleet_pb2.RegisterNodeRequest()),
-        (requests.parse_drain, fleet_pb2.DrainRequest()),
-        (requests.parse_set_quota, quotas_pb2.SetQuotaRequest()),
-        (lambda message: requests.parse_origin("p", message), types_pb2.Idempotency()),
-    ],
-)
-def test_unknown_field_is_rejected(convert, message):
-    error = expect_invalid(convert, unknown_field(message))
-    assert error.field == "field 75"
-    assert message.DESCRIPTOR.full_name in error.problem
-
-
 def test_batch_error_names_the_invalid_request():
     with pytest.raises(InvalidRequest) as caught:
         RequestCache(1).parse_batch([request(), request(resources={"cpu": 0})], "p")

@@ -10,7 +10,6 @@ from raftalloc.server.convert.write_rpcs import WRITE_RPCS
 from raftalloc.server.rpc import SERVICES
 from tools.support.genesis import new_state
 
-UNKNOWN_FIELD = b"\xc0\x3e\x01"  # field 1000, varint 1
 METHODS = [method for service in SERVICES.values() for method in service.methods]
 STEPS = [field.name for field in simulation_pb2.WhatIfStep.DESCRIPTOR.fields if field.message_type]
 
@@ -22,17 +21,11 @@ def test_row_matches_exactly_one_rpc(request_type):
     assert WRITE_RPCS[request_type].to_response or "index" in method.output_type.fields_by_name
 
 
-@pytest.mark.parametrize("request_type", WRITE_RPCS)
-def test_converter_rejects_unknown_fields(request_type):
-    with pytest.raises(InvalidRequest) as raised:
-        WRITE_RPCS[request_type].to_command(request_type.FromString(UNKNOWN_FIELD))
-    assert raised.value.field == "field 1000"
-
-
 @pytest.mark.parametrize("name", STEPS)
 def test_what_if_step_has_a_validating_converter(name):
     step = simulation_pb2.WhatIfStep()
-    getattr(step, name).MergeFromString(UNKNOWN_FIELD)
-    with pytest.raises(InvalidRequest) as raised:
+    getattr(step, name).SetInParent()
+    if name == "set_queue":  # Every other step has a required field.
+        step.set_queue.backfill_depth = -1
+    with pytest.raises(InvalidRequest):
         StepConverter(default_policy=BEST_FIT, principal="local").to_envelope(step, new_state())
-    assert raised.value.field == "field 1000"

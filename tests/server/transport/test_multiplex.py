@@ -36,6 +36,7 @@ from tools.support.waiting import WAIT_TIMEOUT_S, until
 
 ALLOCATE = "/raftalloc.api.v1.Allocator/Allocate"
 MESSAGE_BYTES = 64 << 10
+UNKNOWN_FIELD = b"\xc0\x3e\x01"  # field 1000, varint 1
 SMALL = allocate_request(resources={"cpu": 1})
 
 
@@ -369,6 +370,19 @@ def test_bad_call_fails_alone(serve):
     serve(scenario)
 
 
+def test_unknown_field_in_a_request_fails_only_its_call(serve):
+    async def scenario(served):
+        transport = await served.connect()
+        request = allocate_request()
+        request.terms.MergeFromString(UNKNOWN_FIELD)
+        with pytest.raises(InvalidRequest, match=r"terms\.field 1000"):
+            await call_rpc(transport, "Allocator/Allocate", request)
+        assert (await call_rpc(transport, "Allocator/Allocate", SMALL)).HasField("granted")
+        assert transport.unary_calls == []
+
+    serve(scenario)
+
+
 def test_bad_message_ends_the_stream(serve):
     too_many = range(multiplex.CALLS_PER_MESSAGE_MAX + 1)
 
@@ -378,6 +392,8 @@ def test_bad_message_ends_the_stream(serve):
             message(allocate(1), allocate(1)),
             message(*map(allocate, too_many)),
             message(cancel=too_many),
+            message(allocate(1)) + UNKNOWN_FIELD,
+            message(UnaryCall.FromString(allocate(1).SerializeToString() + UNKNOWN_FIELD)),
         ):
             async with bare_stream(served.address) as stream:
                 await stream.read()
