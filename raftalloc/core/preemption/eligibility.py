@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Final
 
 import numpy as np
 
@@ -14,14 +15,15 @@ from raftalloc.core.model.events import HOUR_MS
 from raftalloc.core.model.grades import GRADES_PER_CLASS, victim_grade
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.saved_request import SavedRequest, decode_saved_request
+from raftalloc.core.state.allocations.table import ColumnName
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
-_EXEMPTING_COLUMNS = ("protected", "reservation_id", "replacement", "replaces")
+_EXEMPTING_COLUMNS: Final = ("protected", "reservation_id", "replacement", "replaces")
 
 
-def column(state: State, name: str) -> Column:
+def column(state: State, name: ColumnName) -> Column:
     """Return one column of the allocation table, up to its last used row."""
     table = state.allocations.table
     return table.columns[name][: table.high_water]
@@ -92,11 +94,6 @@ def with_other_half(state: State, row: int) -> list[int]:
     other_id = allocations.get(row, "replacement") or allocations.get(row, "replaces")
     other = allocations.row(other_id) if other_id else -1
     return [row] if other < 0 else [row, other]
-
-
-def preemptible_rows(state: State) -> Column:
-    """Return the preemptible allocation rows in victim order."""
-    return in_victim_order(state, np.flatnonzero(is_preemptible(state)))
 
 
 def in_victim_order(state: State, rows: Column) -> Column:

@@ -71,6 +71,7 @@ from raftalloc.core.scheduler.reservations.draws.from_reservation import (
     check_replacement,
     is_left_behind,
 )
+from raftalloc.core.state.allocations.table import ColumnName
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.queue import buckets as queue_buckets
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
@@ -230,7 +231,7 @@ def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
 
 def _equivalence_key(state: State, row: int) -> Hashable:
     """Return a key shared by allocations with the same placement requirements."""
-    names = (
+    names: tuple[ColumnName, ...] = (
         "agent",
         "agent_type",
         "workflow",
@@ -328,17 +329,16 @@ def _check_allocation(state: State, row: int) -> Rejection | None:
     """Reject reserved, preempted, already migrating and strictly placed gang allocations."""
     allocations = state.allocations
     allocation_id = str(state.allocations.get(row, "id"))
-    for name, field in (
-        ("reservation_id", "reservation_id"),
-        # An over-quota victim has a deadline but no preemptor.
-        ("preempt_ms" if state.rules.minimal_victims else "preemptor", "preempt_ms"),
-        ("replacement", "replacement"),
-        ("replaces", "replaces"),
-    ):
-        other = allocations.get(row, name)
-        if other and not (name == "reservation_id" and is_left_behind(state, row)):
-            numbers = ((field, other),) if field != "preempt_ms" else ()
-            return Rejection(rejections.NOT_MIGRATABLE, field, allocation_id, numbers)
+    reservation_id = allocations.get(row, "reservation_id")
+    if reservation_id and not is_left_behind(state, row):
+        numbers = (("reservation_id", reservation_id),)
+        return Rejection(rejections.NOT_MIGRATABLE, "reservation_id", allocation_id, numbers)
+    # An over-quota victim has a deadline but no preemptor.
+    if allocations.get(row, "preempt_ms" if state.rules.minimal_victims else "preemptor"):
+        return Rejection(rejections.NOT_MIGRATABLE, "preempt_ms", allocation_id)
+    for field in ("replacement", "replaces"):
+        if other_id := allocations.get(row, field):
+            return Rejection(rejections.NOT_MIGRATABLE, field, allocation_id, ((field, other_id),))
     layout = load_saved_request(state, row).terms.gang_layout
     if layout in (GANG_STRICT_PACK, GANG_STRICT_SPREAD):
         return Rejection(rejections.NOT_MIGRATABLE, "gang_layout", allocation_id)

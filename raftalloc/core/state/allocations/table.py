@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
+from typing import Literal, get_args
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,38 +28,44 @@ Mask = NDArray[np.bool_]
 Part = tuple[int, int, int]
 """One resource of an allocation: (kind column, amount, supplier row)."""
 
+ColumnName = Literal[
+    "id",
+    "request_id",
+    "agent",
+    "workflow",
+    "agent_type",
+    "principal",
+    "quota",
+    "priority",
+    "node",
+    "kind_count",
+    "kinds",
+    "amounts",
+    "suppliers",
+    "devices",
+    "device_amount",
+    "token",
+    "granted_ms",
+    "expires_ms",
+    "ends_ms",
+    "lease_ttl_ms",
+    "reservation_id",
+    "index",
+    "protected",
+    "preempt_ms",
+    "preemptor",
+    "labels",
+    "again",
+    "wish",
+    "replacement",
+    "migrate_ms",
+    "replaces",
+]
+"""The table's columns. Snapshots store their names and order, so only append."""
+
+_PART_COLUMNS = ("kinds", "amounts", "suppliers")
 _WIDTHS = {
-    "id": 1,
-    "request_id": 1,
-    "agent": 1,
-    "workflow": 1,
-    "agent_type": 1,
-    "principal": 1,
-    "quota": 1,
-    "priority": 1,
-    "node": 1,
-    "kind_count": 1,
-    "kinds": KINDS_PER_REQUEST_MAX,
-    "amounts": KINDS_PER_REQUEST_MAX,
-    "suppliers": KINDS_PER_REQUEST_MAX,
-    "devices": 1,
-    "device_amount": 1,
-    "token": 1,
-    "granted_ms": 1,
-    "expires_ms": 1,
-    "ends_ms": 1,
-    "lease_ttl_ms": 1,
-    "reservation_id": 1,
-    "index": 1,
-    "protected": 1,
-    "preempt_ms": 1,
-    "preemptor": 1,
-    "labels": 1,
-    "again": 1,
-    "wish": 1,
-    "replacement": 1,
-    "migrate_ms": 1,
-    "replaces": 1,
+    name: KINDS_PER_REQUEST_MAX if name in _PART_COLUMNS else 1 for name in get_args(ColumnName)
 }
 _APPENDED = ("labels", "again", "wish", "replacement", "migrate_ms", "replaces")
 """Optional columns, omitted from snapshots when all zero."""
@@ -112,11 +119,11 @@ class AllocationTable:
         """Return the row of each ID, or -1 where it is not active."""
         return self.id_index.rows(allocation_ids)
 
-    def get(self, row: int, column: str) -> int:
+    def get(self, row: int, column: ColumnName) -> int:
         value: int = self.table.cells[column][row]
         return value
 
-    def set(self, row: int, column: str, value: int) -> None:
+    def set(self, row: int, column: ColumnName, value: int) -> None:
         """Write one cell, preserving the old row for any snapshot in progress."""
         self.table.before_write(row)
         self.table.columns[column][row] = value
@@ -327,9 +334,10 @@ class AllocationTable:
             [position for _, position in by_position], [len(subset) for subset, _ in by_position]
         )
         self.supplier_index.rebuild(occupied, positions, columns["suppliers"][occupied, positions])
-        for name, found in (("reservation_id", self.by_reservation), ("preemptor", self.victims)):
-            for row in rows[columns[name][rows] != 0].tolist():
-                found.setdefault(self.get(row, name), {})[row] = None
+        for row in rows[columns["reservation_id"][rows] != 0].tolist():
+            self.by_reservation.setdefault(self.get(row, "reservation_id"), {})[row] = None
+        for row in rows[columns["preemptor"][rows] != 0].tolist():
+            self.victims.setdefault(self.get(row, "preemptor"), {})[row] = None
         self.timed_count = int((columns["ends_ms"][rows] > 0).sum())
 
 
