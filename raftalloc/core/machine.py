@@ -23,7 +23,7 @@ from functools import partial
 from typing import TypeVar, assert_never
 
 from raftalloc.core import work
-from raftalloc.core.decide import admin, allocations, costs, operations, recovery
+from raftalloc.core.decide import allocations, costs, nodes, operations, recovery, sessions
 from raftalloc.core.decide.access import change_access
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.audit import record_call
@@ -33,12 +33,14 @@ from raftalloc.core.decide.migration.moves import migrate
 from raftalloc.core.decide.node_load import measure_node
 from raftalloc.core.decide.pools import definitions as pools
 from raftalloc.core.decide.pools import scaling
+from raftalloc.core.decide.queue_settings import set_queue
 from raftalloc.core.decide.quotas import change_quotas
 from raftalloc.core.decide.rejection_events import build_refused_event
 from raftalloc.core.decide.reservations import templates
 from raftalloc.core.decide.reservations.lifecycle import cancel_reservation, reserve
 from raftalloc.core.decide.reservations.named import reserve_named
 from raftalloc.core.decide.resize import resize
+from raftalloc.core.decide.rules_version import switch_rules
 from raftalloc.core.decide.termination import terminate
 from raftalloc.core.encoding.blocks import COMMANDS, CommandColumns
 from raftalloc.core.encoding.results import SETTLED as SETTLED
@@ -325,21 +327,21 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
         case ConfirmRemoval():
             return scaling.confirm_removal(state, command)
         case RegisterNode():
-            return admin.register_node(state, command)
+            return nodes.register_node(state, command)
         case MergeNode():
-            return admin.merge_node(state, command)
+            return nodes.merge_node(state, command)
         case Cordon() | Uncordon() | Drain() | MarkLost() | MarkReturned():
-            return admin.change_node_state(state, command)
+            return nodes.change_node_state(state, command)
         case RemoveNode():
-            return admin.remove_node(state, command)
+            return nodes.remove_node(state, command)
         case SetQuota() | ApplyQuotas() | DeleteQuota():
             return change_quotas(state, command)
         case SetQueue():
-            return admin.set_queue(state, command)
+            return set_queue(state, command)
         case OpenSession():
-            return admin.open_session(state, origin)
+            return sessions.open_session(state, origin)
         case SwitchRules():
-            return admin.switch_rules(state, command)
+            return switch_rules(state, command)
         case MeasureNode():
             return measure_node(state, command)
         case DelegateBudget():

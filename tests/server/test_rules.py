@@ -8,7 +8,7 @@ import pytest
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.client import Client
-from raftalloc.core.decide import admin as decide_admin
+from raftalloc.core.decide import rules_version
 from raftalloc.core.evolve import dispatch
 from raftalloc.core.model.commands import SwitchRules
 from raftalloc.core.state import root
@@ -36,7 +36,7 @@ def starts_on_rules_1(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def supports_only_rules_1(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the state machine support only rules 1."""
-    for module in (root, decide_admin, dispatch):
+    for module in (root, rules_version, dispatch):
         monkeypatch.setattr(module, "RULES_VERSION", root.GENESIS_RULES)
 
 
@@ -98,7 +98,7 @@ def test_older_build_refuses_an_event_store_with_newer_rules(
     async def scenario() -> None:
         store = MemoryStore()
         with monkeypatch.context() as patched:
-            for module in (root, decide_admin, dispatch):
+            for module in (root, rules_version, dispatch):
                 patched.setattr(module, "RULES_VERSION", root.GENESIS_RULES + 1)
             replica = await Replica(store).open()
             replica.engine.apply(3, entry_of(SwitchRules(2)))

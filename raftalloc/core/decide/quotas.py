@@ -1,8 +1,8 @@
-"""Apply a batch of quota changes atomically.
+"""Set and delete quotas, singly or in an atomic batch.
 
-The resulting tree is validated before the first event: versions match, parents exist, there are no
-cycles, size and depth are bounded, and deleted quotas are unused. Quotas are then set from the root
-down, so every intermediate tree is connected. Unchanged quotas emit no event.
+A batch validates the resulting tree before its first event: versions match, parents exist, there
+are no cycles, size and depth are bounded, and deleted quotas are unused. Quotas are then set from
+the root down, so every intermediate tree is connected. Unchanged quotas emit no event.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.access.quota_changes import review
 from raftalloc.core.access.quota_changes.tree import QuotaCommand
-from raftalloc.core.decide.admin import define_kinds, delete_quota, set_quota
 from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.kinds import define_kinds
 from raftalloc.core.model import rejections
 from raftalloc.core.model.adjustments import (
     REPLACED,
@@ -26,7 +26,7 @@ from raftalloc.core.model.adjustments import (
     AdjustmentEnded,
     ConfiguredValues,
 )
-from raftalloc.core.model.commands import WEIGHT_ONE, ApplyQuotas, SetQuota
+from raftalloc.core.model.commands import WEIGHT_ONE, ApplyQuotas, DeleteQuota, SetQuota
 from raftalloc.core.model.events import QuotaDeleted, QuotaSet
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
 from raftalloc.core.model.quota_spec import ANY_VERSION, NO_QUOTA_SPEC, SAME_WEIGHT, QuotaNode
@@ -57,6 +57,74 @@ def change_quotas(state: State, command: QuotaCommand) -> Decision:
     if isinstance(command, ApplyQuotas):
         return (yield from apply_quotas(state, command))
     return (yield from delete_quota(state, command))
+
+
+def set_quota(state: State, command: SetQuota) -> Decision:
+    """Set one quota's limits, parent and weight. `apply_quotas` handles full updates."""
+    quotas = state.quotas
+    row = quotas.row(command.name)
+    parent_name = "" if command.name == ROOT else command.parent or ROOT
+    parent = quotas.row(parent_name) if parent_name else -1
+    if command.name == ROOT and command.parent:
+        return Rejection(rejections.QUOTA_CYCLE, "parent", ROOT)
+    if parent_name and parent < 0:
+        return Rejection(rejections.UNKNOWN_QUOTA, "parent", command.parent)
+    if row >= 0 and parent >= 0 and quotas.in_subtree(parent, row):
+        return Rejection(rejections.QUOTA_CYCLE, "parent", command.name)
+    if row < 0 and quotas.count() >= QUOTAS_MAX:
+        return Rejection(rejections.LIMIT_REACHED, "agent_type", "quotas", (("limit", QUOTAS_MAX),))
+    depth = 1 + sum(1 for _ in quotas.chain(parent)) + _height(state, row)
+    if depth > QUOTA_DEPTH_MAX:
+        limit = (("limit", QUOTA_DEPTH_MAX),)
+        return Rejection(rejections.LIMIT_REACHED, "parent", "levels of quotas", limit)
+    rejection = yield from define_kinds(state, (kind for kind, _ in command.limits), "limits")
+    if rejection is not None:
+        return rejection
+    weight = command.weight or (quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE)
+    spec = quotas.specs.get(row, NO_QUOTA_SPEC)
+    version = state.index if row in quotas.versions else _change_version(state)
+    yield QuotaSet(
+        command.name,
+        parent_name,
+        command.limits,
+        weight=weight,
+        allowance=spec,
+        version=version,
+    )
+    return Outcome(DONE)
+
+
+def _change_version(state: State) -> int:
+    """From rules 2 on, every change has a version, so that no concurrent update overwrites it."""
+    return state.index if state.rules.change_history else 0
+
+
+def _height(state: State, row: int) -> int:
+    """Return the number of levels below a quota."""
+    quotas = state.quotas
+    if row < 0 or not quotas.child_counts[row]:
+        return 0
+    subtree = [other for other in quotas.rows_in_order() if quotas.in_subtree(other, row)]
+    depth = sum(1 for _ in quotas.chain(row))
+    return max(sum(1 for _ in quotas.chain(other)) for other in subtree) - depth
+
+
+def delete_quota(state: State, command: DeleteQuota) -> Decision:
+    """Delete a quota that has no allocations, reservations or children."""
+    quotas = state.quotas
+    row = quotas.row(command.name)
+    if row < 0:
+        return Rejection(rejections.UNKNOWN_QUOTA, "agent_type", command.name)
+    reservations = sum(
+        1 for r in state.reservations.by_id.values() if r.event.agent_type == command.name
+    )
+    charged = quotas.allocations[row] + reservations
+    children = quotas.child_counts[row]
+    if charged or children or command.name in (ROOT, DEFAULT):
+        numbers = (("allocations", charged), ("children", children))
+        return Rejection(rejections.QUOTA_IN_USE, "agent_type", command.name, numbers)
+    yield QuotaDeleted(command.name, _change_version(state))
+    return Outcome(DONE)
 
 
 def apply_quotas(state: State, command: ApplyQuotas) -> Decision:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftalloc.core.decide import admin, idempotency
+from raftalloc.core.decide import idempotency, kinds, nodes, quotas, sessions
 from raftalloc.core.model import access, commands, pools, rejections, throttle
 from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin, ReturnBudget
 from raftalloc.core.model.costs import ReportUse
@@ -367,12 +367,12 @@ def test_rejection_after_setup_has_its_field_subject_and_message(harness, check_
 
 
 LIMITS = {
-    "kinds": (admin, "KINDS_MAX", 9, node("n3", disk__x=1), ("capacity", "kinds")),
-    "nodes": (admin, "ROWS_MAX", 3, node("n3", cpu=1), ("node_id", "nodes")),
-    "quotas": (admin, "QUOTAS_MAX", 2, quota("new"), ("agent_type", "quotas")),
+    "kinds": (kinds, "KINDS_MAX", 9, node("n3", disk__x=1), ("capacity", "kinds")),
+    "nodes": (nodes, "ROWS_MAX", 3, node("n3", cpu=1), ("node_id", "nodes")),
+    "quotas": (quotas, "QUOTAS_MAX", 2, quota("new"), ("agent_type", "quotas")),
     "quotas by a request": (admission, "QUOTAS_MAX", 2, allocate("new", cpu=1), ("agent_type", "quotas")),
-    "levels of quotas": (admin, "QUOTA_DEPTH_MAX", 1, quota("new"), ("parent", "levels of quotas")),
-    "sessions": (admin, "SESSIONS_MAX", 1, commands.OpenSession(), ("session", "sessions")),
+    "levels of quotas": (quotas, "QUOTA_DEPTH_MAX", 1, quota("new"), ("parent", "levels of quotas")),
+    "sessions": (sessions, "SESSIONS_MAX", 1, commands.OpenSession(), ("session", "sessions")),
     "waiting requests": (
         queue, "PENDING_MAX", 0, allocate("a", cpu=3500, wait_ms=9), ("wait_ms", "waiting requests"),
     ),
@@ -380,7 +380,7 @@ LIMITS = {
         booking, "RESERVATIONS_MAX", 1, reserve("a", cpu=1, start_ms=9000, duration_ms=1),
         ("workflow_id", "reservations"),
     ),
-    "cpu": (admin, "FLEET_AMOUNT_MAX", 6000, node("n3", cpu=3000), ("capacity.cpu", "cpu")),
+    "cpu": (nodes, "FLEET_AMOUNT_MAX", 6000, node("n3", cpu=3000), ("capacity.cpu", "cpu")),
 }  # fmt: skip
 
 

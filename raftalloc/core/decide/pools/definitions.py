@@ -7,8 +7,8 @@ from dataclasses import fields, replace
 from itertools import accumulate
 
 from raftalloc.core import work
-from raftalloc.core.decide.admin import define_kinds
 from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.kinds import define_kinds
 from raftalloc.core.decide.pools import evictions
 from raftalloc.core.decide.reservations.guarantees import check_supplier
 from raftalloc.core.model import rejections

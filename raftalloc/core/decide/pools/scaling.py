@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from raftalloc.core import work
-from raftalloc.core.decide.admin import remove_node
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.migration.moves import migrate
+from raftalloc.core.decide.nodes import remove_node
 from raftalloc.core.decide.pools.consolidation import plan_moves
 from raftalloc.core.decide.reservations.guarantees import check_supplier
 from raftalloc.core.decide.termination import end_lost_allocations

@@ -1,31 +1,23 @@
-"""Handle administrative commands for nodes, quotas, the queue, sessions and rules."""
+"""Register and remove nodes and providers, and change their state."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
-from dataclasses import fields, replace
+from dataclasses import replace
 
-from raftalloc.core import work
 from raftalloc.core.decide.allocations import Decision, build_ended_event
+from raftalloc.core.decide.kinds import define_kinds
 from raftalloc.core.decide.migration.moves import start_drain
 from raftalloc.core.decide.reservations.guarantees import check_supplier, serve_awaiting
 from raftalloc.core.decide.reservations.lifecycle import relocate_reservation
 from raftalloc.core.model import node_layers, rejections
 from raftalloc.core.model.commands import (
-    UNCHANGED,
-    WEIGHT_ONE,
     Cordon,
-    DeleteQuota,
     Drain,
     MarkLost,
     MarkReturned,
     MergeNode,
-    Origin,
     RegisterNode,
     RemoveNode,
-    SetQueue,
-    SetQuota,
-    SwitchRules,
     Uncordon,
 )
 from raftalloc.core.model.drains import DrainTried
@@ -35,45 +27,20 @@ from raftalloc.core.model.events import (
     LOST,
     NODE_REMOVED,
     READY,
-    Event,
-    KindDefined,
     NodeContactChanged,
     NodeRegistered,
     NodeRemoved,
     NodeStateChanged,
-    QuotaDeleted,
-    QuotaSet,
-    RulesSwitched,
-    SessionOpened,
 )
 from raftalloc.core.model.pools import ACTIVE, ORDERED, REMOVING, with_pool
-from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX, KINDS_MAX, NODE, PROVIDER, kind_scope
-from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
+from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX, NODE, PROVIDER, kind_scope
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.state.queue.pending import FAIR_TREE_ORDERS, Queue
-from raftalloc.core.state.quotas.tree import DEFAULT, QUOTA_DEPTH_MAX, QUOTAS_MAX, ROOT
-from raftalloc.core.state.quotas.usage_history import DEFAULT_HALF_LIFE_MS
-from raftalloc.core.state.root import RULES_VERSION, NewerRules, State
-from raftalloc.core.state.sessions import SESSIONS_MAX
+from raftalloc.core.state.quotas.tree import ROOT
+from raftalloc.core.state.root import State
 
 ROWS_MAX = 1 << 20
 """Maximum number of nodes and providers combined."""
-
-
-def define_kinds(
-    state: State, kinds: Iterable[str], field: str
-) -> Generator[Event, None, Rejection | None]:
-    """Register new resource kinds, or return a rejection if there would be too many."""
-    new = [kind for kind in kinds if state.kinds.column(kind) < 0]
-    if len(state.kinds) + len(new) > KINDS_MAX:
-        return Rejection(rejections.LIMIT_REACHED, field, "kinds", (("limit", KINDS_MAX),))
-    for kind in new:
-        yield KindDefined(kind)
-    return None
-
-
-# Nodes and providers
 
 
 def register_node(state: State, command: RegisterNode) -> Decision:
@@ -244,143 +211,3 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
     if managed is not None and managed.stage != REMOVING:
         yield replace(managed, stage=REMOVING, deadline_ms=0, reason=NODE_REMOVED)
     return Outcome(DONE, count=len(ids))
-
-
-# Quotas
-
-
-def set_quota(state: State, command: SetQuota) -> Decision:
-    """Set one quota's limits, parent and weight. `decide.quotas` handles full updates."""
-    quotas = state.quotas
-    row = quotas.row(command.name)
-    parent_name = "" if command.name == ROOT else command.parent or ROOT
-    parent = quotas.row(parent_name) if parent_name else -1
-    if command.name == ROOT and command.parent:
-        return Rejection(rejections.QUOTA_CYCLE, "parent", ROOT)
-    if parent_name and parent < 0:
-        return Rejection(rejections.UNKNOWN_QUOTA, "parent", command.parent)
-    if row >= 0 and parent >= 0 and quotas.in_subtree(parent, row):
-        return Rejection(rejections.QUOTA_CYCLE, "parent", command.name)
-    if row < 0 and quotas.count() >= QUOTAS_MAX:
-        return Rejection(rejections.LIMIT_REACHED, "agent_type", "quotas", (("limit", QUOTAS_MAX),))
-    depth = 1 + sum(1 for _ in quotas.chain(parent)) + _height(state, row)
-    if depth > QUOTA_DEPTH_MAX:
-        limit = (("limit", QUOTA_DEPTH_MAX),)
-        return Rejection(rejections.LIMIT_REACHED, "parent", "levels of quotas", limit)
-    rejection = yield from define_kinds(state, (kind for kind, _ in command.limits), "limits")
-    if rejection is not None:
-        return rejection
-    weight = command.weight or (quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE)
-    spec = quotas.specs.get(row, NO_QUOTA_SPEC)
-    version = state.index if row in quotas.versions else _change_version(state)
-    yield QuotaSet(
-        command.name,
-        parent_name,
-        command.limits,
-        weight=weight,
-        allowance=spec,
-        version=version,
-    )
-    return Outcome(DONE)
-
-
-def _change_version(state: State) -> int:
-    """From rules 2 on, every change has a version, so that no concurrent update overwrites it."""
-    return state.index if state.rules.change_history else 0
-
-
-def _height(state: State, row: int) -> int:
-    """Return the number of levels below a quota."""
-    quotas = state.quotas
-    if row < 0 or not quotas.child_counts[row]:
-        return 0
-    subtree = [other for other in quotas.rows_in_order() if quotas.in_subtree(other, row)]
-    depth = sum(1 for _ in quotas.chain(row))
-    return max(sum(1 for _ in quotas.chain(other)) for other in subtree) - depth
-
-
-def delete_quota(state: State, command: DeleteQuota) -> Decision:
-    """Delete a quota that has no allocations, reservations or children."""
-    quotas = state.quotas
-    row = quotas.row(command.name)
-    if row < 0:
-        return Rejection(rejections.UNKNOWN_QUOTA, "agent_type", command.name)
-    reservations = sum(
-        1 for r in state.reservations.by_id.values() if r.event.agent_type == command.name
-    )
-    charged = quotas.allocations[row] + reservations
-    children = quotas.child_counts[row]
-    if charged or children or command.name in (ROOT, DEFAULT):
-        numbers = (("allocations", charged), ("children", children))
-        return Rejection(rejections.QUOTA_IN_USE, "agent_type", command.name, numbers)
-    yield QuotaDeleted(command.name, _change_version(state))
-    return Outcome(DONE)
-
-
-# Queue settings
-
-
-def set_queue(state: State, command: SetQueue) -> Decision:
-    """Update the queue settings. Repeating an update emits no event."""
-    queue = state.queue
-    if command.initial and queue.configured:
-        return Outcome(DONE)
-    updates = {
-        field.name: getattr(command, field.name)
-        for field in fields(command)
-        if field.name != "initial" and getattr(command, field.name) != UNCHANGED
-    }
-    settings = replace(queue.settings, **{**updates, **_implied_history_settings(queue, command)})
-    if settings != queue.settings or not (command.initial or queue.configured):
-        yield settings
-    return Outcome(DONE)
-
-
-def _implied_history_settings(queue: Queue, command: SetQueue) -> dict[str, int]:
-    """Return the usage history settings implied by a command.
-
-    A half-life and a periodic reset are mutually exclusive, and Fair Tree needs one of them.
-    """
-    if command.half_life_ms > 0:
-        return {"reset": 0}
-    if command.reset > 0:
-        return {"half_life_ms": 0}
-    settings = queue.settings
-    explicit = command.half_life_ms != UNCHANGED or command.reset != UNCHANGED
-    if explicit or command.order not in FAIR_TREE_ORDERS or settings.half_life_ms or settings.reset:
-        return {}
-    return {"half_life_ms": DEFAULT_HALF_LIFE_MS}
-
-
-# Sessions and rules versions
-
-
-def open_session(state: State, origin: Origin) -> Decision:
-    """Open an idempotency session."""
-    if len(state.sessions.sessions) >= SESSIONS_MAX:
-        limit = (("limit", SESSIONS_MAX),)
-        return Rejection(rejections.LIMIT_REACHED, "session", "sessions", limit)
-    if own_limit := state.access.principal_limits(origin.principal).sessions:
-        sessions = work.counted(state.sessions.sessions.values(), 1)
-        if sum(each.principal == origin.principal for each in sessions) >= own_limit:
-            limit = (("limit", own_limit),)
-            return Rejection(rejections.PRINCIPAL_LIMIT, "session", "sessions", limit)
-    session = state.next_id
-    yield SessionOpened(session, origin.principal)
-    return Outcome(DONE, session)
-
-
-def switch_rules(state: State, command: SwitchRules) -> Decision:
-    """Raise the rules version.
-
-    Rejections must be the same on every build, so an unsupported version raises `NewerRules`
-    instead.
-    """
-    if command.version < state.rules_version:
-        numbers = (("now", state.rules_version),)
-        return Rejection(rejections.RULES_UNKNOWN, "version", str(command.version), numbers)
-    if command.version > RULES_VERSION:
-        raise NewerRules(command.version)
-    if command.version != state.rules_version:
-        yield RulesSwitched(command.version)
-    return Outcome(DONE)

@@ -1,0 +1,47 @@
+"""Handle the `SetQueue` command."""
+
+from __future__ import annotations
+
+from dataclasses import fields, replace
+
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.model.commands import (
+    UNCHANGED,
+    SetQueue,
+)
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.state.queue.pending import FAIR_TREE_ORDERS, Queue
+from raftalloc.core.state.quotas.usage_history import DEFAULT_HALF_LIFE_MS
+from raftalloc.core.state.root import State
+
+
+def set_queue(state: State, command: SetQueue) -> Decision:
+    """Update the queue settings. Repeating an update emits no event."""
+    queue = state.queue
+    if command.initial and queue.configured:
+        return Outcome(DONE)
+    updates = {
+        field.name: getattr(command, field.name)
+        for field in fields(command)
+        if field.name != "initial" and getattr(command, field.name) != UNCHANGED
+    }
+    settings = replace(queue.settings, **{**updates, **_implied_history_settings(queue, command)})
+    if settings != queue.settings or not (command.initial or queue.configured):
+        yield settings
+    return Outcome(DONE)
+
+
+def _implied_history_settings(queue: Queue, command: SetQueue) -> dict[str, int]:
+    """Return the usage history settings implied by a command.
+
+    A half-life and a periodic reset are mutually exclusive, and Fair Tree needs one of them.
+    """
+    if command.half_life_ms > 0:
+        return {"reset": 0}
+    if command.reset > 0:
+        return {"half_life_ms": 0}
+    settings = queue.settings
+    explicit = command.half_life_ms != UNCHANGED or command.reset != UNCHANGED
+    if explicit or command.order not in FAIR_TREE_ORDERS or settings.half_life_ms or settings.reset:
+        return {}
+    return {"half_life_ms": DEFAULT_HALF_LIFE_MS}
