@@ -16,6 +16,7 @@ from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import RaftallocError
 from raftalloc.memory import keep_freed_memory
 from tools.bench import guard
+from tools.bench.aged import aged
 from tools.bench.agents import agents
 from tools.bench.consensus import floor, raft
 from tools.bench.core import (
@@ -75,6 +76,7 @@ BENCHES: Final[dict[str, Bench]] = {
         steady,
         restart,
         catchup,
+        aged,
         placement,
         quality,
         queue,

@@ -26,7 +26,7 @@ def cpu_seconds(pid: int, *, children: bool = True) -> float:
     """Return the CPU time of a process and its descendants, or 0 if it has exited."""
     try:
         _, own = _name_and_seconds(Path(f"/proc/{pid}/stat"))
-        below = _children(pid)
+        below = child_pids(pid)
     except OSError:
         return 0.0
     return own + sum(cpu_seconds(child) for child in below if children)
@@ -47,7 +47,7 @@ def resident_mb(pid: int, *, children: bool = True) -> float:
     resident = _line(f"/proc/{pid}/status", "VmRSS").partition(" ")[0]
     if not resident.isdigit():
         return 0.0
-    below = _children(pid) if children else []
+    below = child_pids(pid) if children else []
     return int(resident) / 1024 + sum(map(resident_mb, below))
 
 
@@ -58,7 +58,7 @@ def _name_and_seconds(stat: Path) -> tuple[str, float]:
     return head.partition("(")[2], (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def _children(pid: int) -> list[int]:
+def child_pids(pid: int) -> list[int]:
     return list(
         map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text(encoding="utf-8").split())
     )

@@ -1,0 +1,169 @@
+"""The cost of a replica after a simulated month of steady work, against its cost after ten days.
+
+One real replica with default settings runs on a clock that advances between steps of `workload`.
+It is never restarted during the month, since that would hide a leak. Instead, its data directory is
+copied at both times, and the copies are started afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import time
+import urllib.request
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from raftalloc.api.v1 import admin_pb2
+from raftalloc.client.client import Client
+from tools.bench.aged.clock import ClockOffset, OffsetCluster
+from tools.bench.aged.workload import STEP_MS, STEPS_PER_DAY, Size, Workload
+from tools.bench.figures import Figures
+from tools.bench.profiling.machine import child_pids, cpu_seconds, resident_mb
+from tools.bench.registry import Bench, Context
+from tools.bench.support.harness import BenchCluster
+
+NAME: Final = "aged"
+MONTH: Final = Size(days=30, holders=1_000, managers=20_000)
+QUICK: Final = Size(days=3, holders=20, managers=60)
+CPU_DAYS: Final = 3
+"""CPU per task is the mean of this many days, so that it includes snapshots and compactions."""
+TARGET: Final = 1.25
+THIRD: Final = "a third"
+END: Final = "the end"
+_REPLICA: Final = "n1"
+_COMPARED: Final = ("memory", "memory with workers", "snapshot", "restart", "CPU per task")
+
+
+@dataclass(frozen=True, slots=True)
+class _Progress:
+    """The replica's CPU time and the finished tasks at the end of a day."""
+
+    cpu_seconds: float
+    tasks: int
+
+
+@dataclass(frozen=True, slots=True)
+class _SavedData:
+    """A copy of the data directory, and the clock offset at which it was taken."""
+
+    label: str
+    directory: Path
+    offset_ms: int
+
+
+async def measure(context: Context) -> None:
+    """Run the month once, then restart from each copy `context.runs` times."""
+    size = QUICK if context.quick else MONTH
+    async with OffsetCluster.create(
+        context.directory / NAME, replicas=1, any_ports=True
+    ) as cluster:
+        offset = ClockOffset(cluster.offset_path)
+        cluster.start()
+        running = BenchCluster(cluster, await cluster.wait_leader())
+        await running.wait_compiled()
+        await running.start_rollups()
+        copies = await _run_month(context, cluster, offset, size)
+        await cluster.stop()
+        for _ in range(context.runs):
+            for saved in copies:
+                seconds = await _restart(cluster, offset, saved)
+                context.figures.add(NAME, f"restart at {saved.label}", seconds, "s")
+
+
+async def _run_month(
+    context: Context, cluster: OffsetCluster, offset: ClockOffset, size: Size
+) -> list[_SavedData]:
+    """Run the workload, record the figures at a third and at the end, and return both copies."""
+    workload = Workload(cluster, size)
+    await workload.set_up()
+    pid = cluster.pid(_REPLICA)
+    labels = {size.days // 3: THIRD, size.days: END}
+    progress = [_Progress(cpu_seconds(pid), 0)]
+    copies = []
+    for day in range(1, size.days + 1):
+        for step in range((day - 1) * STEPS_PER_DAY, day * STEPS_PER_DAY):
+            offset.ms += STEP_MS
+            await workload.run_step(step)
+        await _observe(cluster, workload)
+        progress.append(_Progress(cpu_seconds(pid), workload.counts["tasks"]))
+        context.log(
+            f"day {day}: {resident_mb(pid, children=False):.0f} MB, "
+            f"{resident_mb(pid):.0f} MB with workers, {_cpu_ms_per_task(progress[-2:]):.1f} ms per task"
+        )
+        if label := labels.get(day):
+            cpu_ms = _cpu_ms_per_task(progress[-CPU_DAYS - 1 :])
+            context.figures.add(NAME, f"CPU per task at {label}", cpu_ms, "ms")
+            await _record_sizes(context.figures, cluster, label)
+            copies.append(_copy_data(cluster, label, offset.ms))
+    for name, count in workload.counts.items():
+        context.figures.add(NAME, name, count, "in all")
+    return copies
+
+
+def _cpu_ms_per_task(days: list[_Progress]) -> float:
+    seconds = days[-1].cpu_seconds - days[0].cpu_seconds
+    return 1000 * seconds / (days[-1].tasks - days[0].tasks)
+
+
+async def _observe(cluster: OffsetCluster, workload: Workload) -> None:
+    """Scrape the metrics and read a report, which also waits for the rollup worker."""
+    url = f"http://{cluster.config.replica(_REPLICA).http}/metrics"
+    await asyncio.to_thread(lambda: urllib.request.urlopen(url, timeout=60).read())
+    async with workload.connect() as manager:
+        await manager.get_allocation_history(time_range="1h")
+
+
+async def _record_sizes(figures: Figures, cluster: OffsetCluster, label: str) -> None:
+    async with Client(cluster.endpoints, tls=cluster.tls, timeout=600) as client:
+        snapshot = await client.admin.snapshot(admin_pb2.SnapshotRequest())
+    state_bytes = (Path(snapshot.path) / "state").stat().st_size
+    pid = cluster.pid(_REPLICA)
+    figures.add(NAME, f"snapshot at {label}", state_bytes / 1e6, "MB")
+    figures.add(NAME, f"memory at {label}", resident_mb(pid, children=False), "MB")
+    figures.add(NAME, f"memory with workers at {label}", resident_mb(pid), "MB")
+
+
+def _copy_data(cluster: OffsetCluster, label: str, offset_ms: int) -> _SavedData:
+    """Copy the data directory as a crash would leave it, pausing the replica and its workers."""
+    saved = _SavedData(label, cluster.directory / f"data at {label}", offset_ms)
+    processes = [cluster.pid(_REPLICA), *child_pids(cluster.pid(_REPLICA))]
+    for pid in processes:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        shutil.copytree(cluster.config.data_directory(_REPLICA), saved.directory)
+    finally:
+        for pid in processes:
+            os.kill(pid, signal.SIGCONT)
+    return saved
+
+
+async def _restart(cluster: OffsetCluster, offset: ClockOffset, saved: _SavedData) -> float:
+    """Start the replica on a copy, and return the seconds until it leads."""
+    data_directory = cluster.config.data_directory(_REPLICA)
+    shutil.rmtree(data_directory)
+    shutil.copytree(saved.directory, data_directory)
+    os.sync()  # Otherwise the replica's first sync would wait for the copy.
+    offset.ms = saved.offset_ms
+    started = time.perf_counter()
+    cluster.start()
+    await cluster.wait_leader()
+    seconds = time.perf_counter() - started
+    await cluster.stop()
+    return seconds
+
+
+def relate(figures: Figures) -> None:
+    """Compare each figure at the end with that at a third of the run."""
+    for name in _COMPARED:
+        figures.relate(
+            f"{name} at {END} / at {THIRD} (target: at most {TARGET})",
+            (NAME, f"{name} at {END}"),
+            [(NAME, f"{name} at {THIRD}", 1.0)],
+        )
+
+
+BENCH: Final = Bench(NAME, "a replica's cost after a simulated month of work", measure, relate)

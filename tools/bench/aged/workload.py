@@ -1,0 +1,126 @@
+"""A month of steady work, in steps of nine simulated minutes.
+
+In each step, every long-lived client renews a lease, and short-lived managers run tasks under names
+that never recur. A step is shorter than a session's idle timeout, so the long-lived sessions stay
+open for the whole month.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Final
+
+from raftalloc import ResourceManager, TokenUsage
+from raftalloc.api.v1 import allocator_pb2
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.client.client import Client
+from raftalloc.client.handles.keepalive import build_renew_request
+
+STEP_MS: Final = 540_000
+STEPS_PER_DAY: Final = 86_400_000 // STEP_MS
+HOLDERS_PER_CLIENT: Final = 4
+"""A client's holders take turns, so a lease must last this many steps."""
+TASKS_PER_MANAGER: Final = 5
+LIMIT: Final = "llm"
+TEAM: Final = "research"
+_MODEL: Final = "small"
+_NODES: Final = 50
+_TIMEOUT_SECONDS: Final = 60
+
+
+@dataclass(frozen=True, slots=True)
+class Size:
+    """The length of a run, its long-lived holders, and its short-lived managers in total."""
+
+    days: int
+    holders: int
+    managers: int
+
+    @property
+    def steps(self) -> int:
+        return self.days * STEPS_PER_DAY
+
+
+class Workload:
+    """The clients of one run. `counts` has the work done so far."""
+
+    def __init__(self, cluster: LocalCluster, size: Size) -> None:
+        self.counts: Counter[str] = Counter()
+        self._cluster = cluster
+        self._size = size
+        self._holders: list[tuple[Client, list[allocator_pb2.RenewRequest]]] = []
+        self._name_numbers = itertools.count()
+
+    def connect(self) -> ResourceManager:
+        return ResourceManager(config_path=self._cluster.config.path, timeout=_TIMEOUT_SECONDS)
+
+    async def set_up(self) -> None:
+        """Register the fleet, prices and budgets, and grant the long-lived allocations."""
+        async with self.connect() as manager:
+            for number in range(_NODES):
+                await manager.register_node(f"node-{number}", {"cpu": 64}, static=True)
+            await manager.set_rate_limit(LIMIT, requests="100000/s", tokens="100000000/s")
+            token_prices = {LIMIT: {"input_tokens": 2, "output_tokens": 10}}
+            await manager.set_prices({"cpu": 0.04}, token_rates=token_prices, currency="USD")
+            await manager.set_quota("holder", {"cpu": self._size.holders})
+            await manager.set_quota(
+                TEAM, {}, budgets={"cost": "100000/month"}, workflow_budgets={"cost": 5}
+            )
+        # Each client has its own session. They share a connection to keep the generator cheap.
+        transport = self._cluster.transport(self._cluster.replica_ids[0])
+        for first in range(0, self._size.holders, HOLDERS_PER_CLIENT):
+            client = Client(
+                transport=transport, timeout=_TIMEOUT_SECONDS, attempt_timeout=_TIMEOUT_SECONDS
+            )
+            numbers = range(first, first + HOLDERS_PER_CLIENT)
+            self._holders.append((client, [await _hold(client, number) for number in numbers]))
+
+    async def run_step(self, step: int) -> None:
+        turn = step % HOLDERS_PER_CLIENT
+        await asyncio.gather(
+            *(client.allocator.renew(renewals[turn]) for client, renewals in self._holders)
+        )
+        self.counts["renewals"] += len(self._holders)
+        managers_due = self._size.managers * (step + 1) // self._size.steps
+        managers = managers_due - self.counts["managers"]
+        await asyncio.gather(*(self._run_manager() for _ in range(managers)))
+        self.counts["managers"] += managers
+
+    async def _run_manager(self) -> None:
+        async with self.connect() as manager:
+            await asyncio.gather(*(self._run_task(manager) for _ in range(TASKS_PER_MANAGER)))
+            await self._call_model(manager)
+
+    async def _run_task(self, manager: ResourceManager) -> None:
+        """Acquire and release under an agent ID that matches no quota, as a pod name would."""
+        name = self._new_name()
+        async with manager.acquire(cpu=1, agent_id=f"job-{name}", workflow_id=f"run-{name}"):
+            self.counts["tasks"] += 1
+
+    async def _call_model(self, manager: ResourceManager) -> None:
+        name = self._new_name()
+        limiter = manager.rate_limiter(LIMIT, agent_id=f"{TEAM}_{name}", workflow_id=f"chat-{name}")
+        async with limiter.acquire(model=_MODEL, input_tokens=900, output_tokens=500) as permit:
+            permit.settle(output_tokens=40, usage=TokenUsage(input=900, output=40))
+        self.counts["model calls"] += 1
+
+    def _new_name(self) -> str:
+        number = next(self._name_numbers)
+        # The final letter keeps a name of digits from looking like an instance number.
+        return blake2b(str(number).encode(), digest_size=6).hexdigest() + "x"
+
+
+async def _hold(client: Client, number: int) -> allocator_pb2.RenewRequest:
+    """Get a leased allocation, and return the request that renews it."""
+    request = allocator_pb2.AllocateRequest(
+        agent_id=f"holder_{number}",
+        resources={"cpu": 1_000},
+        lease_ttl_ms=2 * HOLDERS_PER_CLIENT * STEP_MS,
+    )
+    response = await client.allocator.allocate(request)
+    (allocation,) = response.granted.allocations
+    return build_renew_request(allocation)
