@@ -8,8 +8,7 @@ from collections import Counter
 import pytest
 
 from raftalloc.analytics import ledger as ledgers
-from raftalloc.analytics.ledger import GROUPINGS, IDLE, OUT_OF_SERVICE, RESERVED, USED, Ledger
-from raftalloc.analytics.opening import open_ledger
+from raftalloc.analytics.ledger import GROUPINGS, IDLE, OUT_OF_SERVICE, RESERVED, USED
 from raftalloc.core.codec import entries
 from raftalloc.core.machine import fold
 from raftalloc.core.model.commands import ApplyQuotas, CommandEnvelope
@@ -18,6 +17,8 @@ from raftalloc.core.model.periods import MONTH
 from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.state.root import State
+from tests.analytics import reference_ledger
+from tests.analytics.reference_ledger import Ledger, open_ledger
 from tests.core.oracle.budgets import start_of
 from tests.core.support import reservation_walk
 from tests.core.support.commands import allocate, node, reserve
@@ -208,10 +209,10 @@ def test_imbalance_is_reported_as_a_discrepancy():
 
 
 def test_groups_beyond_the_limit_share_one_line(monkeypatch):
-    monkeypatch.setattr(ledgers, "GROUPS_MAX", 1)
+    monkeypatch.setattr(reference_ledger, "GROUPS_MAX", 1)
     agents = [allocate(name, cpu=1) for name in "abc"]
     cluster = Harness(node("n", cpu=4), *agents, now_ms=1000, replicas=None)
     ledger = build_ledger(cluster.history, "agent", 1, 1010)
     used = {line.group: line.unit_ms for line in ledger.lines() if line.account == USED}
-    assert used == {"a": 10, ledgers.OTHERS: 20}
+    assert used == {"a": 10, reference_ledger.OTHERS: 20}
     assert ledger.discrepancies() == {}

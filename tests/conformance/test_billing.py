@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.analytics.ledger import RESERVED, Ledger
+from raftalloc.analytics.ledger import RESERVED
 from raftalloc.analytics.rates import MAX, MAX_GPU, MODES, SUM, Rates, to_billing_units
 from raftalloc.core.model.events import (
     Event,
@@ -15,6 +15,7 @@ from raftalloc.core.model.events import (
     ReservationMade,
     ReservationOpened,
 )
+from tests.analytics.reference_ledger import Ledger
 
 PICO = 10**12
 WEIGHTS = {

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from raftalloc.analytics.ledger import Ledger
 from raftalloc.analytics.rollups.fold import Fold
 from raftalloc.analytics.rollups.query import Query
 from raftalloc.analytics.rollups.reader import Reader
 from raftalloc.analytics.rollups.writer import Limits
 from raftalloc.core.codec import entries
 from raftalloc.core.model.events import LeaderTook
+from tests.analytics.reference_ledger import Ledger
 
 NO_LIMITS = Limits()
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from raftalloc.analytics.ledger import Ledger
 from raftalloc.core.machine import next_due_ms
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.commands import (
@@ -24,6 +23,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.quota_spec import Budget
 from raftalloc.core.query import reservations as reservation_views
+from tests.analytics.reference_ledger import Ledger
 from tests.core.support.commands import allocate, node, provider, quota, quota_with, reserve
 from tests.core.support.harness import MINUTE, Harness
 from tests.marks import campaign
