@@ -19,6 +19,8 @@ from raftalloc.core import work
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+    from prometheus_client import Counter
+
     from raftalloc.telemetry.observers import ObserverGuard
 
 Source = TypeVar("Source")
@@ -78,13 +80,39 @@ class TableCollector(Collector, Generic[Source]):
 
 
 class LabelLimit:
-    """Bounds a counter's label values. A counter keeps its series after the object is deleted."""
+    """Bounds the names, such as those of quotas, that label a group of counters.
+
+    A deleted name keeps its series, so that a scrape still sees its last increments, until a new
+    name needs its place. While every place has a live name, new ones share the name `OTHER`.
+    """
 
     def __init__(self) -> None:
-        self._seen: set[str] = set()
+        self._series_by_name: dict[str, set[tuple[Counter, tuple[str, ...]]]] = {}
+        self._deleted: dict[str, None] = {}
 
-    def admit(self, value: str) -> str:
-        """Return `value` if it is among the first `ROWS_MAX` distinct ones, otherwise `OTHER`."""
-        if len(self._seen) < ROWS_MAX:
-            self._seen.add(value)
-        return value if value in self._seen else OTHER
+    def series(self, counter: Counter, name: str, *other_labels: str) -> Counter:
+        """Return the series of a counter whose first label is the name."""
+        if not self._admit(name):
+            return counter.labels(OTHER, *other_labels)
+        labels = (name, *other_labels)
+        self._series_by_name[name].add((counter, labels))
+        return counter.labels(*labels)
+
+    def mark_deleted(self, names: Iterable[str]) -> None:
+        self._deleted.update((name, None) for name in names if name in self._series_by_name)
+
+    def _admit(self, name: str) -> bool:
+        if name in self._series_by_name:
+            self._deleted.pop(name, None)
+            return True
+        if len(self._series_by_name) >= ROWS_MAX:
+            if not self._deleted:
+                return False
+            self._evict(next(iter(self._deleted)))
+        self._series_by_name[name] = set()
+        return True
+
+    def _evict(self, name: str) -> None:
+        del self._deleted[name]
+        for counter, labels in self._series_by_name.pop(name):
+            counter.remove(*labels)

@@ -25,7 +25,13 @@ from raftalloc.core.model.adjustments import QuotaAdjusted
 from raftalloc.core.model.events import BudgetReached
 from raftalloc.core.model.pools import PoolNodeChanged
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
-from raftalloc.core.model.throttle_events import BreakerChanged, HoldExpired, RateAdapted, RateDrawn
+from raftalloc.core.model.throttle_events import (
+    BreakerChanged,
+    HoldExpired,
+    RateAdapted,
+    RateDrawn,
+    RateLimitDeleted,
+)
 from raftalloc.telemetry.gauge_tables import LabelLimit
 from raftalloc.telemetry.observers import ObserverGuard, reraise
 
@@ -470,7 +476,8 @@ class Metrics:
                 counter.labels(value)
         for priority in _SHED_PRIORITIES:
             self._shed.labels(priority)
-        self._quota_labels, self._provider_labels = LabelLimit(), LabelLimit()
+        self._quota_labels = LabelLimit()
+        self._provider_labels = LabelLimit()
         self._bursts = self._counter(
             "raftalloc_quota_bursts",
             "Quota bursts that started (BEGUN) or expired with usage still above a limit (SPENT).",
@@ -639,8 +646,10 @@ class Metrics:
         for counter, event, name in self._event_counters:
             if event in counts:
                 for label, count in count_by(records, event, name).items():
-                    value = self._quota_labels.admit(str(label)) if name == "quota" else label
-                    counter.labels(value).inc(count)
+                    if name == "quota":
+                        self._quota_labels.series(counter, str(label)).inc(count)
+                    else:
+                        counter.labels(label).inc(count)
         for burst in filter_by_type(records, QuotaBurst) if QuotaBurst in counts else ():
             if (
                 isinstance(burst, QuotaBurst)
@@ -651,14 +660,20 @@ class Metrics:
         for kind in (RateDrawn, HoldExpired):
             for draw in filter_by_type(records, kind) if kind in counts else ():
                 self._record_draw(draw)
+        for deletion, labels in (
+            (events.QuotaDeleted, self._quota_labels),
+            (RateLimitDeleted, self._provider_labels),
+        ):
+            if deletion in counts:
+                labels.mark_deleted(map(str, count_by(records, deletion, "name")))
 
     def _record_draw(self, event: events.Event) -> None:
         assert isinstance(event, RateDrawn | HoldExpired), "expected a change to a hold"
-        provider = self._provider_labels.admit(event.name)
+        series = self._provider_labels.series
         for dimension, amount in event.charged:
-            self._rate_charged.labels(provider, dimension).inc(amount)
+            series(self._rate_charged, event.name, dimension).inc(amount)
         if isinstance(event, RateDrawn) and event.reason:
-            self._rate_throttled.labels(provider, event.reason).inc()
+            series(self._rate_throttled, event.name, event.reason).inc()
 
     def _estimate_histogram(self, direction: str) -> Histogram:
         side = {"early": "before", "late": "after"}[direction]

@@ -177,6 +177,21 @@ def test_short_lived_quotas_do_not_grow_a_counter_without_bound():
     assert found['raftalloc_quota_adjustments_total{quota="team0"}'] == 2
 
 
+def test_new_quota_takes_the_series_of_a_deleted_one():
+    metrics = Metrics(replica_id="n1", cluster_id="c", version="1")
+    for number in range(ROWS_MAX + 5):
+        name = f"team{number}"
+        lifetime = [QuotaAdjusted(name, "busy", 1, 9, 4, (), ())]
+        if number:
+            lifetime.append(events.QuotaDeleted(name))
+        metrics.record_entry(1, [events.EventRecord(event, 0) for event in lifetime])
+    found = values(metrics.render().decode())
+    assert sum("quota_adjustments" in series for series in found) == ROWS_MAX
+    assert found['raftalloc_quota_adjustments_total{quota="team0"}'] == 1
+    assert 'raftalloc_quota_adjustments_total{quota="team1"}' not in found
+    assert found[f'raftalloc_quota_adjustments_total{{quota="team{ROWS_MAX + 4}"}}'] == 1
+
+
 def test_budget_threshold_in_a_batch_is_counted():
     metrics = Metrics(replica_id="n1", cluster_id="c", version="1")
     reached = BudgetReached("team", "cpu", 3, 0, 800, 10, 8, 0, 9)

@@ -363,6 +363,10 @@ class _Search:
             wait_ms[grant.path] -= grant.waited_ms
         return ShareOrder(tracker, grants, list(+wait_ms))
 
+    def _had_backfill(self, path: tuple[str, ...]) -> bool:
+        depths = range(1, len(path) + 1)
+        return any((path[:depth], BACKFILLED) in self._traits for depth in depths)
+
     @cached_property
     def _contended(self) -> set[int]:
         """The zones that were full or had backfill, whose order follows placement even under a quota."""
@@ -371,7 +375,7 @@ class _Search:
         forms = {
             each.form
             for each in self._blocked
-            if each.fleet or (each.wait_ms and (each.form.path, BACKFILLED) in self._traits)
+            if each.fleet or (each.wait_ms and self._had_backfill(each.form.path))
         }
         groups = self._model.tracker.shortages.groups.values()
         wanted = set()

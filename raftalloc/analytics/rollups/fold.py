@@ -25,7 +25,7 @@ from raftalloc.analytics.rollups.demand import Demand
 from raftalloc.analytics.rollups.facts import Facts
 from raftalloc.analytics.rollups.frames import Array, Frame, Names, pack, unpack
 from raftalloc.analytics.rollups.labels import Labels, registered_site
-from raftalloc.analytics.rollups.measures import HOUR_MS, MINUTE_MS
+from raftalloc.analytics.rollups.measures import DAY_MS, HOUR_MS, MINUTE_MS
 from raftalloc.analytics.rollups.reservations import ReservationEvent, Reservations
 from raftalloc.analytics.rollups.supply import Supply, SupplyEvent
 from raftalloc.analytics.rollups.waits import Waits
@@ -157,6 +157,8 @@ class Fold:
                 self.labels.sites = {
                     name: each.site for name, each in self.supply.suppliers.items()
                 }
+            if at_ms // DAY_MS != self.now_ms // DAY_MS:
+                self.capacity.begin_day(self.writer.oldest_kept_ms(at_ms))
         self.now_ms = at_ms
 
     def apply(self, events: Sequence[Event]) -> None:

@@ -174,6 +174,11 @@ class Writer:
             if not self.is_time_in_doubt and (age_ms := self._limits.age_ms(tier)):
                 self._drop(tier, (hour_ms - age_ms) // granule_ms * granule_ms)
 
+    def oldest_kept_ms(self, now_ms: int) -> int:
+        """Return the time before which daily totals are deleted for their age, or 0."""
+        age_ms = self._limits.age_ms(DAY)
+        return 0 if self.is_time_in_doubt or not age_ms else now_ms - age_ms
+
     def _write_slice(self, measure: Measure, facts: Columns, names: Names) -> None:
         times = facts[AT]
         span = int(times.min()), int(times.max()), self._serial

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 HOOKS_MAX: Final = 16
 """Hook calls in progress at once."""
 BACKOFF_MAX_SECONDS: Final = 300.0
+_STALE_SECONDS: Final = 86_400.0
 _CLUSTER_ERRORS: Final = (Unavailable, OutcomeUnknown, Rejected)
 
 
@@ -57,6 +58,13 @@ class _Backoff:
 
     def reset(self, key: str) -> None:
         self._delays.pop(key, None)
+
+    def forget_stale(self) -> None:
+        """Forget the keys that were not retried when due, such as those of deleted pools and nodes."""
+        now = asyncio.get_running_loop().time()
+        for key, (_, due_at) in list(self._delays.items()):
+            if now - due_at > _STALE_SECONDS:
+                del self._delays[key]
 
 
 class Autoscaler:
@@ -107,12 +115,18 @@ class Autoscaler:
         except _CLUSTER_ERRORS as error:
             self._report(Report(f"cannot read the pools: {error}", failed=True))
             return
+        self._forget_departed({pool.spec.name for pool in pools})
         for pool in pools:
             if pool.HasField("size") and (pool.spec.name in self._names or not self._names):
                 try:
                     await self._scale(pool)
                 except _CLUSTER_ERRORS as error:
                     self._report(Report(f"cannot scale: {error}", pool.spec.name, failed=True))
+
+    def _forget_departed(self, pool_names: set[str]) -> None:
+        self._retired = {name: ids for name, ids in self._retired.items() if name in pool_names}
+        self._ordering.forget_stale()
+        self._deleting.forget_stale()
 
     async def _scale(self, pool: pools_pb2.Pool) -> None:
         spec = pool.spec

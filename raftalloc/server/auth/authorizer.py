@@ -6,7 +6,7 @@ reads are authorized against the current state.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -49,7 +49,8 @@ class Authorizer:
         self._version = 0, 0
         self._cache: dict[tuple[str, str, bool], Authority] = {}
         self._streams: Counter[tuple[str, str]] = Counter()
-        self._buckets: dict[str, tuple[float, float]] = {}
+        self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
+        """The level and time of each principal's token bucket, least recently used first."""
 
     def admit(self, rpc: Rpc, call: Call) -> None:
         """Authorize a new call and count it against the principal's rate limit.
@@ -183,6 +184,16 @@ class Authorizer:
                 retry_after=(1 - level) / rate,
             )
         self._buckets[principal] = level - 1, now
+        self._buckets.move_to_end(principal)
+        self._drop_full_buckets(now)
+
+    def _drop_full_buckets(self, now: float) -> None:
+        """Drop the buckets that have been idle for a second, since they equal new ones."""
+        while True:
+            principal, (_, updated) = next(iter(self._buckets.items()))
+            if now - updated < 1:
+                return
+            del self._buckets[principal]
 
 
 def _check_permission(rpc: Rpc, authority: Authority) -> None:

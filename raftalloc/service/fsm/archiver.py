@@ -191,6 +191,7 @@ class Archiver:
     async def _set_lost_aside(self, segments: list[Segment]) -> list[Segment]:
         """Move away the files that end in entries which a restore lost, and return the others."""
         lowest, _ = await self._store.bounds()
+        self._confirmed = {segment for segment in self._confirmed if segment.last >= lowest}
         kept = []
         for segment in segments:
             is_checked = segment in self._confirmed or segment.last < lowest

@@ -175,6 +175,7 @@ class BlockSource:
             return ()
         files = await asyncio.to_thread(self._archive.segments, self._owner.partition(".")[0])
         files.sort(key=lambda each: each.after)
+        self._links = {file: self._links[file] for file in files if file in self._links}
         run: list[Segment] = []
         owner = self._owner
         while True:

@@ -4,13 +4,22 @@ import pytest
 
 from raftalloc.analytics.analysis import packing, trends
 from raftalloc.analytics.analysis.history import View
+from raftalloc.analytics.rollups.capacity.tracker import BACKFILLED
 from raftalloc.analytics.rollups.fold import Fold
 from raftalloc.analytics.rollups.frames import pack, unpack
 from raftalloc.analytics.rollups.seeding import adopt_inventory, inventory_events
 from raftalloc.analytics.rollups.writer import Limits
 from raftalloc.api.v1.analytics_pb2 import TrendsRequest
 from raftalloc.core.access.scope import Scope
-from raftalloc.core.model.commands import IN, WORST_FIT, Constraint, Cordon, RemoveNode, Uncordon
+from raftalloc.core.model.commands import (
+    IN,
+    WORST_FIT,
+    Constraint,
+    Cordon,
+    DeleteQuota,
+    RemoveNode,
+    Uncordon,
+)
 from raftalloc.core.model.pools import SetPool
 from raftalloc.replay.counterfactual.effect import replay_relief
 from tests.analytics.analysis.advice import causes, costs, for_pool, in_pool, outlook, removals
@@ -380,3 +389,27 @@ def test_rollups_without_peaks_stay_readable_and_give_no_advice():
     assert "no peaks" in costs(log).warnings[0]
     log.at(12 * DAY)
     assert removals(log, since=5 * DAY) == ["idle"]
+
+
+def test_a_deleted_quota_passes_its_backfill_trait_to_its_parent():
+    log = RecordedLog(node("n", cpu=1000))
+    for name in ("first", "second"):
+        log.at(1, quota(name))
+        log.at(1, *[allocate(agent=name, cpu=1000, duration_ms=1000, **WAITS)] * 3)
+    log.at(HOUR, DeleteQuota("first"))
+    log.at(DAY + 1)
+    traits = log.fold.capacity.traits.since(0)
+    paths = {path for path, trait in traits if trait == BACKFILLED}
+    assert paths == {("root",), ("root", "second")}
+
+
+def test_peaks_of_a_removed_pool_expire_with_the_daily_totals():
+    log = RecordedLog(node("n", cpu=1000, **in_pool("old")), limits=Limits(days=3))
+    log.at(1, allocate(cpu=1000, duration_ms=1000, **for_pool("old")))
+    log.at(HOUR, RemoveNode("n"))
+    capacity = log.fold.capacity
+    log.at(2 * DAY)
+    assert capacity.sizes.since(0)
+    log.at(5 * DAY)
+    assert capacity.sizes.since(0) == {}
+    assert capacity.demand.since(0) == {}

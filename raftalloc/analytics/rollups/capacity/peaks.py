@@ -43,6 +43,17 @@ class Maxima:
         if not earlier or earlier[-1] < (day, value):
             self.by_key[key] = (*(each for each in earlier if each[1] > value), (day, float(value)))
 
+    def merge(self, key: Value, into: Value) -> None:
+        """Move a key's values to another key."""
+        values = sorted((*self.by_key.pop(key), *self.by_key.pop(into, ())))
+        for day, value in values:
+            self.add(into, day * DAY_MS, value)
+
+    def forget_before(self, at_ms: int) -> None:
+        """Forget the keys that have no value since the start of a time's day."""
+        first = at_ms // DAY_MS
+        self.by_key = {key: values for key, values in self.by_key.items() if values[-1][0] >= first}
+
     def since(self, from_ms: int) -> dict[Value, float]:
         first = from_ms // DAY_MS
         return {
@@ -92,6 +103,9 @@ class Peaks:
         """Return each series' peak from the start of a time's day until now."""
         peaks = self._maxima.since(from_ms)
         return peaks | {key: max(each, peaks.get(key, 0)) for key, each in self.levels.items()}
+
+    def forget_before(self, at_ms: int) -> None:
+        self._maxima.forget_before(at_ms)
 
     def _label(self, series: Series) -> dict[str, Value]:
         kind, pool, model = series

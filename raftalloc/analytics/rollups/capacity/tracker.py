@@ -55,7 +55,9 @@ ANY_MODEL: Final = "any_model"
 UNTRACEABLE: Final = "untraceable"
 """The trait of work whose placement cannot be retraced from the history of allocations."""
 BACKFILLED: Final = "backfilled"
-"""The trait of a quota path whose requests declared a duration and queued beside others."""
+"""The trait of a quota path whose requests declared a duration and queued beside others.
+
+It also applies to the quotas below that path."""
 _TRAITS: Final = (ROAMING, PARTICULAR, ANY_MODEL, UNTRACEABLE)
 
 
@@ -71,6 +73,7 @@ class CapacityTracker:
     """
 
     def __init__(self, labels: Labels, reservations: Reservations) -> None:
+        self._labels = labels
         self._reservations = reservations
         self.inventory, self.limits = Inventory(), QuotaLimits()
         self.upcoming = Upcoming(self.inventory, reservations)
@@ -170,6 +173,16 @@ class CapacityTracker:
         self.upcoming.forget_ended()
         for peaks in (self.allocated, self.demand):
             peaks.begin_hour(at_ms, facts)
+
+    def begin_day(self, oldest_ms: int) -> None:
+        """Drop what no report can use, given the oldest time that the rollups cover."""
+        for maxima in (self.sizes, self.traits, self.allocated, self.demand):
+            maxima.forget_before(oldest_ms)
+        # Quota names come and go, so a deleted quota's trait passes to its parent.
+        quotas = self._labels.payers.parents
+        for path, trait in list(self.traits.by_key):
+            if trait == BACKFILLED and len(path) > 1 and path[-1] not in quotas:
+                self.traits.merge((path, trait), into=(path[:-1], trait))
 
     def post_levels(self, at_ms: int, sign: int, facts: Facts) -> None:
         """Take back (-1) or restore (+1) all levels. The next review restores those of the peaks."""
