@@ -53,7 +53,7 @@ class RolesCapacity(CapacityTrial):
 
     def _adjust(self, role: Demand, placements: list[Placement], sign: int) -> None:
         for placement in placements:
-            for kind, amount in role.parts:
+            for kind, amount in role.supplied_parts:
                 row = placement.suppliers[kind]
                 self.free.free[row, kind] += sign * amount
                 for _, free, _ in self._timelines.get(row, ()):

@@ -1,5 +1,7 @@
 """Gangs whose members differ."""
 
+from dataclasses import replace
+
 import pytest
 
 from raftalloc import GangRole as ClientRole
@@ -12,11 +14,11 @@ from raftalloc.core.model.placement_spec import GangRole, PlacementSpec
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.query.backlog import sum_backlog
 from raftalloc.core.query.blockers import find_blocker_sets
-from raftalloc.core.query.explain import explain_pending
+from raftalloc.core.query.explain import explain, explain_pending
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert.requests import parse_allocate
 from tests.core.preemption.harness import PreemptionHarness, low, urgent
-from tests.core.support.commands import allocate, code_of, node, quota, vector
+from tests.core.support.commands import allocate, code_of, node, provider, quota, vector
 from tests.core.support.harness import HOUR
 
 GPU_NODES = [node(name, ("A",) * 2, cpu=8) for name in "ab"]
@@ -101,6 +103,39 @@ def test_preemption_frees_quota_for_all_roles():
     request = harness.submit(training(priority=commands.HIGH)).subject
     harness.tick_after()
     assert (len(harness.notified()), harness.started(request)) == (2, 3)
+
+
+def unplaced(request):
+    return replace(request, terms=replace(request.terms, unplaced=True))
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        gang(role(1, cpu=2), cpu=1, api_quota=10),
+        gang(role(1, cpu=2, api_quota=10), cpu=1),
+        gang(role(2, gpu=1_000, api_quota=10), api_quota=10),
+    ],
+    ids=["first role", "second role", "both roles"],
+)
+def test_unplaced_gang_preempts_for_a_provider(request_):
+    request = unplaced(replace(request_, priority=commands.HIGH))
+    harness = PreemptionHarness(*GPU_NODES, provider("api", api_quota=100))
+    holder = harness.submit(low(api_quota=100)).subject
+    assert explain(harness.state, request).blockers
+    request_id = harness.submit(request).subject
+    assert explain_pending(harness.state, request_id).blockers
+    harness.tick_after()
+    assert harness.preempted() == [holder]
+    assert harness.started(request_id) == request.count
+
+
+def test_unplaced_gang_preempts_for_its_quota():
+    harness = PreemptionHarness(*GPU_NODES, quota("train", cpu=11), low("train", cpu=1, count=3))
+    request = harness.submit(unplaced(training(priority=commands.HIGH))).subject
+    harness.tick_after()
+    assert len(harness.preempted()) == 2
+    assert harness.started(request) == 3
 
 
 def test_nothing_is_preempted_unless_every_role_would_fit():
