@@ -15,18 +15,11 @@ from raftalloc.cli.registry import load_all
 from raftalloc.config.options import SECTIONS
 from raftalloc.core.model import events, quantities
 from scripts.reference import DOCS, ROOT, generate, walk_commands
+from tests.doc_examples import code_blocks, read
 
 README = ROOT / "README.md"
 PAGES = [README, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
 each_page = pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
-
-
-def read(path):
-    return path.read_text(encoding="utf-8")
-
-
-def code_blocks(path, language):
-    return re.findall(rf"```{language}\n(.*?)```", read(path), re.DOTALL)
 
 
 def prose(path):

@@ -248,3 +248,10 @@ def test_rules_accept_valid_code():
         core_is_deterministic,
     )
     assert [c for rule in rules for c in rule(ast.parse(source))] == []
+
+
+def test_no_test_file_is_imported():
+    """Shared helpers belong in a support module."""
+    imports_a_test = re.compile(r"^\s*(from|import) tests(\.\w+)*(\.| import )test_", re.MULTILINE)
+    sources = [*(ROOT / "tests").rglob("*.py"), *(ROOT / "tools").rglob("*.py")]
+    assert [path for path in sources if imports_a_test.search(path.read_text())] == []

@@ -10,7 +10,7 @@ from raftalloc.agent.devices import cuda_visible_devices, usable_gpus
 from raftalloc.agent.machine import discover
 from raftalloc.agent.node import _renumbers_gpus
 from raftalloc.agent.utilization import SMOOTHING_S, UtilizationMeter
-from tests.agent.test_machine import write
+from tests.agent.proc_files import write
 
 
 @dataclass

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.agent.utilization import SMOOTHING_S, UtilizationMeter
-from tests.agent.test_machine import meminfo, write
+from tests.agent.proc_files import meminfo, write
 
 if TYPE_CHECKING:
     from pathlib import Path

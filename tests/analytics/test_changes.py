@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftalloc.analytics.changes import UsageChange, UsageStream
 from raftalloc.core.model.events import NodeRemoved, Resized
-from tests.analytics.test_tally import ended, granted
+from tests.analytics.sample_events import ended, granted
 
 SMALL, LARGE = (("cpu", 1),), (("cpu", 3),)
 RESIZED = Resized(1, LARGE, ("n1",), (), "a", "w", "n1")

@@ -6,7 +6,7 @@ import pytest
 
 from raftalloc.analytics.fairness import MILLION, DominantShares, jain_ppm
 from raftalloc.core.model.events import EventRecord, Resized
-from tests.analytics.test_tally import ended
+from tests.analytics.sample_events import ended
 
 
 def test_dominant_share_is_the_largest_time_averaged_share():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections import Counter
 
 import pytest
@@ -18,6 +17,7 @@ from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.state.root import State
 from tests.analytics import reference_ledger
+from tests.analytics.random_logs import random_log
 from tests.analytics.reference_ledger import Ledger, open_ledger
 from tests.core.oracle.budgets import start_of
 from tests.core.support import reservation_walk
@@ -55,18 +55,6 @@ def add_span(totals: Counter, state: State, from_ms: int, to_ms: int) -> None:
                 (IDLE if ready else OUT_OF_SERVICE, max(0, free)),
             ):  # fmt: skip
                 totals[account, kind] += amount * (to_ms - from_ms)
-
-
-@functools.cache
-def random_log(seed: int, steps: int) -> tuple[list, int]:
-    """Return a random log of (entry, events) pairs and its end time. Tests share it read-only."""
-    walk, rng = Walk(replicas=None), SeededRandom(seed)
-    log = walk.harness.history
-    walk.setup(rng)
-    for _ in range(steps):
-        walk.step(rng)
-    walk.flush()
-    return log, walk.harness.state.now_ms
 
 
 def build_ledger(log, by: str, from_ms: int, until_ms: int, level: int = 1) -> Ledger:

@@ -18,7 +18,7 @@ from raftalloc.errors import Forbidden, Unauthenticated
 from raftalloc.security.certificates import CertificateAndKey
 from raftalloc.server.rpc import ANONYMOUS
 from tests.cluster.support import issue_client_files
-from tests.random_api.test_random_api import scrape
+from tests.telemetry.scrapes import scrape
 from tools.support.certificates import Authority
 from tools.support.waiting import WAIT_TIMEOUT_S
 

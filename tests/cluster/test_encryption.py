@@ -26,7 +26,7 @@ from tests.keys import (
     joined,
     secret_forms,
 )
-from tests.server.test_encryption import grants_in_rollups
+from tests.server.support.rollups import grants_in_rollups
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 SETTINGS = {

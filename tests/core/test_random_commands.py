@@ -8,7 +8,7 @@ from raftalloc.core.evolve import invalidation
 from raftalloc.core.model.commands import Tick
 from raftalloc.core.model.rules import RULES
 from raftalloc.core.state.root import RULES_VERSION
-from tests.core.test_settle import REQUEUED, budgeted_reservation
+from tests.core.support.settle_loops import REQUEUED, budgeted_reservation
 from tests.marks import campaign, slow_after_first
 from tools.statemachine.replicas import COMMANDS_PER_SEED, Replicas, run_seed
 from tools.statemachine.workload import GENERATORS

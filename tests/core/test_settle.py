@@ -6,25 +6,11 @@ from raftalloc.core import settle
 from raftalloc.core.machine import next_due_ms
 from raftalloc.core.model import commands as c
 from raftalloc.core.model.events import Granted, Preempting, Unpromised
-from raftalloc.core.model.periods import DAY as DAILY
-from raftalloc.core.model.quota_spec import PREEMPT, Budget
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.reservations.draws import from_reservation
 from tests.core.support.commands import allocate, code_of, node, quota, quota_with, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
-
-REQUEUED = allocate(cpu=2, wait_ms=2 * DAY, requeue=True)
-
-
-def budgeted_reservation(grace_ms=0, duration_ms=0, **options):
-    """Return a harness whose shared reservation 1 has a budget of 10 unit-seconds a day."""
-    return Harness(
-        node("box", cpu=8),
-        c.SetQueue(grace_ms=grace_ms),
-        quota_with("a", budgets=(Budget("cpu", 10, DAILY, at_zero=PREEMPT),)),
-        reserve(cpu=4, start_ms=0, duration_ms=duration_ms, shared_with=("a",)),
-        **options,
-    )
+from tests.core.support.settle_loops import REQUEUED, budgeted_reservation
 
 
 @pytest.mark.parametrize("grace_ms", [0, 30 * SECOND])

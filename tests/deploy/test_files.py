@@ -13,11 +13,9 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from scripts import dashboards, grafana
-from scripts.reference import DOCS, ROOT
+from scripts.reference import DOCS
+from tests.deploy.shipped_files import ALERTS, PROMETHEUS
 
-PROMETHEUS = ROOT / "deploy/prometheus"
-RULES = yaml.safe_load((PROMETHEUS / "alerts.yml").read_text())
-ALERTS = {rule["alert"]: rule for group in RULES["groups"] for rule in group["rules"]}
 each_dashboard = pytest.mark.parametrize("path", dashboards.generate(), ids=lambda path: path.stem)
 
 

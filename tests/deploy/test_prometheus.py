@@ -20,7 +20,7 @@ from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.errors import RaftallocError
 from raftalloc.system import SystemClock
 from scripts import dashboards
-from tests.deploy.test_files import ALERTS, PROMETHEUS
+from tests.deploy.shipped_files import ALERTS, PROMETHEUS
 from tools.support.waiting import STALLED_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

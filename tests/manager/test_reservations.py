@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from raftalloc import InvalidRequest, Rejected, ResourceRequest, SyncResourceManager
-from tests.manager.test_usage_report import balanced
+from tests.manager.reports import balanced
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 

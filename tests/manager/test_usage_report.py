@@ -3,29 +3,18 @@
 from __future__ import annotations
 
 from decimal import Decimal
-from fractions import Fraction
 from typing import TYPE_CHECKING
 
 import pytest
 
 from raftalloc import ResourceManager, ResourceRequest
 from raftalloc.errors import InvalidRequest
+from tests.manager.reports import balanced
 
 if TYPE_CHECKING:
-    from raftalloc.client.model.usage import UsageReport
+    pass
 
 GROUPINGS = ("team", "agent_type", "agent", "workflow", "node", "kind", "cause")
-
-
-def balanced(report: UsageReport) -> bool:
-    """Debits equal credits."""
-    by_kind = dict.fromkeys(report.capacity, Fraction())
-    for line in report.lines:
-        by_kind[line.kind] += line.hours
-    over = report.overdrawn
-    return by_kind == {
-        kind: capacity + over.get(kind, 0) for kind, capacity in report.capacity.items()
-    }
 
 
 def test_report_attributes_usage_and_cost(run, tmp_path):

@@ -28,7 +28,7 @@ from tests.random_api.operations import (
     World,
     set_up,
 )
-from tests.telemetry.test_metrics import values
+from tests.telemetry.scrapes import scrape
 from tools.support.waiting import STALLED_S, until
 
 FAST_PATH_ROUNDS = 3
@@ -38,16 +38,6 @@ ROUNDS_MAX = 30
 CALLERS = 4
 FAST_PATH = "raftalloc_fast_path_commands_total"
 SEEDS = range(campaign(short=1, long=8))
-
-
-async def scrape(port):
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    writer.write(b"GET /metrics HTTP/1.0\r\n\r\n")
-    head, _, body = (await reader.read()).decode().partition("\r\n\r\n")
-    writer.close()
-    await writer.wait_closed()
-    assert head.split()[1] == "200", head
-    return values(body)
 
 
 async def wait_for_fast_path(world, port):

@@ -15,7 +15,7 @@ from rocksdict import Options, Rdict
 from typer.testing import CliRunner
 
 from raftalloc import SyncResourceManager
-from raftalloc.api.v1 import admin_pb2, allocator_pb2, fleet_pb2, quotas_pb2, rollups_pb2
+from raftalloc.api.v1 import admin_pb2, allocator_pb2, fleet_pb2, quotas_pb2
 from raftalloc.audit.archive import UNKNOWN_KEY, archive_key_ids
 from raftalloc.cli.main import app
 from raftalloc.client.client import Client
@@ -32,6 +32,7 @@ from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.rollups import rekey_rollups
 from raftalloc.system import SystemDisk
 from tests.keys import FIRST, MARK, SECOND, THIRD, file_contents, files_with_plaintext, joined
+from tests.server.support.rollups import grants_in_rollups
 from tools.simulation.disk import Killed
 from tools.support.waiting import until
 
@@ -87,11 +88,6 @@ async def populate(directory, keyring):
         await allocate(client, 3)
         assert await grants_in_rollups(client) == 9
         await until(lambda: list(directory.glob("archive/*.archive")))
-
-
-async def grants_in_rollups(client):
-    request = rollups_pb2.RollupsRequest(measures=["grants"], from_ms=1, group_by=["agent"])
-    return sum(int(row.values[0]) for row in (await client.usage.rollups(request)).rows)
 
 
 @pytest.fixture(scope="module")

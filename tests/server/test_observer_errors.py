@@ -14,7 +14,7 @@ from raftalloc.service.reads.estimates import LiveEstimator
 from raftalloc.service.reads.past_states import PastStates
 from raftalloc.service.watch.subscriptions import SubscriptionIndex
 from raftalloc.telemetry.observers import ObserverGuard
-from tests.telemetry.test_metrics import values
+from tests.telemetry.scrapes import values
 
 FAULTS = [
     ("metrics", Histogram, "observe"),

@@ -24,6 +24,7 @@ from raftalloc.telemetry.gauge_tables import ROWS_MAX, TableCollector
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
 from raftalloc.telemetry.state_gauges import TABLES
 from tests.core.throttle.harness import Holder, ThrottleHarness, cost, rate
+from tests.telemetry.scrapes import values
 
 DOCS = Path(__file__).resolve().parents[2] / "docs" / "reference" / "metrics.md"
 SAMPLE = GaugeSample(
@@ -116,12 +117,6 @@ def populated_metrics() -> Metrics:
     ]
     metrics.record_entry(3, [events.EventRecord(event, 0) for event in records])
     return metrics
-
-
-def values(text: str) -> dict[str, float]:
-    """Return the value of each series."""
-    lines = [line for line in text.splitlines() if not line.startswith("#")]
-    return {line.rpartition(" ")[0]: float(line.rpartition(" ")[2]) for line in lines}
 
 
 def families(text: str) -> dict[str, str]:

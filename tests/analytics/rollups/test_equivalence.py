@@ -19,8 +19,8 @@ from raftalloc.analytics.rollups.report import build_report
 from raftalloc.core import machine
 from raftalloc.core.model.events import PREEMPTED, Ended, Granted, Preempting, Resized, Spared
 from raftalloc.core.state.root import State
+from tests.analytics.random_logs import random_log
 from tests.analytics.rollups.support import fold_log, replay_ledger, stretch_log, totals
-from tests.analytics.test_ledger import random_log
 from tests.core.support import reservation_walk
 from tests.marks import slow_after_first
 

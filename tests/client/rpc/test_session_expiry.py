@@ -12,7 +12,7 @@ from raftalloc.client.client import Client
 from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router
 from raftalloc.errors import Forbidden, InvalidRequest, OutcomeUnknown
-from tests.client.batching.test_writes import (
+from tests.client.batching.support import (
     APPLY,
     BatchingTransport,
     RecordingTransport,

@@ -13,7 +13,7 @@ from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, Measu
 from raftalloc.core.model.events import Granted, NodeMeasured
 from raftalloc.core.query import views
 from tests.core.oracle.reference import Request, World
-from tests.core.placement.test_policies import COMBINED, demands, nodes
+from tests.core.placement.strategies import COMBINED, demands, nodes
 from tests.core.support.commands import allocate, code_of, node, not_none, provider, vector
 from tests.core.support.harness import Harness, new_state
 from tests.marks import campaign

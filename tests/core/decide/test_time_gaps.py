@@ -17,7 +17,7 @@ from raftalloc.core.model.restores import RESTORE_PRINCIPAL
 from raftalloc.core.model.throttle_events import HoldExpired
 from tests.analytics.rollups.support import fold_log, replay_ledger, totals
 from tests.core.oracle.budgets import start_of
-from tests.core.quota.test_budgets import budgets
+from tests.core.quota.support import budgets
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, SECOND, Harness
 from tests.core.throttle.harness import ThrottleHarness, rate

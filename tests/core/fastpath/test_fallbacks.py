@@ -17,7 +17,7 @@ from raftalloc.core.model.placement_spec import Affinity, Alternative, Placement
 from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.state.root import RULES_VERSION
-from tests.core.fastpath.test_queue_guard import events_of
+from tests.core.fastpath.support import events_of
 from tests.core.support.commands import allocate, node, provider, quota, vector
 from tests.core.support.harness import Harness
 from tests.core.support.replicas import AllReplicas, FastPathReplica

@@ -25,8 +25,7 @@ from raftalloc.core.model.periods import DAY, ROLLING
 from raftalloc.core.model.quantities import AMOUNT_MAX, DURATION_MS_MAX
 from raftalloc.core.model.quota_spec import PREEMPT, Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, REJECTED
-from tests.core.fastpath.test_queue_guard import events_of
-from tests.core.fastpath.test_quota_guard import cpu, window
+from tests.core.fastpath.support import cpu, events_of, window
 from tests.core.support.commands import allocate, node, quota
 from tests.core.support.harness import Harness
 from tests.core.support.replicas import FastPathReplica

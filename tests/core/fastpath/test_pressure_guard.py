@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core.fastpath import kernel_call
 from raftalloc.core.model.commands import CRITICAL, LOW, MeasureNode, SetQueue
 from raftalloc.core.model.events import Granted
-from tests.core.fastpath.test_queue_guard import large, random_batch
+from tests.core.fastpath.support import large, random_batch
 from tests.core.support.commands import allocate, node, provider, quota
 from tests.core.support.harness import Harness
 from tests.core.support.walk import Walk

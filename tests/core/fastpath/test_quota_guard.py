@@ -20,7 +20,7 @@ from raftalloc.core.model.quota_spec import (
     QuotaNode,
     QuotaSpec,
 )
-from tests.core.fastpath.test_queue_guard import events_of, large, nodes_of, random_batch
+from tests.core.fastpath.support import cpu, events_of, large, nodes_of, random_batch, window
 from tests.core.support.commands import allocate, node, quota, vector
 from tests.core.support.harness import Harness
 from tests.core.support.replicas import FastPathReplica
@@ -70,10 +70,6 @@ def metered_quotas(walk: Walk, rng: RandomSource) -> None:
         soft=rng.choice((True, False, False, False)),
     )
     walk.submit(rng, commands.ApplyQuotas((QuotaNode(name, "", allowance=allowance),)))
-
-
-def window(start_ms: int, agent_type: str = "a", **demand: int) -> commands.Reserve:
-    return commands.Reserve("a", agent_type, "", commands.HIGH, vector(demand), start_ms, 4000)
 
 
 def book(walk: Walk, rng: RandomSource) -> None:
@@ -132,10 +128,6 @@ def batched_grants(harness: Harness, applied: ApplyResult) -> int:
     assert isinstance(outcomes, Outcomes)
     assert len(outcomes) - outcomes.slow_path_count == granted
     return granted
-
-
-def cpu(amount: int):
-    return vector({"cpu": amount})
 
 
 @pytest.mark.parametrize(

@@ -11,26 +11,13 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
 from raftalloc.core.model.events import Granted, WorkloadSet
-from raftalloc.core.model.placement_spec import PlacementSpec, TypicalDemand
+from raftalloc.core.model.placement_spec import TypicalDemand
 from raftalloc.core.placement.fragmentation import FragmentationModel
 from tests.core.oracle.reference import Request, World
+from tests.core.placement.strategies import COMBINED, demands, nodes
 from tests.core.support.commands import allocate, node
 from tests.core.support.harness import Harness, new_state
 from tests.marks import campaign
-
-nodes = st.fixed_dictionaries(
-    {"cpu": st.sampled_from([4000, 8000, 96_000, 1 << 50]), "memory": st.sampled_from([1, 8192, 1 << 43])},
-    optional={"devices": st.lists(st.sampled_from(["A100", "T4"]), max_size=4).map(tuple)},
-)  # fmt: skip
-demands = st.fixed_dictionaries(
-    {"cpu": st.sampled_from([1, 500, 1000, 3000])},
-    optional={
-        "memory": st.sampled_from([1, 1024, 5000]),
-        "gpu": st.sampled_from([100, 320, 470, 810, 1000, 2000]),
-        "count": st.integers(1, 3),
-    },
-)
-COMBINED = PlacementSpec(scorers=(("least_waste", 2), ("spread", 1), ("best_fit", 3)))
 
 
 @given(

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftalloc.core.model import periods
 from raftalloc.core.model.calendars import DAY_MS
-from raftalloc.core.model.commands import ApplyQuotas, Release, Renew, SetQueue, Tick
+from raftalloc.core.model.commands import Release, Renew, SetQueue, Tick
 from raftalloc.core.model.events import (
     BudgetReached,
     BudgetRenewed,
@@ -18,21 +18,18 @@ from raftalloc.core.model.events import (
     Spared,
 )
 from raftalloc.core.model.periods import DAY, EXHAUSTED, MONTH, ROLLING, WEEK
-from raftalloc.core.model.quota_spec import PREEMPT, Budget, QuotaNode, QuotaSpec
+from raftalloc.core.model.quota_spec import PREEMPT, Budget
 from raftalloc.core.model.records import GRANTED, QUEUED
 from raftalloc.core.preemption import over_budget
 from raftalloc.core.state.quotas.budgets import Account
 from tests.core.oracle.budgets import start_of
+from tests.core.quota.support import CPU_HOUR, HOUR, MINUTE, budgets
 from tests.core.support.commands import allocate, code_of, node
 from tests.core.support.harness import Harness
 from tests.core.support.walk import Walk
 from tests.marks import campaign
 from tools.support.choices import SeededRandom
 
-MINUTE = 60_000
-HOUR = 60 * MINUTE
-CPU_HOUR = 3_600_000
-"""Unit-seconds of one core for an hour."""
 moments = st.integers(0, 4_102_444_800_000)  # until 2100
 
 
@@ -70,10 +67,6 @@ def test_rolling_period_covers_its_whole_window(uses, length_ms):
         ]
         assert spans[0] <= account.spent_at(now_ms) <= spans[1]
         account.set_rate(rate, now_ms)
-
-
-def budgets(name: str, *wanted: Budget, parent: str = "root", soft: bool = False) -> ApplyQuotas:
-    return ApplyQuotas((QuotaNode(name, parent, allowance=QuotaSpec(soft=soft, budgets=wanted)),))
 
 
 @pytest.fixture

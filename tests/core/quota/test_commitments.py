@@ -11,7 +11,7 @@ from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quota_spec import Budget
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
 from raftalloc.core.state.root import RULES_VERSION
-from tests.core.quota.test_budgets import HOUR, budgets
+from tests.core.quota.support import HOUR, budgets
 from tests.core.support.commands import allocate, code_of, node, provider, reserve, vector
 from tests.core.support.harness import Harness
 from tools.support.choices import SeededRandom

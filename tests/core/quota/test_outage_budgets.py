@@ -4,7 +4,7 @@ from raftalloc.core.model.commands import TakeLead
 from raftalloc.core.model.periods import MONTH
 from raftalloc.core.model.quota_spec import Budget
 from raftalloc.core.model.records import GRANTED
-from tests.core.quota.test_budgets import CPU_HOUR, budgets
+from tests.core.quota.support import CPU_HOUR, budgets
 from tests.core.support.commands import allocate, code_of, node
 from tests.core.support.harness import DAY, HOUR, Harness
 

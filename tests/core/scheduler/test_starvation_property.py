@@ -21,7 +21,7 @@ from raftalloc.core.model.events import Granted
 from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import GRANTED
 from tests.core.preemption.harness import HOUR, low
-from tests.core.preemption.test_properties import (
+from tests.core.preemption.random_clusters import (
     LABEL,
     random_cluster,
     random_demand,

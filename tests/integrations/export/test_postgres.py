@@ -13,6 +13,7 @@ from raftalloc.integrations.export.runner import DestinationUnavailable
 from raftalloc.integrations.postgres import audit, schema
 from raftalloc.integrations.postgres.database import Database, Transaction
 from scripts.reference import DOCS
+from tests.doc_examples import code_blocks
 from tests.integrations.export.scenarios import (
     HOSTILE_NAMES,
     allocate,
@@ -27,7 +28,6 @@ from tests.integrations.export.scenarios import (
     replica,
     set_quota,
 )
-from tests.test_docs import code_blocks
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 

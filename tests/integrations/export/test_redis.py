@@ -11,6 +11,7 @@ from raftalloc.integrations.export import log
 from raftalloc.integrations.export.runner import CONFLICT, DestinationUnavailable
 from raftalloc.integrations.redis import exporter as redis_module
 from scripts.reference import DOCS
+from tests.doc_examples import code_blocks
 from tests.integrations.export.scenarios import (
     HOSTILE_NAMES,
     allocate,
@@ -26,7 +27,6 @@ from tests.integrations.export.scenarios import (
     set_quota,
     until,
 )
-from tests.test_docs import code_blocks
 
 
 def document(redis, key, name):

@@ -9,7 +9,7 @@ from tests.integrations.export.scenarios import (
     postgres_exporter,
     redis_exporter,
 )
-from tests.security.test_renewal import Cluster
+from tests.security.renewal_cluster import Cluster
 
 
 @pytest.mark.slow

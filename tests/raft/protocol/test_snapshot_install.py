@@ -16,9 +16,9 @@ from raftalloc.raft.protocol.snapshot_spool import (
 )
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from tests.keys import FIRST
-from tests.raft.protocol.test_snapshots import SHORT_TAIL, write
 from tests.raft.support.logs import new_disk
 from tests.raft.support.replicas import RaftCluster
+from tests.raft.support.snapshots import SHORT_TAIL, write
 from tools.support.waiting import until
 
 if TYPE_CHECKING:

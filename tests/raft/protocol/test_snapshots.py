@@ -11,8 +11,8 @@ import pytest
 from raftalloc.errors import DataDirectoryError
 from raftalloc.ports import RaftSnapshot
 from raftalloc.raft.protocol.snapshot_send import EncodedSnapshot
-from tests.raft.support.replicas import TIMING
 from tests.raft.support.simulated import SimulatedCluster
+from tests.raft.support.snapshots import SHORT_TAIL, write
 from tools.support.waiting import until
 
 if TYPE_CHECKING:
@@ -20,12 +20,6 @@ if TYPE_CHECKING:
 
     from raftalloc.raft.syncobj import Replica
     from tests.conftest import Run
-
-SHORT_TAIL = replace(TIMING, tail_entries=5, tail_bytes=1 << 20)
-
-
-async def write(leader: Replica, count: int, size: int = 3) -> None:
-    await asyncio.gather(*(leader.propose(b"%d" % each + b"x" * size) for each in range(count)))
 
 
 def journal_of(replica: Replica) -> Any:

@@ -11,8 +11,8 @@ from raftalloc.ports import RaftMember
 from raftalloc.raft import membership
 from raftalloc.raft.transport.accept_limits import ELECTION_TYPES, NON_MEMBERS_MAX, NonMemberPeers
 from raftalloc.system import SystemClock
+from tests.raft.support.endpoints import Endpoint, node
 from tests.raft.support.replicas import RaftCluster
-from tests.raft.transport.test_tcp_members import Endpoint, node
 from tools.support.certificates import Authority
 from tools.support.waiting import until
 

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from contextlib import contextmanager
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 
 from raftalloc.raft.transport import tcp
-from raftalloc.raft.transport.tcp import TcpTransport
-from raftalloc.security.contexts import TlsContexts
-from raftalloc.system import SystemClock, SystemNet, SystemRng
+from tests.raft.support.endpoints import CLOCK, Endpoint, node
 from tools.support.certificates import Authority
 from tools.support.waiting import until
 
@@ -23,45 +19,7 @@ if TYPE_CHECKING:
 
     from tests.conftest import Ports, Run
 
-CLOCK = SystemClock()
 PING = {"type": "response_vote", "term": 1}
-
-
-class Endpoint:
-    """One member's transport, with a record of its callbacks."""
-
-    def __init__(self, authority: Authority, name: str, ports: dict[str, int], others: str) -> None:
-        self.received: list[tuple[str, int]] = []
-        self.connection_events: list[str] = []
-        self.counters: Counter[tuple[str, str]] = Counter()
-        self.errors: list[Exception] = []
-        self.transport = TcpTransport(
-            cluster_id="g",
-            replica_id=name,
-            address=("127.0.0.1", ports[name]),
-            nodes={other: node(other, ports[other]) for other in others},
-            net=SystemNet(),
-            clock=CLOCK,
-            rng=SystemRng(),
-            security=TlsContexts(authority.replica(name)),
-            body_bytes_max=1 << 20,
-            count=lambda kind, reason: self.counters.update([(kind, reason)]),
-        )
-        self.transport.setOnMessageReceivedCallback(self._on_message)
-        self.transport.setOnNodeConnectedCallback(
-            lambda peer: self.connection_events.append(f"+{peer.id}")
-        )
-        self.transport.setOnNodeDisconnectedCallback(
-            lambda peer: self.connection_events.append(f"-{peer.id}")
-        )
-
-    def _on_message(self, peer: Any, message: dict[str, Any]) -> None:
-        if message["term"] == 666:
-            raise ValueError("a bug")
-        self.received.append((peer.id, message["term"]))
-
-    def open(self) -> None:
-        self.transport.open(lambda message: message, lambda: None, self.errors.append)
 
 
 @contextmanager
@@ -74,10 +32,6 @@ def opened(*endpoints: Endpoint) -> Iterator[None]:
     finally:
         for endpoint in endpoints:
             endpoint.transport.destroy()
-
-
-def node(name: str, port: int) -> Any:
-    return SimpleNamespace(id=name, address=("127.0.0.1", port))
 
 
 def test_members_can_be_added_moved_and_removed(tmp_path: Path, run: Run, free_ports: Ports):

@@ -17,7 +17,7 @@ from raftalloc.replay.offline.comparison import Variant, build_row, describe_dif
 from raftalloc.replay.offline.runner import OfflineReplay
 from raftalloc.replay.report import build_report
 from raftalloc.replay.traces.workload import make_workload
-from tests.replay.offline.test_runner import ONE_CORE, task
+from tests.replay.offline.support import ONE_CORE, task
 
 
 def test_each_variant_changes_one_setting():

@@ -11,7 +11,7 @@ from raftalloc.replay.offline.elastic import ElasticReplay, MeteredReplay, pools
 from raftalloc.replay.report import build_report
 from raftalloc.replay.traces.fleet import NodeSpec
 from raftalloc.replay.traces.workload import make_workload
-from tests.replay.offline.test_runner import task, waits_of
+from tests.replay.offline.support import task, waits_of
 
 SMALL = [NodeSpec(f"s{number}", (("cpu", 1000),)) for number in range(2)]
 LARGE = NodeSpec("g", (("cpu", 8000), ("gpu", 2000)), ("T4", "T4"))

@@ -4,31 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.model.commands import BEST_FIT, FIRST_FIT, LOW, WORST_FIT
+from raftalloc.core.model.commands import BEST_FIT, FIRST_FIT, WORST_FIT
 from raftalloc.replay.offline.runner import OfflineReplay
 from raftalloc.replay.report import build_report
 from raftalloc.replay.traces.fleet import NodeSpec, read_fleet
 from raftalloc.replay.traces.formats import read_trace
-from raftalloc.replay.traces.tasks import Task
 from raftalloc.replay.traces.workload import make_workload
+from tests.replay.offline.support import ONE_CORE, task, waits_of
 from tools.support.trace_files import TRACES
-
-ONE_CORE = [NodeSpec("n1", (("cpu", 1000), ("memory", 1024)))]
-
-
-def task(job_id="j", *, submit_s=0, duration_s=10, count=1, cpu=1000, **overrides):
-    defaults = {
-        "line": 2,
-        "job_id": job_id,
-        "user": "ann",
-        "submit_ms": submit_s * 1000,
-        "duration_ms": duration_s * 1000,
-        "priority": LOW,
-        "count": count,
-        "demand": (("cpu", cpu),),
-        "gpu_models": (),
-    }
-    return Task(**(defaults | overrides))
 
 
 def replay(tasks, fleet=ONE_CORE, *, gangs=False, policy=BEST_FIT, steps_max=None):
@@ -41,10 +24,6 @@ def replay(tasks, fleet=ONE_CORE, *, gangs=False, policy=BEST_FIT, steps_max=Non
     assert report["violations"] == []
     assert report["lost"] == 0
     return report
-
-
-def waits_of(report):
-    return [report["waits_s"]["LOW"][name] for name in ("p50", "p90", "p99")]
 
 
 def test_tasks_that_fit_start_immediately():

@@ -12,7 +12,7 @@ from raftalloc.replay.traces.sampling import (
     scale_to_load,
     sort_by_submit_time,
 )
-from tests.replay.offline.test_runner import task
+from tests.replay.offline.support import task
 
 TWO_CORES = [NodeSpec("n1", (("cpu", 1000),)), NodeSpec("n2", (("cpu", 1000),))]
 # 50 core-seconds are requested in the 100 s before the last submission.

@@ -21,7 +21,7 @@ from raftalloc.server.convert import allocate_batch, batch_response
 from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.convert.responses import allocate_response
 from raftalloc.server.rpc import parse_message
-from tests.server.convert.test_batch_request import ApplyServer, requests
+from tests.server.convert.support import ApplyServer, requests
 from tests.server.support.calls import allocate_request
 from tools.support.choices import SeededRandom
 

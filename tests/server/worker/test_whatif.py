@@ -30,8 +30,7 @@ from raftalloc.server.worker.read_only import ReadOnlyDispatcher
 from raftalloc.service.reads.past_states import LogPosition
 from raftalloc.service.reads.whatif import ENTRIES_MAX
 from tests.server.support.calls import allocate_request, call_rpc, embedded_transport, register
-from tests.service.reads.test_past_states import replica_after, simple_entries
-from tests.service.reads.test_whatif import log, state_after
+from tests.service.support.logged_replicas import log, replica_after, simple_entries, state_after
 from tests.service.support.past_states import open_past_states
 from tools.support.memory_store import MemoryStore
 

@@ -10,8 +10,8 @@ from raftalloc.core.model.commands import CommandEnvelope, OpenSession, Origin
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.system import SystemClock
 from tests.marks import slow_after_first
+from tests.service.support.cluster import CLOCK, Cluster
 from tests.service.support.fakes import cpu_request, node
-from tests.service.test_cluster import CLOCK, Cluster
 
 if TYPE_CHECKING:
     from pathlib import Path

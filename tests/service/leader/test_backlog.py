@@ -27,7 +27,8 @@ from raftalloc.service.leader.backlog import (
     rank_commands,
     should_shed,
 )
-from tests.service.support.fakes import Replica, cpu_request, node, run_ready_tasks
+from tests.service.leader.stalled_proposer import enqueue, finish, stalled
+from tests.service.support.fakes import cpu_request, node, run_ready_tasks
 
 RENEW, RELEASE = Renew(1, 1, "a"), Release(1, 1, "a")
 
@@ -55,25 +56,6 @@ def test_commands_get_the_expected_rank_and_lane(encode, commands, rank, lane):
 def test_an_empty_queue_admits_a_low_batch_up_to_the_whole_limit():
     assert not should_shed(LOW, count=100, pending=0, limit=100)
     assert should_shed(LOW, count=100, pending=1, limit=100)
-
-
-async def stalled(**limits):
-    replica = await Replica(**limits).open()
-    await replica.submit(node())
-    replica.consensus.gate.clear()
-    return replica
-
-
-async def enqueue(replica, command, stream=""):
-    task = asyncio.create_task(replica.proposer.submit([CommandEnvelope(command)], stream=stream))
-    await run_ready_tasks()
-    return task
-
-
-async def finish(replica, tasks):
-    replica.consensus.gate.set()
-    await asyncio.gather(*tasks)
-    await replica.close()
 
 
 def test_low_is_shed_first_and_renewals_last(run):

@@ -13,7 +13,7 @@ from raftalloc.service.leader.proposer import (
     CRITICAL_MS,
     EXPRESS_ENTRIES_MAX,
 )
-from tests.service.leader.test_backlog import enqueue, finish, stalled
+from tests.service.leader.stalled_proposer import enqueue, finish, stalled
 from tests.service.support.fakes import cpu_request, run_ready_tasks
 
 LARGE = URGENT_COMMANDS_MAX + 1

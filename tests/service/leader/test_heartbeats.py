@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftalloc.core.model.commands import RegisterNode
 from raftalloc.core.query import views
 from raftalloc.service.leader import heartbeats
-from tests.service.leader.test_ticker import TickingReplica
+from tests.service.leader.ticking_replica import TickingReplica
 from tests.service.support.fakes import node
 
 if TYPE_CHECKING:

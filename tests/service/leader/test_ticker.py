@@ -8,41 +8,12 @@ import pytest
 
 from raftalloc.core.model.commands import Drain, RegisterNode
 from raftalloc.core.model.events import LOST, READY
-from raftalloc.core.query import views
 from raftalloc.errors import NoLeader, NotLeader
-from raftalloc.service.leader.ticker import Ticker
-from tests.service.support.fakes import REPLICA_ID, Replica, cpu_request, node
+from tests.service.leader.ticking_replica import TickingReplica
+from tests.service.support.fakes import cpu_request, node
 
 if TYPE_CHECKING:
     from tests.conftest import Run
-
-
-class TickingReplica(Replica):
-    def __init__(self, **limits: int) -> None:
-        super().__init__(**limits)
-        self.ticker = Ticker(
-            engine=self.engine,
-            consensus=self.consensus,
-            proposer=self.proposer,
-            clock=self.clock,
-            cluster_clock=self.cluster_clock,
-            replica_id=REPLICA_ID,
-            heartbeat_timeout_ms=1_000,
-        )
-
-    async def open(self) -> TickingReplica:
-        await super().open()
-        await self.ticker.start()
-        return self
-
-    async def close(self) -> None:
-        await self.ticker.close()
-        await super().close()
-
-    def node_state(self, node_id: str) -> int:
-        found = views.node(self.engine.state, node_id)
-        assert found is not None
-        return found.state
 
 
 def test_leader_proposes_take_lead_without_a_client_call(run: Run):

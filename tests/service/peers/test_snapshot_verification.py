@@ -11,11 +11,11 @@ from raftalloc.service.peers.divergence import (
     VERIFY_TIMEOUT_SECONDS,
     SnapshotVerifier,
 )
-from tests.service.peers.test_divergence import GossipingReplica, run_scenario
+from tests.service.peers.gossiping_replica import GossipingReplica, run_scenario
 from tests.service.support.fakes import entry_of, node
 
 if TYPE_CHECKING:
-    from tests.service.peers.test_divergence import Make, RunScenario
+    from tests.service.peers.gossiping_replica import Make, RunScenario
 
 __all__ = ["run_scenario"]
 

@@ -11,33 +11,13 @@ from raftalloc.core.codec.entries import content_digest, decode_block, decode_st
 from raftalloc.errors import Compacted, DataDirectoryError, InvalidRequest, Overloaded, Unavailable
 from raftalloc.service.reads.past_states import WAITING_MAX, WORKERS_MAX, LogPosition
 from raftalloc.service.reads.rewind import StateCursor
-from tests.service.support.fakes import Replica, cpu_request, entry_of, node, run_ready_tasks
+from tests.service.support.fakes import run_ready_tasks
+from tests.service.support.logged_replicas import replica_after, simple_entries
 from tests.service.support.past_states import MemorySnapshots, open_past_states, random_entries
 from tools.support.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from tests.conftest import Run
-
-
-async def replica_after(
-    store: MemoryStore, entries: list[bytes], *, gap: int = 1, snapshot_entries: int = 10_000
-) -> tuple[Replica, dict[int, str]]:
-    """Apply the entries at every `gap`-th index. Return the replica and the digest at each index."""
-    replica = await Replica(store, snapshot_entries=snapshot_entries).open()
-    digests = {}
-    for number, entry in enumerate(entries, 1):
-        replica.engine.apply(number * gap, entry)
-        digests[number * gap] = content_digest(replica.engine.state)
-    await replica.engine.wait_stored(replica.engine.index)
-    return replica, digests
-
-
-def simple_entries(count: int) -> list[bytes]:
-    """Return entries that register a node, then allocate once a second."""
-    entries = [entry_of(node(), at_ms=1_000_000)]
-    return entries + [
-        entry_of(cpu_request(f"a{n}"), at_ms=1_000_000 + n * 1000) for n in range(1, count)
-    ]
 
 
 @pytest.mark.parametrize(("seed", "snapshot_entries"), [(1, 10_000), (2, 20), (3, 7)])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from typing import TYPE_CHECKING
 
 import pytest
@@ -20,22 +19,13 @@ from raftalloc.service.reads.whatif import PROPOSER, Fork, TooMuch
 from tests.core.support.harness import new_state
 from tests.marks import campaign
 from tests.service.support.fakes import cpu_request, node
-from tests.service.support.past_states import random_entries
+from tests.service.support.logged_replicas import log, state_after
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from raftalloc.core.model.commands import Command
     from raftalloc.core.model.events import EventRecord
 
 START_MS = 1_000_000
-
-
-def state_after(entries: Sequence[bytes]) -> State:
-    state = State.genesis()
-    for index, entry in enumerate(entries, 1):
-        machine.apply(state, decode_entry(entry), index)
-    return state
 
 
 def state_with(*commands: Command, at_ms: int = START_MS) -> State:
@@ -44,11 +34,6 @@ def state_with(*commands: Command, at_ms: int = START_MS) -> State:
     envelopes = tuple(CommandEnvelope(command) for command in commands)
     machine.apply(state, Entry(at_ms, "r1", envelopes), state.index + 1)
     return state
-
-
-@functools.cache
-def log(seed: int) -> tuple[bytes, ...]:
-    return tuple(random_entries(seed))
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from raftalloc.service.watch import subscriptions
 from raftalloc.service.watch.subscriptions import EventFilter, FilterChange
 from tests.marks import slow_after_first
 from tests.service.support.fakes import Replica, cpu_request, node, run_ready_tasks
-from tests.service.watch.test_streams import Reader, SlowStore, watches_of
+from tests.service.watch.support import Reader, SlowStore, watches_of
 from tools.support.choices import SeededRandom
 from tools.support.waiting import until
 

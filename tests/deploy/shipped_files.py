@@ -1,0 +1,11 @@
+"""The shipped monitoring files."""
+
+from __future__ import annotations
+
+import yaml
+
+from scripts.reference import ROOT
+
+PROMETHEUS = ROOT / "deploy/prometheus"
+RULES = yaml.safe_load((PROMETHEUS / "alerts.yml").read_text())
+ALERTS = {rule["alert"]: rule for group in RULES["groups"] for rule in group["rules"]}
