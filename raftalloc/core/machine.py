@@ -36,6 +36,7 @@ from raftalloc.core.decide.pools import scaling
 from raftalloc.core.decide.queue_settings import set_queue
 from raftalloc.core.decide.quotas import change_quotas
 from raftalloc.core.decide.rejection_events import build_refused_event
+from raftalloc.core.decide.renewal import renew
 from raftalloc.core.decide.reservations import templates
 from raftalloc.core.decide.reservations.lifecycle import cancel_reservation, reserve
 from raftalloc.core.decide.reservations.named import reserve_named
@@ -283,7 +284,7 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
         case Allocate():
             return allocations.allocate(state, command, origin)
         case Renew():
-            return allocations.renew(state, command, origin)
+            return renew(state, command, origin)
         case Release():
             return allocations.release(state, command, origin)
         case Tick():

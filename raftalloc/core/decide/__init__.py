@@ -1,5 +1,9 @@
 """Command handlers: validate a command against the state and produce its events.
 
 A handler is a generator that yields events and returns an `Outcome` or a `Rejection`. It never
-changes replicated state: `machine` applies each event before resuming it. Start with `allocations`.
+changes replicated state: `core.machine` applies each event before resuming it, so the code after a
+`yield` reads the updated state.
+
+Start with `allocations`. A variable named `row` is an index into the allocation table, the fleet or
+the quota tree, and -1 means none. A time of 0 means never.
 """

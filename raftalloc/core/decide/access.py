@@ -47,29 +47,31 @@ def _bind(state: State, command: access.Bind) -> Decision:
     if command.principal not in bindings and len(bindings) >= access.PRINCIPALS_MAX:
         return _limit_reached("principals", access.PRINCIPALS_MAX)
     target = command.role, command.quota, command.pool
-    held = bindings.get(command.principal, ())
-    others = sum((each.role, each.quota, each.pool) != target for each in held)
-    if others >= access.BINDINGS_PER_PRINCIPAL_MAX:
+    existing = bindings.get(command.principal, ())
+    # A binding with the same target is replaced, so it does not count against the limit.
+    other_count = sum((binding.role, binding.quota, binding.pool) != target for binding in existing)
+    if other_count >= access.BINDINGS_PER_PRINCIPAL_MAX:
         return _limit_reached("bindings of one principal", access.BINDINGS_PER_PRINCIPAL_MAX)
     yield RoleBound(command.principal, *target, command.max_priority, state.rules.strict_delegation)
     return Outcome(DONE, 0, 1)
 
 
 def _unbind(state: State, command: access.Unbind) -> Decision:
+    """Remove a principal's matching bindings. An empty role, quota or pool matches any."""
     removed = [
-        each
-        for each in state.access.bindings.get(command.principal, ())
-        if command.role in ("", each.role)
-        and command.quota in ("", each.quota)
-        and command.pool in ("", each.pool)
+        binding
+        for binding in state.access.bindings.get(command.principal, ())
+        if command.role in ("", binding.role)
+        and command.quota in ("", binding.quota)
+        and command.pool in ("", binding.pool)
     ]
     if not removed:
         return Rejection(rejections.UNKNOWN_BINDING, "principal", command.principal)
-    admins = [each for each in _all_bindings(state) if each.is_cluster_admin]
-    if all(each in removed for each in admins):
+    admins = [binding for binding in _all_bindings(state) if binding.is_cluster_admin]
+    if all(binding in removed for binding in admins):
         return Rejection(rejections.LAST_ADMIN, "principal", command.principal)
-    for each in removed:
-        yield access.RoleUnbound(each.principal, each.role, each.quota, each.pool)
+    for binding in removed:
+        yield access.RoleUnbound(binding.principal, binding.role, binding.quota, binding.pool)
     return Outcome(DONE, 0, len(removed))
 
 
@@ -89,7 +91,9 @@ def _set_role(state: State, command: access.SetRole) -> Decision:
 def _delete_role(state: State, name: str) -> Decision:
     if name not in state.access.roles:
         return Rejection(rejections.UNKNOWN_ROLE, "name", name)
-    if name == state.access.default_role or any(each.role == name for each in _all_bindings(state)):
+    if name == state.access.default_role or any(
+        binding.role == name for binding in _all_bindings(state)
+    ):
         return Rejection(rejections.ROLE_IN_USE, "name", name)
     yield access.RoleDeleted(name)
     return Outcome(DONE, 0, 1)
@@ -107,7 +111,7 @@ def _issue_token(state: State, command: access.IssueToken) -> Decision:
     if command.digest in tokens:
         return Rejection(rejections.KEY_REUSED, "token")
     work.spend(len(tokens))
-    if sum(each.expires_ms > state.now_ms for each in tokens.values()) >= access.TOKENS_MAX:
+    if sum(token.expires_ms > state.now_ms for token in tokens.values()) >= access.TOKENS_MAX:
         return _limit_reached("tokens", access.TOKENS_MAX)
     token_id = state.next_id
     expires_ms = state.now_ms + command.ttl_ms
@@ -145,6 +149,7 @@ def _set_limits(state: State, command: access.SetPrincipalLimits) -> Decision:
 
 
 def _claim_nodes(state: State, command: access.ClaimNodes) -> Decision:
+    """Make a principal the owner of those registered nodes that have none."""
     for node_id in work.counted(command.node_ids, 1):
         if state.fleet.row(node_id) >= 0 and not state.access.node_owner(node_id):
             yield access.NodeClaimed(node_id, command.principal)

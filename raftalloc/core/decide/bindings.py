@@ -1,7 +1,9 @@
-"""Handle `Rebind` and `ReplaceVictims`.
+"""Handle `Rebind` and `ReplaceVictims`, which an external scheduler such as kube-scheduler sends.
 
-The external scheduler knows its own work best, so a node that has nothing else may be overcommitted.
-Other clients and reservations never lose capacity to a binding.
+That scheduler has the last word on where its work runs, and `Rebind` records its choice. If the
+node lacks capacity, allocations of the same workflow that do not run there yet are *displaced*:
+they move to another node, or to the placeholder `UNPLACED`. If that is not enough, a node that
+only this workflow uses is overcommitted. Other clients and reservations never lose capacity.
 """
 
 from __future__ import annotations
@@ -44,7 +46,10 @@ from raftalloc.core.state.root import State
 
 
 def replace_victims(state: State, command: ReplaceVictims, origin: Origin) -> Decision:
-    """Search again without some allocations. The outcome's count is 1 if the victim was spared."""
+    """Repeat a preemptor's victim search without some allocations.
+
+    The outcome's count is 1 if the given victim was spared.
+    """
     row = find_owned_allocation(
         state, command.allocation_id, command.token, command.agent_id, origin
     )
@@ -53,13 +58,15 @@ def replace_victims(state: State, command: ReplaceVictims, origin: Origin) -> De
     preemptor = state.allocations.get(row, "preemptor")
     if not state.has_firm_claim(preemptor):
         return Outcome(DONE, command.allocation_id)
-    excluded = [row, *(each for each in map(state.allocations.row, command.excluded) if each >= 0)]
+    other_rows = map(state.allocations.row, command.excluded)
+    excluded = [row, *(other for other in other_rows if other >= 0)]
     yield from search_again(state, state.queue.requests[preemptor], excluded)
-    return Outcome(DONE, command.allocation_id, int(not state.allocations.get(row, "preemptor")))
+    is_spared = not state.allocations.get(row, "preemptor")
+    return Outcome(DONE, command.allocation_id, int(is_spared))
 
 
 def rebind(state: State, command: Rebind, origin: Origin) -> Decision:
-    """Move an allocation, and place again those of its workflow that must make way."""
+    """Move an allocation to the given node, and find other nodes for those that it displaces."""
     row = find_owned_allocation(
         state, command.allocation_id, command.token, command.agent_id, origin
     )
@@ -77,14 +84,16 @@ def rebind(state: State, command: Rebind, origin: Origin) -> Decision:
     if command.node_id == UNPLACED:
         yield from _move(state, row, UNPLACED, demand, ())
     else:
-        found = _check_node(state, row, command.node_id) or _make_way(state, row, demand, command)
-        if isinstance(found, Rejection):
-            return found
-        devices, displaced = found
+        if rejection := _check_node(state, row, command.node_id):
+            return rejection
+        result = _select_displaced(state, row, demand, command)
+        if isinstance(result, Rejection):
+            return result
+        devices, displaced = result
         yield from _move(state, row, command.node_id, demand, devices)
         for other in displaced:
             yield from _place_again(state, other)
-    for preemptor in dict.fromkeys(get(each, "preemptor") for each in (row, *displaced)):
+    for preemptor in dict.fromkeys(get(moved, "preemptor") for moved in (row, *displaced)):
         if state.has_firm_claim(preemptor):  # A victim that has moved may no longer help.
             yield from review_claim(state, state.planned_starts.by_id[preemptor].event)
             yield Sought(preemptor, state.now_ms)
@@ -92,27 +101,35 @@ def rebind(state: State, command: Rebind, origin: Origin) -> Decision:
 
 
 def _node_demand(state: State, row: int) -> Vector:
-    amounts = ((state.kinds.names[kind], n) for kind, n, _ in state.allocations.parts(row))
-    return tuple(each for each in amounts if kind_scope(each[0]) == NODE)
+    """Return the resources that an allocation takes from its node."""
+    names = state.kinds.names
+    return tuple(
+        (names[kind], amount)
+        for kind, amount, _ in state.allocations.parts(row)
+        if kind_scope(names[kind]) == NODE
+    )
 
 
 def _check_movable(state: State, row: int, demand: Vector) -> Rejection | None:
-    get = state.allocations.get
-    current = _node_demand(state, row)
     for kind, _ in demand:
         if state.kinds.column(kind) < 0:
             return Rejection(rejections.UNKNOWN_KIND, f"resources.{kind}", kind)
+    get = state.allocations.get
+    current = _node_demand(state, row)
     is_resized = demand != current
-    obstacles = {
-        "replacement": get(row, "replacement"),
-        "replaces": get(row, "replaces"),
-        "reservation_id": is_resized and get(row, "reservation_id"),
-        "resources": not current
-        or get(row, "kind_count") - len(current) + len(demand) > KINDS_PER_REQUEST_MAX
-        or (is_resized and get_budget_token(state, row)),
-    }
-    field = next(filter(obstacles.get, obstacles), "")
-    return Rejection(rejections.NOT_RESIZABLE, field, str(get(row, "id"))) if field else None
+    kind_count = get(row, "kind_count") - len(current) + len(demand)
+    changes_budgeted_amounts = is_resized and get_budget_token(state, row)
+    if get(row, "replacement"):
+        field = "replacement"
+    elif get(row, "replaces"):
+        field = "replaces"
+    elif is_resized and get(row, "reservation_id"):
+        field = "reservation_id"
+    elif not current or kind_count > KINDS_PER_REQUEST_MAX or changes_budgeted_amounts:
+        field = "resources"
+    else:
+        return None
+    return Rejection(rejections.NOT_RESIZABLE, field, str(get(row, "id")))
 
 
 def _check_node(state: State, row: int, node_id: str) -> Rejection | None:
@@ -127,7 +144,7 @@ def _check_node(state: State, row: int, node_id: str) -> Rejection | None:
     return None
 
 
-def _make_way(
+def _select_displaced(
     state: State, row: int, demand: Vector, command: Rebind
 ) -> tuple[Devices, list[int]] | Rejection:
     """Return the allocation's devices on the node, and the rows that must leave it, newest first."""
@@ -135,31 +152,38 @@ def _make_way(
     get = state.allocations.get
     node = state.fleet.row(command.node_id)
     rows = np.array([*map(allocations.row, allocations.ids_on_supplier(node))], np.int64)
-    own = rows[in_workflow(state, rows, get(row, "principal"), get(row, "workflow"))].tolist()
-    staying = dict.fromkeys((command.allocation_id, *command.running))
-    movable = [
-        each
-        for each in work.counted(own, 2)
-        if not (get(each, "id") in staying or get(each, "replacement") or get(each, "replaces"))
-    ]
+    own_rows = rows[in_workflow(state, rows, get(row, "principal"), get(row, "workflow"))].tolist()
+    staying_ids = dict.fromkeys((command.allocation_id, *command.running))
+    movable = []
+    for other in work.counted(own_rows, 2):
+        is_migrating = get(other, "replacement") or get(other, "replaces")
+        if get(other, "id") not in staying_ids and not is_migrating:
+            movable.append(other)
     displaced: list[int] = []
     devices, shortage = _fit(state, row, demand, node, displaced)
     while shortage and movable:
-        if shortage.subject in dict(_node_demand(state, other := movable.pop())):
-            displaced.append(other)
+        newest = movable.pop()
+        frees_missing_kind = shortage.subject in dict(_node_demand(state, newest))
+        if frees_missing_kind:
+            displaced.append(newest)
             devices, shortage = _fit(state, row, demand, node, displaced)
-    is_shared = (
-        len(own) < len(rows)
+    has_other_users = (
+        len(own_rows) < len(rows)
         or state.fleet.matrix.held[node].any()
         or state.reservations.any_upcoming_on(command.node_id)
     )
-    return shortage if shortage and is_shared else (devices, displaced)
+    if shortage and has_other_users:
+        return shortage
+    return devices, displaced
 
 
 def _fit(
     state: State, row: int, demand: Vector, node: int, displaced: list[int]
 ) -> tuple[Devices, Rejection | None]:
-    """Return the devices, if enough are free, and the first shortage."""
+    """Try a demand on a node without the `displaced` rows.
+
+    Return the chosen devices, if enough are free, and the first shortage, if any.
+    """
     get = state.allocations.get
     gpu = dict(demand).get(GPU, 0)
     kept = dict(_node_demand(state, row)) if node == get(row, "node") else {}
@@ -167,18 +191,22 @@ def _fit(
     free, device_free = free_without(state, node, leaving, get(row, "ends_ms"))
     reservation = state.reservations.by_id.get(get(row, "reservation_id"))
     if reservation and reservation.event.node_id == state.fleet.ids[node]:
+        # A draw takes the reserved kinds from its reservation, not from the node's free capacity.
         for kind, amount in reservation.held.items():
             free[state.kinds.column(kind)] = amount
         if GPU in reservation.held:
             device_free = free_device_units(state, reservation, reservation.devices)
     devices: Devices = ()
     if gpu == kept.get(GPU):
-        devices = tuple((each, min(gpu, DEVICE_UNITS)) for each in state.allocations.devices(row))
+        devices = tuple(
+            (device, min(gpu, DEVICE_UNITS)) for device in state.allocations.devices(row)
+        )
     elif gpu:
         models = state.fleet.model_mask(load_saved_request(state, row).gpu_models)[node]
         devices = choose_devices(device_free, models, gpu) or ()
     for kind, amount in demand:
-        left = max(0, free.item(state.kinds.column(kind))) if devices or kind != GPU else 0
+        lacks_devices = kind == GPU and not devices
+        left = 0 if lacks_devices else max(0, free.item(state.kinds.column(kind)))
         if amount > max(left, kept.get(kind, 0)):
             numbers = (f"asked.{kind}", amount), (f"free_most.{kind}", left), (f"free.{kind}", left)
             return devices, Rejection(rejections.NO_CAPACITY, f"resources.{kind}", kind, numbers)
@@ -191,14 +219,18 @@ def _place_again(state: State, row: int) -> Iterator[Event]:
     capacity = FreeCapacity(state)
     capacity.planned_starts = state.planned_starts
     ends_ms = state.allocations.get(row, "ends_ms")
-    found = place(state, capacity, compile_pending(state, request), ends_ms)
-    node_id, devices = (state.fleet.ids[found.node], found.devices) if found else (UNPLACED, ())
-    yield from _move(state, row, node_id, request.demand, devices)
+    placement = place(state, capacity, compile_pending(state, request), ends_ms)
+    if placement:
+        node_id = state.fleet.ids[placement.node]
+        yield from _move(state, row, node_id, request.demand, placement.devices)
+    else:
+        yield from _move(state, row, UNPLACED, request.demand, ())
 
 
 def _move(
     state: State, row: int, node_id: str, demand: Vector, devices: Devices
 ) -> Iterator[Event]:
+    """Give an allocation another node and node demand. It keeps its provider resources."""
     if node_id == UNPLACED:
         yield from ensure_unplaced_node(state)
     get = state.allocations.get

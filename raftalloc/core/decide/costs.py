@@ -17,7 +17,7 @@ def set_prices(command: SetPrices) -> Decision:
 
 
 def report_use(state: State, command: ReportUse, origin: Origin) -> Decision:
-    """Record a holder's use next to the amounts that it holds."""
+    """Record an allocation's measured use together with its granted amounts."""
     row = find_owned_allocation(
         state, command.allocation_id, command.token, command.agent_id, origin
     )
@@ -29,7 +29,7 @@ def report_use(state: State, command: ReportUse, origin: Origin) -> Decision:
         if kind not in held:
             return Rejection(rejections.KIND_NOT_HELD, f"used.{kind}", kind)
     age_ms = max(1, state.now_ms - allocations.get(row, "granted_ms"))
-    owner = build_ended_event(state, row, "")
+    owner = build_ended_event(state, row, "")  # Not emitted: it only supplies the owner's names.
     peak = dict(command.peak)
     yield UseReported(
         command.allocation_id,

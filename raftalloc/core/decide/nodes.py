@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from raftalloc.core.decide.allocations import Decision, build_ended_event
 from raftalloc.core.decide.kinds import define_kinds
-from raftalloc.core.decide.migration.moves import start_drain
+from raftalloc.core.decide.migration.drains import start_drain
 from raftalloc.core.decide.reservations.guarantees import check_supplier, serve_awaiting
 from raftalloc.core.decide.reservations.lifecycle import relocate_reservation
 from raftalloc.core.model import node_layers, rejections
@@ -72,18 +72,9 @@ def merge_node(state: State, command: MergeNode) -> Decision:
 
 
 def _register(state: State, node: NodeRegistered) -> Decision:
-    scope = PROVIDER if node.provider else NODE
-    for kind, _ in node.capacity:
-        if kind_scope(kind) != scope:
-            return Rejection(rejections.WRONG_SCOPE, f"capacity.{kind}", kind)
     row = state.fleet.row(node.node_id)
-    existing = state.fleet.registered[row] if row >= 0 else None
-    is_ordered_node = node.provider and node.node_id in state.pools.managed
-    if is_ordered_node or (existing is not None and existing.provider != node.provider):
-        return Rejection(rejections.WRONG_SCOPE, "provider", node.node_id)
-    if existing is None and state.fleet.node_count + state.fleet.provider_count >= ROWS_MAX:
-        return Rejection(rejections.LIMIT_REACHED, "node_id", "nodes", (("limit", ROWS_MAX),))
-    rejection = _check_fleet_totals(state, node, row)
+    existing = state.fleet.find(node.node_id)
+    rejection = _check_registration(state, node, existing) or _check_fleet_totals(state, node, row)
     if rejection is not None:
         return rejection
     rejection = yield from define_kinds(state, (kind for kind, _ in node.capacity), "capacity")
@@ -102,9 +93,25 @@ def _register(state: State, node: NodeRegistered) -> Decision:
         yield NodeStateChanged(node.node_id, READY)
     elif row in state.fleet.lost_ms:
         yield NodeContactChanged(node.node_id, lost=False)
-    if existing not in (None, event):
+    if existing is not None and existing != event:
         yield from check_supplier(state, node.node_id)
     return Outcome(DONE)
+
+
+def _check_registration(
+    state: State, node: NodeRegistered, existing: NodeRegistered | None
+) -> Rejection | None:
+    """Reject a mix-up of node and provider, or one more row than the fleet may have."""
+    scope = PROVIDER if node.provider else NODE
+    for kind, _ in node.capacity:
+        if kind_scope(kind) != scope:
+            return Rejection(rejections.WRONG_SCOPE, f"capacity.{kind}", kind)
+    takes_ordered_node_id = node.provider and node.node_id in state.pools.managed
+    if takes_ordered_node_id or (existing is not None and existing.provider != node.provider):
+        return Rejection(rejections.WRONG_SCOPE, "provider", node.node_id)
+    if existing is None and state.fleet.node_count + state.fleet.provider_count >= ROWS_MAX:
+        return Rejection(rejections.LIMIT_REACHED, "node_id", "nodes", (("limit", ROWS_MAX),))
+    return None
 
 
 def _effective_attributes(state: State, node: NodeRegistered) -> tuple[tuple[str, str], ...]:

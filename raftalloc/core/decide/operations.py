@@ -1,4 +1,4 @@
-"""Decide on outages, steps of cluster time and backups."""
+"""Record leader changes, jumps in cluster time and backups."""
 
 from __future__ import annotations
 
@@ -20,11 +20,16 @@ from raftalloc.core.state.root import State
 
 
 def take_lead(state: State, command: TakeLead) -> Decision:
-    skipped = STEP if command.step else ""
-    if state.rules.outage_accounting and (
+    """Record a new leader, and the cause of any gap in cluster time before it."""
+    is_after_restore = (
         command.replica_id == RESTORE_PRINCIPAL or state.operations.awaits_first_leader
-    ):
+    )
+    if state.rules.outage_accounting and is_after_restore:
         skipped = LOST
+    elif command.step:
+        skipped = STEP
+    else:
+        skipped = ""
     if state.rules.outage_accounting and command.gap_ms > PLAUSIBLE_STEP_MS:
         yield RetentionSuspended(command.gap_ms)  # First, since retention can run during a pause.
     yield LeaderTook(command.replica_id, command.gap_ms, skipped)
@@ -32,6 +37,7 @@ def take_lead(state: State, command: TakeLead) -> Decision:
 
 
 def confirm_time(state: State) -> Decision:
+    """Accept an implausibly large jump in cluster time, which resumes retention."""
     if step_ms := state.operations.unconfirmed_step_ms:
         yield TimeConfirmed(step_ms)
     return Outcome(DONE)

@@ -25,8 +25,11 @@ def set_queue(state: State, command: SetQueue) -> Decision:
         for field in fields(command)
         if field.name != "initial" and getattr(command, field.name) != UNCHANGED
     }
-    settings = replace(queue.settings, **{**updates, **_implied_history_settings(queue, command)})
-    if settings != queue.settings or not (command.initial or queue.configured):
+    updates |= _implied_history_settings(queue, command)
+    settings = replace(queue.settings, **updates)
+    # Even an update that changes nothing must stop later `initial` settings from applying.
+    is_first_explicit_update = not (command.initial or queue.configured)
+    if settings != queue.settings or is_first_explicit_update:
         yield settings
     return Outcome(DONE)
 
@@ -41,7 +44,8 @@ def _implied_history_settings(queue: Queue, command: SetQueue) -> dict[str, int]
     if command.reset > 0:
         return {"half_life_ms": 0}
     settings = queue.settings
-    explicit = command.half_life_ms != UNCHANGED or command.reset != UNCHANGED
-    if explicit or command.order not in FAIR_TREE_ORDERS or settings.half_life_ms or settings.reset:
+    is_explicit = command.half_life_ms != UNCHANGED or command.reset != UNCHANGED
+    has_history = settings.half_life_ms or settings.reset
+    if is_explicit or has_history or command.order not in FAIR_TREE_ORDERS:
         return {}
     return {"half_life_ms": DEFAULT_HALF_LIFE_MS}

@@ -47,8 +47,9 @@ class _ProposedTree:
 
 
 def change_quotas(state: State, command: QuotaCommand) -> Decision:
-    """Decide a quota command. A scoped one that the leader allowed can fail only in a race."""
+    """Decide a quota command."""
     if command.within:
+        # The leader has reviewed a scoped change, so a problem here means that the tree changed since.
         command = review.with_divided_rights(state, command)
         if review.find_problem(state, command):
             return Rejection(rejections.QUOTA_CHANGED, "within")
@@ -63,7 +64,7 @@ def set_quota(state: State, command: SetQuota) -> Decision:
     """Set one quota's limits, parent and weight. `apply_quotas` handles full updates."""
     quotas = state.quotas
     row = quotas.row(command.name)
-    parent_name = "" if command.name == ROOT else command.parent or ROOT
+    parent_name = _requested_parent(command.name, command.parent)
     parent = quotas.row(parent_name) if parent_name else -1
     if command.name == ROOT and command.parent:
         return Rejection(rejections.QUOTA_CYCLE, "parent", ROOT)
@@ -73,14 +74,14 @@ def set_quota(state: State, command: SetQuota) -> Decision:
         return Rejection(rejections.QUOTA_CYCLE, "parent", command.name)
     if row < 0 and quotas.count() >= QUOTAS_MAX:
         return Rejection(rejections.LIMIT_REACHED, "agent_type", "quotas", (("limit", QUOTAS_MAX),))
-    depth = 1 + sum(1 for _ in quotas.chain(parent)) + _height(state, row)
+    depth = _level(state, parent) + 1 + _height(state, row)
     if depth > QUOTA_DEPTH_MAX:
         limit = (("limit", QUOTA_DEPTH_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "parent", "levels of quotas", limit)
     rejection = yield from define_kinds(state, (kind for kind, _ in command.limits), "limits")
     if rejection is not None:
         return rejection
-    weight = command.weight or (quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE)
+    weight = command.weight or _current_weight(state, row)
     spec = quotas.specs.get(row, NO_QUOTA_SPEC)
     version = state.index if row in quotas.versions else _change_version(state)
     yield QuotaSet(
@@ -95,8 +96,35 @@ def set_quota(state: State, command: SetQuota) -> Decision:
 
 
 def _change_version(state: State) -> int:
-    """From rules 2 on, every change has a version, so that no concurrent update overwrites it."""
+    """Return the version by which concurrent updates detect a change, or 0 under rules 1."""
     return state.index if state.rules.change_history else 0
+
+
+def _requested_parent(name: str, parent: str) -> str:
+    """Return the parent that a command names, which defaults to the root. The root has none."""
+    if name == ROOT:
+        return ""
+    return parent or ROOT
+
+
+def _current_parent(state: State, row: int) -> str:
+    parent_row = state.quotas.parents[row]
+    return state.quotas.names[parent_row] if parent_row >= 0 else ""
+
+
+def _current_weight(state: State, row: int) -> int:
+    """Return a quota's configured weight, or the default for a new quota."""
+    return state.quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE
+
+
+def _level(state: State, row: int) -> int:
+    """Count a quota and its ancestors."""
+    return sum(1 for _ in state.quotas.chain(row))
+
+
+def _count_reservations(state: State, name: str) -> int:
+    reservations = state.reservations.by_id.values()
+    return sum(reservation.event.agent_type == name for reservation in reservations)
 
 
 def _height(state: State, row: int) -> int:
@@ -105,8 +133,7 @@ def _height(state: State, row: int) -> int:
     if row < 0 or not quotas.child_counts[row]:
         return 0
     subtree = [other for other in quotas.rows_in_order() if quotas.in_subtree(other, row)]
-    depth = sum(1 for _ in quotas.chain(row))
-    return max(sum(1 for _ in quotas.chain(other)) for other in subtree) - depth
+    return max(_level(state, other) for other in subtree) - _level(state, row)
 
 
 def delete_quota(state: State, command: DeleteQuota) -> Decision:
@@ -115,10 +142,7 @@ def delete_quota(state: State, command: DeleteQuota) -> Decision:
     row = quotas.row(command.name)
     if row < 0:
         return Rejection(rejections.UNKNOWN_QUOTA, "agent_type", command.name)
-    reservations = sum(
-        1 for r in state.reservations.by_id.values() if r.event.agent_type == command.name
-    )
-    charged = quotas.allocations[row] + reservations
+    charged = quotas.allocations[row] + _count_reservations(state, command.name)
     children = quotas.child_counts[row]
     if charged or children or command.name in (ROOT, DEFAULT):
         numbers = (("allocations", charged), ("children", children))
@@ -144,13 +168,16 @@ def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
     if rejection is not None:
         return rejection
     count = 0
-    for node in sorted(tree.changed.values(), key=lambda each: _depth(tree, each.name)):
+    parents_first = sorted(tree.changed.values(), key=lambda node: _depth(tree, node.name))
+    for node in parents_first:
         event = _build_set_event(state, node, tree.parents[node.name])
         if event is not None:
             yield from _end_replaced_adjustments(state, node)
             yield event
             count += 1
-    for name, _ in sorted(command.deleted, key=lambda each: -_current_depth(state, each[0])):
+    deleted_names = [name for name, _ in command.deleted]
+    children_first = sorted(deleted_names, key=lambda name: -_level(state, state.quotas.row(name)))
+    for name in children_first:
         yield QuotaDeleted(name, state.index)
         count += 1
     return Outcome(DONE, count=count)
@@ -162,11 +189,10 @@ def current_quota_node(state: State, name: str) -> QuotaNode | None:
     row = quotas.row(name)
     if row < 0:
         return None
-    parent_row = quotas.parents[row]
     limits = quotas.configured_values(row).limits
     return QuotaNode(
         name,
-        quotas.names[parent_row] if parent_row >= 0 else "",
+        _current_parent(state, row),
         tuple(sorted((state.kinds.names[column], amount) for column, amount in limits.items())),
         allowance=quotas.specs.get(row, NO_QUOTA_SPEC),
     )
@@ -174,7 +200,7 @@ def current_quota_node(state: State, name: str) -> QuotaNode | None:
 
 def with_adjustment(node: QuotaNode, rule: Adjustment) -> QuotaNode:
     """Return `node` with an adjustment rule added, replacing any of the same name."""
-    others = (each for each in node.allowance.adjustments if each.name != rule.name)
+    others = (other for other in node.allowance.adjustments if other.name != rule.name)
     spec = replace(node.allowance, adjustments=(*others, rule))
     return replace(node, allowance=spec, version=ANY_VERSION)
 
@@ -189,20 +215,21 @@ def _is_configured(state: State) -> bool:
     """Return whether any quota has been configured, with or without a version."""
     quotas = state.quotas
     explicit = [row for row in quotas.rows_in_order() if not quotas.implicit[row]]
-    return bool(quotas.version) or len(explicit) > 2 or any(map(quotas.effective_limits, explicit))
+    has_own_quotas = len(explicit) > len((ROOT, DEFAULT))
+    return bool(quotas.version) or has_own_quotas or any(map(quotas.effective_limits, explicit))
 
 
 def _tree_after(state: State, command: ApplyQuotas) -> _ProposedTree:
     quotas = state.quotas
     deleted = dict(command.deleted)
     parents = {
-        quotas.names[row]: quotas.names[quotas.parents[row]] if quotas.parents[row] >= 0 else ""
+        quotas.names[row]: _current_parent(state, row)
         for row in quotas.rows_in_order()
         if quotas.names[row] not in deleted
     }
     changed = {node.name: node for node in command.nodes}
     for name, node in changed.items():
-        parents[name] = "" if name == ROOT else node.parent or ROOT
+        parents[name] = _requested_parent(name, node.parent)
     return _ProposedTree(parents, changed)
 
 
@@ -226,6 +253,7 @@ def _check_structure(tree: _ProposedTree) -> Rejection | None:
             return Rejection(rejections.QUOTA_CYCLE, "parent", ROOT)
         if tree.parents[name] and tree.parents[name] not in tree.parents:
             return Rejection(rejections.UNKNOWN_QUOTA, "parent", tree.parents[name])
+    # Walk up from each quota to one of known depth, so that each is visited once.
     depths: dict[str, int] = {"": 0}
     for name in work.counted(tree.parents, 2):
         path: dict[str, None] = {}
@@ -234,8 +262,8 @@ def _check_structure(tree: _ProposedTree) -> Rejection | None:
                 return Rejection(rejections.QUOTA_CYCLE, "parent", name)
             path[name] = None
             name = tree.parents.get(name, "")
-        for depth, each in enumerate(reversed(path), depths[name] + 1):
-            depths[each] = depth
+        for depth, descendant in enumerate(reversed(path), depths[name] + 1):
+            depths[descendant] = depth
             if depth > QUOTA_DEPTH_MAX:
                 limit = (("limit", QUOTA_DEPTH_MAX),)
                 return Rejection(rejections.LIMIT_REACHED, "parent", "levels of quotas", limit)
@@ -262,12 +290,7 @@ def _charged_directly(state: State, row: int) -> int:
     """Count the allocations and reservations of a quota, excluding its descendants."""
     quotas = state.quotas
     child_counts = [quotas.allocations[other] for other in quotas.child_rows.get(row, ())]
-    name = quotas.names[row]
-    reservations = sum(
-        1
-        for reservation in state.reservations.by_id.values()
-        if reservation.event.agent_type == name
-    )
+    reservations = _count_reservations(state, quotas.names[row])
     return quotas.allocations[row] - sum(child_counts) + reservations
 
 
@@ -299,7 +322,8 @@ def _check_bounds(state: State, command: ApplyQuotas, tree: _ProposedTree) -> Re
 def _rules_after(state: State, command: ApplyQuotas) -> int:
     """Count the adjustment rules in the resulting tree."""
     rules = {
-        state.quotas.names[row]: len(each) for row, each in state.quotas.adjustments.rules.items()
+        state.quotas.names[row]: len(quota_rules)
+        for row, quota_rules in state.quotas.adjustments.rules.items()
     }
     rules |= {node.name: len(node.allowance.adjustments) for node in command.nodes}
     return sum(rules.values()) - sum(rules.get(name, 0) for name, _ in command.deleted)
@@ -319,12 +343,8 @@ def _depth(tree: _ProposedTree, name: str) -> int:
     depth = 0
     while tree.parents[name]:
         name = tree.parents[name]
-        depth = depth + 1
+        depth += 1
     return depth
-
-
-def _current_depth(state: State, name: str) -> int:
-    return sum(1 for _ in state.quotas.chain(state.quotas.row(name)))
 
 
 def _build_set_event(state: State, node: QuotaNode, parent: str) -> QuotaSet | None:
@@ -332,9 +352,7 @@ def _build_set_event(state: State, node: QuotaNode, parent: str) -> QuotaSet | N
     work.spend(100)
     quotas = state.quotas
     row = quotas.row(node.name)
-    weight = node.weight
-    if weight == SAME_WEIGHT:
-        weight = quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE
+    weight = _current_weight(state, row) if node.weight == SAME_WEIGHT else node.weight
     event = QuotaSet(
         node.name,
         parent,
@@ -345,9 +363,8 @@ def _build_set_event(state: State, node: QuotaNode, parent: str) -> QuotaSet | N
     )
     if row < 0 or quotas.implicit[row]:
         return event
-    parent_row = quotas.parents[row]
     current = (
-        quotas.names[parent_row] if parent_row >= 0 else "",
+        _current_parent(state, row),
         quotas.configured_values(row),
         quotas.specs.get(row, NO_QUOTA_SPEC),
     )

@@ -58,7 +58,7 @@ def resume(state: State) -> Decision:
 
 
 def update_records(state: State) -> Generator[Event, None, None]:
-    """Do the part of `settle` that later commands rely on. It starts and ends no allocation."""
+    """Run the part of `settle` that is needed during a pause. It starts and ends no allocation."""
     yield from over_budget.emit_due_events(state)  # A release must be charged to the right period.
     for allocation_id in sorted(state.allocations.orphaned_migrations):
         yield build_stayed_event(state, allocation_id)
@@ -72,5 +72,5 @@ def is_suspended(command: Command) -> bool:
 
 
 def reject(state: State) -> Decision:
-    yield from ()
+    yield from ()  # A handler must be a generator.
     return Rejection(rejections.SCHEDULING_PAUSED, "", str(state.recovery.paused_index))

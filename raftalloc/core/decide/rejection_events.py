@@ -9,11 +9,10 @@ from raftalloc.core.model.throttle import AcquirePermit, DrawRate
 
 
 def build_refused_event(command: Command, rejection: Rejection) -> Refused:
-    owner = (
-        command.caller
-        if rejection.blocker and isinstance(command, (DrawRate, AcquirePermit))
-        else command
-    )
+    """Build the event. Not every command has an agent, so the names are looked up by attribute."""
+    owner: object = command
+    if rejection.blocker and isinstance(command, (DrawRate, AcquirePermit)):
+        owner = command.caller
     return Refused(
         rejection.code,
         rejection.field,

@@ -32,7 +32,8 @@ def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
     allocations = state.allocations
     row = allocations.row(command.allocation_id)
     if command.pending_only and command.allocation_id not in state.queue.requests:
-        return (yield from cancel(state, Cancel(command.allocation_id, ""), origin))  # Rejects it.
+        # `cancel` builds the rejection for an ID that is not pending.
+        return (yield from cancel(state, Cancel(command.allocation_id, ""), origin))
     if row < 0 or command.pending_only:
         return (yield from _cancel_for_owner(state, command, origin))
     replacement = allocations.row(allocations.get(row, "replacement"))
@@ -52,6 +53,7 @@ def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
 
 
 def _cancel_for_owner(state: State, command: Terminate, origin: Origin) -> Decision:
+    """Cancel a pending request or a reservation in its owner's name."""
     subject_id = command.allocation_id
     pending = state.queue.requests.get(subject_id)
     event = pending.queued if pending else state.find_reservation(subject_id)

@@ -1,4 +1,9 @@
-"""Let the allocations that must leave a node hold freed capacity and preempt, as requests do."""
+"""Let the allocations that must leave a node, but fit nowhere, compete for capacity.
+
+Such an allocation begins a *wait* (see `scheduler.capacity_waits.waits`). A wait can have a *hold*,
+which keeps capacity on a target node from lower priorities as it is freed. It can also preempt,
+which turns the hold into a claim on the capacity that its victims free.
+"""
 
 from __future__ import annotations
 
@@ -27,27 +32,34 @@ from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
 WAITS_PER_NODE_MAX: Final = 32
-"""The other allocations of a node follow as these move."""
+"""Maximum waits for one node. Its other allocations begin theirs as these move."""
 
 
-class Contest:
-    """One attempt to clear a node or provider. Call it with allocation rows in order of priority."""
+class DrainWaits:
+    """The waits of one attempt to clear a node or provider.
+
+    Call its methods with allocation rows in order of priority. It remembers the shapes that got no
+    hold or no victims, and does not repeat those searches.
+    """
 
     def __init__(self, state: State, node_id: str, deadline_ms: int) -> None:
-        self._state, self._node_id, self._until_ms = state, node_id, deadline_ms or FOREVER_MS
-        self._waiting = 0
-        self._without_hold: dict[Hashable, None] = {}
-        self._without_victims: dict[Hashable, None] = {}
+        self._state = state
+        self._node_id = node_id
+        self._until_ms = deadline_ms or FOREVER_MS
+        self._wait_count = 0
+        self._shapes_without_hold: dict[Hashable, None] = {}
+        self._shapes_without_victims: dict[Hashable, None] = {}
 
-    def admits(self, row: int) -> bool:
+    def can_help(self, row: int) -> bool:
         """Return whether an allocation has a wait, or could gain from one."""
-        return self._wait_of(row) is not None or (
-            self._waiting < WAITS_PER_NODE_MAX and self._shape(row) not in self._without_hold
-        )
+        if self._wait_of(row) is not None:
+            return True
+        is_full = self._wait_count >= WAITS_PER_NODE_MAX
+        return not is_full and self._shape(row) not in self._shapes_without_hold
 
     def wait(self, row: int, allowed_nodes: Mask | None) -> Generator[Event, None, bool]:
         """Begin or review an allocation's wait. Return whether it has just begun."""
-        if not self.admits(row):
+        if not self.can_help(row):
             return False
         state = self._state
         request = build_moving_request(self._state, row)
@@ -56,6 +68,7 @@ class Contest:
         window = state.now_ms, end_time_ms(state, shortest_run(state, request)) or FOREVER_MS
 
         def place_after(ended: Column) -> list[waits.Slot]:
+            """Place the request as if these allocation rows had ended."""
             capacity = window_capacity(state, *window, ended=ended)
             ahead = waits.plans_ahead(state, request.priority, request.allocation_id)
             waits.subtract_plans(state, capacity, ahead, *window)
@@ -63,36 +76,41 @@ class Contest:
             placement = place(state, capacity, demand, 0, allowed_nodes)
             return [(request.demand, placement)] if placement else []
 
-        yield from waits.keep_waiting(state, self._need(request), place_after, self._until_ms)
+        yield from waits.keep_waiting(state, self._build_wait(request), place_after, self._until_ms)
         return is_new
 
     def preempt(self, row: int, allowed_nodes: Mask | None) -> Iterator[Event]:
         """Notify victims for an allocation that still does not fit, and claim what they free."""
         state = self._state
         wait = self._wait_of(row)
-        self._waiting += wait is not None
-        if wait is not None and not wait.claim_id and self._shape(row) not in self._without_victims:
-            request = build_moving_request(state, row)
-            plan = self._find_plan(request, allowed_nodes)
-            if plan is None:
-                self._without_victims[self._shape(row)] = None
-            else:
-                start_ms = plan.target.start_ms
-                end_ms = plan.target.end_ms
-                claim = replace(wait, start_ms=start_ms, end_ms=end_ms, claim_id=request.request_id)
-                yield waits.with_hold(
-                    state, claim, [(request.demand, plan.placements[0])], start_ms
-                )
-                yield from notify_victims(state, plan)
+        if wait is not None:
+            self._wait_count += 1
+            if not wait.claim_id and self._shape(row) not in self._shapes_without_victims:
+                yield from self._claim(row, wait, allowed_nodes)
         if state.allocations.get(row, "id") not in state.waits.holds:
-            self._without_hold[self._shape(row)] = None
+            self._shapes_without_hold[self._shape(row)] = None
+
+    def _claim(
+        self, row: int, wait: CapacityAwaited, allowed_nodes: Mask | None
+    ) -> Iterator[Event]:
+        state = self._state
+        request = build_moving_request(state, row)
+        plan = self._find_plan(request, allowed_nodes)
+        if plan is None:
+            self._shapes_without_victims[self._shape(row)] = None
+            return
+        start_ms = plan.target.start_ms
+        end_ms = plan.target.end_ms
+        claim = replace(wait, start_ms=start_ms, end_ms=end_ms, claim_id=request.request_id)
+        yield waits.with_hold(state, claim, [(request.demand, plan.placements[0])], start_ms)
+        yield from notify_victims(state, plan)
 
     def give_way(self, row: int, placement: Placement) -> CapacityAwaited | None:
         """Return a brief hold if an allocation that fits must let others go first."""
         if not (self._state.queue.requests or self._state.waits.by_id):
             return None
-        need = self._need(build_moving_request(self._state, row))
-        return wait_turns.give_way(self._state, need, [(need.demand, placement)])
+        new_wait = self._build_wait(build_moving_request(self._state, row))
+        return wait_turns.give_way(self._state, new_wait, [(new_wait.demand, placement)])
 
     def _find_plan(self, request: Replacement, allowed_nodes: Mask | None) -> Plan | None:
         state = self._state
@@ -106,24 +124,27 @@ class Contest:
         plan = find_plan(state, request, 1, eligible_victims(state))
         return plan if plan and plan.victims else None
 
-    def _need(self, request: Replacement) -> CapacityAwaited:
+    def _build_wait(self, request: Replacement) -> CapacityAwaited:
         state = self._state
-        constraints = compile_pending(state, request).constraints_and_pool
-        run = state.now_ms, end_time_ms(state, request)
         return CapacityAwaited(
-            request.allocation_id,
-            request.priority,
-            request.demand,
-            constraints,
-            *run,
-            self._node_id,
+            owner_id=request.allocation_id,
+            priority=request.priority,
+            demand=request.demand,
+            constraints=compile_pending(state, request).constraints_and_pool,
+            start_ms=state.now_ms,
+            end_ms=end_time_ms(state, request),
+            node_id=self._node_id,
         )
 
     def _wait_of(self, row: int) -> CapacityAwaited | None:
         return self._state.waits.by_id.get(self._state.allocations.get(row, "id"))
 
     def _shape(self, row: int) -> Hashable:
+        """Return a key shared by the allocations that would get the same hold and victims."""
         allocations = self._state.allocations
-        return *(
-            allocations.get(row, name) for name in ("priority", "agent_type", "wish")
-        ), *allocations.parts(row)
+        return (
+            allocations.get(row, "priority"),
+            allocations.get(row, "agent_type"),
+            allocations.get(row, "wish"),
+            *allocations.parts(row),
+        )

@@ -1,4 +1,10 @@
-"""Empty the elastic nodes that other nodes can relieve, so that their cooldown can begin."""
+"""Empty the nodes of an elastic pool whose work fits elsewhere, so that they can be retired.
+
+- Distant reservations move to *fixed* nodes, which the autoscaler does not manage.
+- If the pool has `consolidate` set and is not growing, all allocations of a node migrate to fixed
+  nodes or to other busy nodes of the pool. A node's allocations move together or not at all, since
+  moving only some would disturb work and free no node.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +15,8 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core import work
-from raftalloc.core.decide.migration.moves import (
-    MOVES_MAX,
-    check_migratable,
-    place_replacement,
-    target_mask,
-)
+from raftalloc.core.decide.migration.drains import MOVES_MAX
+from raftalloc.core.decide.migration.moves import check_migratable, place_replacement, target_mask
 from raftalloc.core.decide.reservations.guarantees import move_to_fixed_node
 from raftalloc.core.model.commands import Migrate
 from raftalloc.core.model.events import ReservationMoved
@@ -36,53 +38,74 @@ TURN_MS: Final = 60_000
 
 
 def plan_moves(state: State, pool: PoolSet, size: PoolSize) -> Iterator[ReservationMoved | Migrate]:
-    """Yield the moves that are due. Apply each before asking for the next."""
+    """Yield the moves that are due. Apply allocation_id before asking for the next."""
     if not state.rules.adaptive_scaling or size.ready <= pool.min_nodes:
         return
     fleet = state.fleet
-    booked = state.reservations.on_supplier
     ready = [row for row in pool_nodes(state, pool.name) if fleet.is_ready[row]]
-    rows = [row for row in work.counted(ready[::-1], 3) if fleet.is_elastic[row]]
+    elastic = [row for row in work.counted(ready[::-1], 3) if fleet.is_elastic[row]]
     consolidates = pool.consolidate and not (size.needed or size.ordered)
-    if (fleet.is_node & fleet.is_ready & ~fleet.is_elastic).any():
-        movable = [row for row in rows if consolidates or not fleet.allocations[row]]
-        for row in _in_turn(state, [row for row in movable if booked(fleet.ids[row])]):
+
+    has_fixed_nodes = (fleet.is_node & fleet.is_ready & ~fleet.is_elastic).any()
+    if has_fixed_nodes:
+        can_be_emptied = [row for row in elastic if consolidates or not fleet.allocations[row]]
+        booked = [row for row in can_be_emptied if _has_reservations(state, row)]
+        for row in _current_turn(state, booked):
             yield from _move_reservations(state, pool, row)
     if not consolidates:
         return
-    busy = [row for row in rows if fleet.allocations[row] and not booked(fleet.ids[row])]
-    for row in _in_turn(state, sorted(busy, key=lambda row: -fleet.matrix.score.item(row))):
-        work.spend(len(rows) + state.live_count() // 100)
-        targets = ~fleet.is_elastic
-        targets[[each for each in rows if fleet.allocations[each] and each != row]] = True
-        leaving = column(state, "node")[column(state, "replacement") > 0]
-        targets[leaving[leaving >= 0]] = False
-        if targets[ready].sum() >= pool.min_nodes:
+
+    busy = [row for row in elastic if fleet.allocations[row] and not _has_reservations(state, row)]
+    emptiest_first = sorted(busy, key=lambda row: -fleet.matrix.score.item(row))
+    for row in _current_turn(state, emptiest_first):
+        targets = _select_targets(state, elastic, row)
+        if targets[ready].sum() >= pool.min_nodes:  # Otherwise the pool would keep the node anyway.
             yield from _plan_migrations(state, pool, row, targets)
 
 
-def _in_turn(state: State, rows: list[int]) -> list[int]:
-    turns = max(-(-len(rows) // NODES_TRIED), 1)
-    return rows[state.now_ms // TURN_MS % turns * NODES_TRIED :][:NODES_TRIED]
+def _has_reservations(state: State, row: int) -> bool:
+    return bool(state.reservations.on_supplier(state.fleet.ids[row]))
+
+
+def _current_turn(state: State, rows: list[int]) -> list[int]:
+    """Return the `NODES_TRIED` rows whose turn it is. Turns rotate with cluster time."""
+    turn_count = max(1, (len(rows) + NODES_TRIED - 1) // NODES_TRIED)
+    turn = state.now_ms // TURN_MS % turn_count
+    return rows[turn * NODES_TRIED : (turn + 1) * NODES_TRIED]
+
+
+def _select_targets(state: State, elastic: list[int], source: int) -> Mask:
+    """Select the fixed nodes and the pool's other busy nodes, except those that work is leaving."""
+    fleet = state.fleet
+    work.spend(len(elastic) + state.live_count() // 100)
+    targets = ~fleet.is_elastic
+    targets[[row for row in elastic if fleet.allocations[row] and row != source]] = True
+    being_left = column(state, "node")[column(state, "replacement") > 0]
+    targets[being_left[being_left >= 0]] = False
+    return targets
 
 
 def _move_reservations(state: State, pool: PoolSet, row: int) -> Iterator[ReservationMoved]:
-    reservations = state.reservations.on_supplier(state.fleet.ids[row])
-    reservations = sorted(reservations, key=lambda each: (each.event.start_ms, each.rank()))
+    """Move a node's reservations to fixed nodes, earliest first, until one has to keep the node."""
+    reservations = sorted(
+        state.reservations.on_supplier(state.fleet.ids[row]),
+        key=lambda reservation: (reservation.event.start_ms, reservation.rank()),
+    )
     for reservation in work.counted(reservations):
         is_distant = reservation.event.start_ms > state.now_ms + pool.startup_ms + pool.cooldown_ms
-        moved = move_to_fixed_node(state, reservation) if is_distant else None
-        if moved is not None:
+        if not is_distant:
+            return
+        if moved := move_to_fixed_node(state, reservation):
             yield moved
-        elif not (is_distant and reservation.event.pool):
-            return  # It keeps the node.
+        elif not reservation.event.pool:  # One that names the pool can have a node ordered later.
+            return
 
 
 def _plan_migrations(state: State, pool: PoolSet, source: int, targets: Mask) -> list[Migrate]:
     """Place all of a node's allocations on `targets`, or none."""
     allocations = state.allocations
     ids = sorted(state.allocations.ids_on_supplier(source))
-    rows = [allocations.row(each) for each in work.counted(ids, 1)]
+    rows = [allocations.row(allocation_id) for allocation_id in work.counted(ids, 1)]
     if len(rows) > MOVES_MAX or not _is_worth_moving(state, pool, rows):
         return []
     capacity = FreeCapacity(state).copy()
@@ -103,14 +126,17 @@ def _plan_migrations(state: State, pool: PoolSet, source: int, targets: Mask) ->
 
 
 def _is_worth_moving(state: State, pool: PoolSet, rows: list[int]) -> bool:
-    """Leave a node alone if any work is new or protected, or if all of it ends soon anyway."""
+    """Return False if any allocation is new or must not be disturbed, or if all end soon anyway."""
     ends_ms = column(state, "ends_ms")[rows]
-    return (
-        bool(np.any((ends_ms == 0) | (ends_ms > state.now_ms + pool.cooldown_ms)))
-        and not np.any((ends_ms > 0) & (ends_ms <= state.now_ms))
-        and int(column(state, "granted_ms")[rows].max()) + pool.cooldown_ms <= state.now_ms
-        and all(
-            is_row_preemptible(state, row) and check_migratable(state, row, "") is None
-            for row in work.counted(rows, 10)
-        )
+    has_end = ends_ms > 0
+    all_end_soon = np.all(has_end & (ends_ms <= state.now_ms + pool.cooldown_ms))
+    any_ends_now = np.any(has_end & (ends_ms <= state.now_ms))
+    if all_end_soon or any_ends_now:
+        return False
+    newest_grant_ms = int(column(state, "granted_ms")[rows].max())
+    if state.now_ms < newest_grant_ms + pool.cooldown_ms:
+        return False
+    return all(
+        is_row_preemptible(state, row) and check_migratable(state, row, "") is None
+        for row in work.counted(rows, 10)
     )

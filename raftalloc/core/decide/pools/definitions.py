@@ -66,24 +66,31 @@ def _check_change(state: State, command: SetPool, existing: PoolSet | None) -> R
     if command.version not in (ANY_VERSION, existing.version):
         numbers = (("given", command.version), ("version", existing.version))
         return Rejection(rejections.POOL_CHANGED, "version", command.name, numbers)
-    return None if command.capacity else _check_no_managed_nodes(state, command.name)
+    if not command.capacity:  # Without a template, the autoscaler could not remove its nodes.
+        return _check_no_managed_nodes(state, command.name)
+    return None
 
 
 def _check_promised_nodes(state: State, old: PoolSet, new: PoolSet) -> Rejection | None:
     """Reject a template or maximum that leaves out reservations which wait for the pool to grow."""
+    if not old.capacity:
+        return None
     at_risk = map(state.reservations.by_id.__getitem__, state.reservations.at_risk)
     waiting = [
-        each
-        for each in work.counted(at_risk if old.capacity else (), 20)
-        if not each.event.node_id and template_serves(state, old, each)
+        reservation
+        for reservation in work.counted(at_risk, 20)
+        if not reservation.event.node_id and template_serves(state, old, reservation)
     ]
     if not waiting:
         return None
-    edges = [(each.event.start_ms, +1) for each in waiting]
-    edges += [(each.until_ms, -1) for each in waiting]
-    at_once = max(accumulate(change for _, change in sorted(edges)))
-    nodes = min(old.max_nodes - growth_left(state, old) + at_once, old.max_nodes)
-    if new.max_nodes >= nodes and all(template_serves(state, new, each) for each in waiting):
+    # Sweep over the starts and ends to find how many of them overlap.
+    edges = [(reservation.event.start_ms, +1) for reservation in waiting]
+    edges += [(reservation.until_ms, -1) for reservation in waiting]
+    peak_overlap = max(accumulate(change for _, change in sorted(edges)))
+    nodes = min(old.max_nodes - growth_left(state, old) + peak_overlap, old.max_nodes)
+    if new.max_nodes >= nodes and all(
+        template_serves(state, new, reservation) for reservation in waiting
+    ):
         return None
     numbers = (("reservations", len(waiting)), ("nodes", nodes))
     return Rejection(rejections.POOL_IN_USE, "max_nodes", old.name, numbers)
@@ -105,9 +112,11 @@ def delete_pool(state: State, command: DeletePool) -> Decision:
     if rejection := _check_no_managed_nodes(state, name):
         return rejection
     pending = work.counted(state.queue.requests.values(), 1)
-    requests = sum(each.queued.terms.pool == name for each in pending)
-    reservations = sum(each.event.pool == name for each in state.reservations.by_id.values())
-    reservations += sum(each.event.pool == name for each in state.templates.by_id.values())
+    requests = sum(request.queued.terms.pool == name for request in pending)
+    reservations = sum(
+        reservation.event.pool == name for reservation in state.reservations.by_id.values()
+    )
+    reservations += sum(template.event.pool == name for template in state.templates.by_id.values())
     if nodes or requests or reservations:
         numbers = (("nodes", nodes), ("requests", requests), ("reservations", reservations))
         return Rejection(rejections.POOL_IN_USE, "name", name, numbers)
@@ -116,7 +125,7 @@ def delete_pool(state: State, command: DeletePool) -> Decision:
 
 
 def move_nodes(state: State, command: MoveNodes) -> Decision:
-    """Move all nodes or none, then deal with the work that may not use their new pool."""
+    """Move all nodes or none, then relocate the work that may not use their new pool."""
     node_ids = list(dict.fromkeys(command.node_ids))
     rejection = _check_move(state, node_ids, command.pool)
     if rejection is not None:
@@ -144,12 +153,14 @@ def _check_move(state: State, node_ids: list[str], pool: str) -> Rejection | Non
 
 
 def _relabel(state: State, node_id: str, pool: str) -> Iterator[Event]:
+    """Assign a node to a pool. The autoscaler stops managing a node that leaves its pool."""
     row = state.fleet.row(node_id)
     registered = state.fleet.registered[row]
     previous = state.fleet.pool(row)
     assert registered is not None, "a known node is not registered"
     managed = state.pools.managed.get(node_id)
-    if pool == (managed.pool if managed else state.pools.assigned.get(node_id)):
+    assigned_pool = managed.pool if managed else state.pools.assigned.get(node_id)
+    if pool == assigned_pool:
         return
     if managed:
         yield replace(managed, stage=REMOVED, deadline_ms=0, reason=MOVED)

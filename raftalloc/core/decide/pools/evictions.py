@@ -1,4 +1,9 @@
-"""Clear a moved node of the allocations that may not use its new pool."""
+"""Clear a moved node of the *misplaced* allocations: those that may not use its new pool.
+
+An eviction migrates them, or preempts those that it can if the move asked for that. It is retried
+every `RETRY_MS` until the node is clear, and ends the remaining ones at its deadline, if it has one.
+Unlike a drain, it leaves the node open to the work of the new pool.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ from typing import Final
 
 from raftalloc.core import work
 from raftalloc.core.decide.allocations import build_ended_event
-from raftalloc.core.decide.migration.moves import evacuate
+from raftalloc.core.decide.migration.drains import evacuate
 from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.events import DRAINED, MIGRATED, Event
 from raftalloc.core.model.pools import KEEP, POOL_ATTRIBUTE, PREEMPT, PoolEviction
@@ -45,13 +50,15 @@ def _is_misplaced(state: State, row: int, supplier: int) -> bool:
     fleet = state.fleet
     if not state.may_use(text(get(row, "agent_type")), supplier):
         return True
-    if get(row, "reservation_id"):
+    if get(row, "reservation_id"):  # A draw follows its reservation.
         booking = state.reservations.by_id[get(row, "reservation_id")].event
         return is_left_behind(state, row) and fleet.ids[supplier] not in booking.suppliers
     if not fleet.is_node[supplier]:
         return False
     saved = decode_saved_request(text(get(row, "wish")))
-    on_pool = tuple(each for each in saved.constraints if each.key == POOL_ATTRIBUTE)
+    on_pool = tuple(
+        constraint for constraint in saved.constraints if constraint.key == POOL_ATTRIBUTE
+    )
     is_elsewhere = saved.terms.pool not in ("", fleet.pool(supplier))
     return is_elsewhere or not satisfies(fleet.attributes(supplier), on_pool)
 
@@ -99,9 +106,10 @@ def _attempt(state: State, eviction: PoolEviction) -> Events:
     """Notify or spare the victims, and migrate the allocations that are not preempted."""
     supplier = state.fleet.row(eviction.node_id)
     ids = misplaced_ids(state, supplier)
-    for wait in list(state.waits.by_id.values()) if supplier not in state.fleet.drains else ():
-        if wait.node_id == eviction.node_id and wait.owner_id not in ids:
-            yield CapacityWaitEnded(wait.owner_id)
+    if supplier not in state.fleet.drains:  # Otherwise every allocation still has to leave.
+        for wait in list(state.waits.by_id.values()):
+            if wait.node_id == eviction.node_id and wait.owner_id not in ids:
+                yield CapacityWaitEnded(wait.owner_id)
     if eviction.preempts:
         yield from _update_victims(state, eviction, ids)
     yield from evacuate(state, supplier, ids, eviction.deadline_ms)
@@ -121,16 +129,21 @@ def _update_victims(state: State, eviction: PoolEviction, misplaced: list[int]) 
             del notified[row]
         else:
             yield build_preempting_event(state, row, eviction.eviction_id, deadline_ms)
-    for row in notified:
+    for row in notified:  # Those left are no longer victims.
         yield build_spared_event(state, allocations.get(row, "id"))
 
 
 def _with_broken_gangs(state: State, victims: list[int], notified: list[int]) -> list[int]:
-    saved = dict.fromkeys(state.allocations.get(row, "wish") for row in victims)
-    gangs = [each for each in saved if decode_saved_request(state.strings.text(each)).gang_size]
+    """Add the other members of the gangs that the victims would leave below their minimum."""
+    saved_ids = dict.fromkeys(state.allocations.get(row, "wish") for row in victims)
+    gangs = [
+        saved_id
+        for saved_id in saved_ids
+        if decode_saved_request(state.strings.text(saved_id)).gang_size
+    ]
     if not gangs:
         return victims
-    among = is_running(state)
-    work.spend(100 + len(among) // 100)
-    among[notified] = True
-    return Gangs(state, among & in_same_gangs(state, gangs)).with_stranded(victims)
+    is_member = is_running(state)
+    work.spend(100 + len(is_member) // 100)
+    is_member[notified] = True  # This eviction may still spare its own victims.
+    return Gangs(state, is_member & in_same_gangs(state, gangs)).with_stranded(victims)

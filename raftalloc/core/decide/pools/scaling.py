@@ -3,6 +3,10 @@
 An order is in the log before any machine is created, and only the call that made it learns of it.
 A restart or failover can therefore lose an order, which then times out, but cannot repeat one.
 Deletion works the other way around: a node stays `REMOVING` until its removal is confirmed.
+
+The stages of a node are `ORDERED` -> `ACTIVE` <-> `IDLE` -> `REMOVING` -> `REMOVED`. An order that
+fails and a node that dies go straight to `REMOVING`. `scheduler.pools.sizes` computes how many
+nodes a pool should have.
 """
 
 from __future__ import annotations
@@ -52,16 +56,23 @@ def scale_pool(state: State, command: ScalePool) -> Decision:
     size = compute_pool_sizes(state, [pool.name])[pool.name]
     changes = plan_scaling(state, pool, size)
     yield from changes
-    retired = [each.node_id for each in changes if each.stage == REMOVING]
-    retired = [node_id for node_id in retired if state.fleet.row(node_id) >= 0]
+    retired = [
+        change.node_id
+        for change in changes
+        if change.stage == REMOVING and state.fleet.row(change.node_id) >= 0
+    ]
     # Drain them all first, so that no reservation moves from one to another.
-    yield from (NodeStateChanged(node_id, DRAINING) for node_id in retired)
+    for node_id in retired:
+        yield NodeStateChanged(node_id, DRAINING)
     for node_id in retired:
         yield from end_lost_allocations(state, node_id)
         yield from check_supplier(state, node_id, AWAITING_NODE)
     for move in plan_moves(state, pool, size):
-        yield from migrate(state, move) if isinstance(move, Migrate) else (move,)
-    orders = [each.order_id for each in changes if each.stage == ORDERED]
+        if isinstance(move, Migrate):
+            yield from migrate(state, move)
+        else:
+            yield move
+    orders = [change.order_id for change in changes if change.stage == ORDERED]
     return Outcome(DONE, orders[0] if orders else 0, len(orders))
 
 
@@ -75,23 +86,29 @@ def plan_scaling(state: State, pool: PoolSet, size: PoolSize) -> list[PoolNodeCh
     changes = list(_review_nodes(state, state.pools.as_registered(pool), size))
     count = min(size.desired - size.ready - size.ordered, pool.max_nodes - size.total)
     count = min(count, state.pools.orders_allowed(pool, state.now_ms))
-    first_id = end_id = state.next_id
-    while end_id - first_id < count:  # Find consecutive IDs whose names no node has taken.
-        work.spend(2)
-        end_id += 1
-        if state.fleet.row(ordered_node_id(pool.name, end_id - 1)) >= 0:
-            first_id = end_id
     deadline_ms = state.now_ms + pool.startup_ms
-    return changes + [
-        PoolNodeChanged(ordered_node_id(pool.name, each), pool.name, each, ORDERED, deadline_ms)
-        for each in work.counted(range(first_id, end_id), 2)
-    ]
+    for order_id in work.counted(_free_order_ids(state, pool.name, count), 2):
+        node_id = ordered_node_id(pool.name, order_id)
+        changes.append(PoolNodeChanged(node_id, pool.name, order_id, ORDERED, deadline_ms))
+    return changes
+
+
+def _free_order_ids(state: State, pool_name: str, count: int) -> range:
+    """Return the next `count` consecutive IDs whose node names are not registered already."""
+    first_id = end_id = state.next_id
+    while end_id - first_id < count:
+        work.spend(2)
+        is_taken = state.fleet.row(ordered_node_id(pool_name, end_id)) >= 0
+        end_id += 1
+        if is_taken:
+            first_id = end_id
+    return range(first_id, end_id)
 
 
 def _review_nodes(state: State, pool: PoolSet, size: PoolSize) -> Iterator[PoolNodeChanged]:
     """Abandon late orders, start and stop cooldowns, and retire nodes, newest first."""
     surplus = size.ready - size.desired
-    cooled_ms = state.now_ms + pool.cooldown_ms
+    cooldown_end_ms = state.now_ms + pool.cooldown_ms
     for node in work.counted(state.pools.managed_in(pool.name)[::-1], 10):
         row = state.fleet.row(node.node_id)
         is_due = node.deadline_ms <= state.now_ms
@@ -104,10 +121,12 @@ def _review_nodes(state: State, pool: PoolSet, size: PoolSize) -> Iterator[PoolN
         elif is_in_use(state, pool, row):
             if node.stage == IDLE:
                 yield replace(node, stage=ACTIVE, deadline_ms=0)
-        elif node.stage == ACTIVE or node.deadline_ms > cooled_ms:
-            yield replace(node, stage=IDLE, deadline_ms=cooled_ms)
+        elif node.stage == ACTIVE or node.deadline_ms > cooldown_end_ms:
+            # Start the cooldown, or shorten it because the pool's setting was lowered.
+            yield replace(node, stage=IDLE, deadline_ms=cooldown_end_ms)
         elif is_due and (reason := _removal_reason(state, pool, size, row, surplus)):
-            surplus -= reason not in (LOST, DRAINED)
+            if reason not in (LOST, DRAINED):  # Such nodes were not counted as ready.
+                surplus -= 1
             yield _retire(node, reason)
 
 
@@ -118,10 +137,12 @@ def _is_dead(state: State, pool: PoolSet, row: int) -> bool:
     if not (state.rules.adaptive_scaling and row in fleet.lost_ms and fleet.allocations[row]):
         return False
     wait_ms = max(pool.cooldown_ms, pool.startup_ms, state.queue.settings.lost_timeout_ms)
+    if state.now_ms < fleet.lost_ms[row] + wait_ms:
+        return False
     # A lease that is still being renewed shows that the machine is alive.
-    return fleet.lost_ms[row] + wait_ms <= state.now_ms and not any(
-        allocations.get(allocations.row(each), "lease_ttl_ms")
-        for each in work.counted(allocations.ids_on_supplier(row), 2)
+    return not any(
+        allocations.get(allocations.row(allocation_id), "lease_ttl_ms")
+        for allocation_id in work.counted(allocations.ids_on_supplier(row), 2)
     )
 
 
@@ -136,12 +157,14 @@ def _removal_reason(state: State, pool: PoolSet, size: PoolSize, row: int, surpl
         return ""
     if state.reservations.on_supplier(fleet.ids[row]):
         # Its reservations need another node later, so the pool must be able to grow back.
-        return IDLE if surplus > 0 and not size.needed and size.total <= pool.max_nodes else ""
-    # While orders are outstanding, a gang may be waiting for them with this node.
-    is_complete = size.needed and not size.ordered
+        can_grow_back = not size.needed and size.total <= pool.max_nodes
+        return IDLE if surplus > 0 and can_grow_back else ""
+    # An idle node that waiting work cannot use is replaced. While orders are outstanding, however,
+    # a gang may be waiting for them together with this node.
+    is_work_stuck = size.needed and not size.ordered
     if state.rules.adaptive_scaling:
         pool = replace(pool, capacity=size.largest_load)
-    if is_complete and not matches_template(state, pool, row):
+    if is_work_stuck and not matches_template(state, pool, row):
         return MISMATCHED
     return IDLE if surplus > 0 else ""
 

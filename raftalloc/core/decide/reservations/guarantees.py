@@ -4,6 +4,14 @@ A reservation moves as soon as a supplier fails it, before or during its window.
 it is at risk: it keeps its quota and its other suppliers, and is retried on a timer and whenever
 capacity appears (see `evolve.reservations`). Scarce capacity goes to the highest priority, then the
 oldest. A reservation never displaces another that is being served.
+
+Three kinds of reservation are at risk:
+
+- One that lost a supplier. The ID of that supplier is empty in its event.
+- One that awaits a node which its elastic pool has yet to add (`AWAITING_NODE`).
+- A *tentative* one, accepted although work without an end time is in its way (`AWAITING_CAPACITY`).
+
+`check_supplier` reacts to a change of a node or provider, and `check_reservation` to a timer.
 """
 
 from __future__ import annotations
@@ -27,6 +35,7 @@ from raftalloc.core.model.events import (
     Event,
     ReservationAtRisk,
     ReservationChecked,
+    ReservationMade,
     ReservationMoved,
 )
 from raftalloc.core.model.quantities import Vector
@@ -45,6 +54,7 @@ from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.preemption import for_reservation
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
 from raftalloc.core.scheduler.capacity_waits import wait_turns, waits
+from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.pools.history import USUAL_DEVIATION_PERCENT
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
@@ -54,13 +64,14 @@ from raftalloc.core.state.root import State
 RETRY_MS_MIN: Final = 30_000
 RETRY_MS_MAX: Final = HOUR_MS
 SIZES_TRIED: Final = 4
-_UNPLACED: Final = ""
+"""Maximum distinct node sizes that `_move_to_smaller_node` tries."""
+_NO_SUPPLIER: Final = ""
 
 Events = Generator[Event, None, None]
 
 
 def check_supplier(state: State, node_id: str, reason: str = "") -> Events:
-    """Move the reservations that a changed node or provider cannot serve, or all for a `reason`."""
+    """Move the reservations that a changed node or provider cannot serve. A `reason` moves all."""
     if not state.rules.guaranteed_reservations:
         return
     reservations = sorted(state.reservations.on_supplier(node_id), key=Reservation.rank)
@@ -80,11 +91,11 @@ def serve_awaiting(state: State, pool: str) -> Events:
     """
     at_risk = map(state.reservations.by_id.__getitem__, state.reservations.at_risk)
     awaiting = [
-        each
-        for each in work.counted(at_risk, 2)
-        if each.event.pool == pool and not each.event.node_id
+        reservation
+        for reservation in work.counted(at_risk, 2)
+        if reservation.event.pool == pool and not reservation.event.node_id
     ]
-    awaiting.sort(key=lambda each: (each.event.start_ms, each.rank()))
+    awaiting.sort(key=lambda reservation: (reservation.event.start_ms, reservation.rank()))
     for reservation in work.counted(awaiting):
         yield from check_reservation(state, reservation)
 
@@ -96,24 +107,26 @@ def check_reservation(state: State, reservation: Reservation) -> Events:
         if hold := _give_way(state, reservation):
             yield hold
         elif reservation_id in state.reservations.at_risk:
-            yield from _move(state, reservation, _UNPLACED)
-        for node_id in reservation.supplier_ids():
-            if failure := _find_failure(state, reservation, node_id):
-                yield from _relocate(state, reservation, node_id, failure)
-        for node_id in reservation.supplier_ids():
-            profile = for_reservation.profile_after_evictions(
-                state,
-                state.fleet.row(node_id),
-                reservation.event.start_ms,
-                reservation.until_ms,
-            )
-            if for_reservation.is_overbooked(profile):
-                yield from _resolve_overbooking(state, node_id)
+            yield from _move(state, reservation, _NO_SUPPLIER)
+        yield from _verify_suppliers(state, reservation)
         yield from _preempt(state, reservation)
-        yield from _wait(state, reservation)
+        yield from _update_wait(state, reservation)
     next_ms = _next_check_ms(state, reservation)
     if next_ms != reservation.check_ms:
         yield ReservationChecked(reservation_id, next_ms)
+
+
+def _verify_suppliers(state: State, reservation: Reservation) -> Events:
+    """Replace the suppliers that have failed, then relieve those that are overbooked."""
+    for node_id in reservation.supplier_ids():
+        if failure := _find_failure(state, reservation, node_id):
+            yield from _relocate(state, reservation, node_id, failure)
+    for node_id in reservation.supplier_ids():
+        profile = for_reservation.profile_after_evictions(
+            state, state.fleet.row(node_id), reservation.event.start_ms, reservation.until_ms
+        )
+        if for_reservation.is_overbooked(profile):
+            yield from _resolve_overbooking(state, node_id)
 
 
 def _next_check_ms(state: State, reservation: Reservation) -> int:
@@ -137,17 +150,28 @@ def _find_failure(state: State, reservation: Reservation, node_id: str) -> str:
         return NODE_LOST
     if fleet.states[row] not in SERVING_STATES:
         return DRAINED
-    matches = not fleet.is_node[row] or (
+    if fleet.is_node[row] and not _node_matches(state, booking, row):
+        return NODE_CHANGED
+    return "" if state.may_use(booking.agent_type, row) else NODE_CHANGED
+
+
+def _node_matches(state: State, booking: ReservationMade, row: int) -> bool:
+    """Return whether a node has the attributes, pool and GPU models booked, and no hard taint."""
+    fleet = state.fleet
+    return bool(
         fleet.constraint_mask(booking.constraints)[row]
         and booking.pool in ("", fleet.pool(row))
         and not fleet.count_untolerated_taints(())[row]
-        and all(fleet.model_mask(booking.gpu_models)[row, int(each)] for each, _ in booking.devices)
+        and all(
+            fleet.model_mask(booking.gpu_models)[row, int(device)] for device, _ in booking.devices
+        )
     )
-    return "" if matches and state.may_use(booking.agent_type, row) else NODE_CHANGED
 
 
 def _resolve_overbooking(state: State, node_id: str) -> Events:
-    # A departing reservation takes its right to preempt with it, which can displace lower ones.
+    """Move reservations off a supplier until the rest fit."""
+    # Lower priorities may have relied on a departing reservation's right to preempt, so repeat, at
+    # most once per priority.
     for _ in PRIORITIES:
         displaced = _select_displaced(state, node_id)
         if not displaced:
@@ -157,16 +181,19 @@ def _resolve_overbooking(state: State, node_id: str) -> Events:
 
 
 def _select_displaced(state: State, node_id: str) -> list[Reservation]:
-    """Book a supplier's reservations again in rank order, and return those that no longer fit."""
+    """Return the lowest-ranked reservations that must leave an overbooked supplier.
+
+    Take all of them off the supplier's projected capacity, then put them back in rank order. Those
+    that no longer fit are displaced.
+    """
     profile = for_reservation.profile_after_evictions(state, state.fleet.row(node_id))
     if not for_reservation.is_overbooked(profile):
         return []
-    # Reversing the devices lets `~number` index them.
+    # One row per time. Kinds count from the left and devices from the right, as `~number`.
     spare = np.hstack([profile.free, profile.device_free[:, ::-1]])
+    ranked = sorted(state.reservations.on_supplier(node_id), key=Reservation.rank)
     bookings = []
-    for reservation in work.counted(
-        sorted(state.reservations.on_supplier(node_id), key=Reservation.rank)
-    ):
+    for reservation in work.counted(ranked):
         event = reservation.event
         needs = {
             state.kinds.column(kind): amount
@@ -175,12 +202,11 @@ def _select_displaced(state: State, node_id: str) -> list[Reservation]:
         }
         if event.node_id == node_id:
             needs.update((~int(device), units) for device, units in event.devices)
-        cells = (
-            slice(*profile.times.searchsorted((event.start_ms, reservation.until_ms))),
-            list(needs),
-        )
-        spare[cells] += list(needs.values())
-        bookings.append((reservation, cells, list(needs.values())))
+        first, end = profile.times.searchsorted((event.start_ms, reservation.until_ms))
+        cells = slice(first, end), list(needs)
+        amounts = list(needs.values())
+        spare[cells] += amounts
+        bookings.append((reservation, cells, amounts))
     displaced = []
     for reservation, cells, amounts in work.counted(bookings):
         if (spare[cells] >= amounts).all():
@@ -195,7 +221,8 @@ def _relocate(state: State, reservation: Reservation, node_id: str, reason: str)
     booking = reservation.event
     for allocation_id in state.allocations.victim_ids(booking.reservation_id):
         yield build_spared_event(state, allocation_id)
-    if not (yield from _move(state, reservation, node_id)):
+    has_moved = yield from _move(state, reservation, node_id)
+    if not has_moved:
         yield ReservationAtRisk(
             booking.reservation_id, reason, booking.agent_id, booking.workflow_id, node_id
         )
@@ -208,7 +235,8 @@ def _move(state: State, reservation: Reservation, node_id: str) -> Generator[Eve
         moved = _move_to_smaller_node(state, reservation, node_id)
     if moved is None:
         evictable = for_reservation.evictable_rows(state, reservation.event.priority)
-        moved = _plan_move(state, reservation, (node_id,), evictable) if len(evictable) else None
+        if len(evictable):
+            moved = _plan_move(state, reservation, (node_id,), evictable)
     if moved is not None:
         yield moved
     return moved is not None
@@ -217,27 +245,35 @@ def _move(state: State, reservation: Reservation, node_id: str) -> Generator[Eve
 def _move_to_smaller_node(
     state: State, reservation: Reservation, node_id: str
 ) -> ReservationMoved | None:
-    """Give an unused reservation of a whole node one that is about the size of its pool's machines."""
+    """Plan to shrink an unused reservation of a whole node, so that it fits an empty node of its pool.
+
+    Machines often register slightly less than their template states. A node is acceptable if it is
+    within `USUAL_DEVIATION_PERCENT` of the expected size.
+    """
     fleet = state.fleet
     booking = reservation.event
     if state.allocations.by_reservation.get(booking.reservation_id):
         return None
     columns = [state.kinds.column(kind) for kind, _ in booking.demand]
-    rows = [row for row in pool_nodes(state, booking.pool) if not fleet.allocations[row]]
+    empty_rows = [row for row in pool_nodes(state, booking.pool) if not fleet.allocations[row]]
     sizes = dict.fromkeys(
-        tuple(fleet.matrix.capacity[row, columns].tolist()) for row in work.counted(rows[::-1], 3)
+        tuple(fleet.matrix.capacity[row, columns].tolist())
+        for row in work.counted(empty_rows[::-1], 3)
     )
     expected = dict(reserved_on_new_node(state, booking))
+    min_percent = 100 - USUAL_DEVIATION_PERCENT
     for size in list(sizes)[:SIZES_TRIED]:
-        lost = tuple(
-            (kind, amount - real)
-            for (kind, amount), real in zip(booking.demand, size, strict=True)
-            if real < amount and real * 100 >= expected[kind] * (100 - USUAL_DEVIATION_PERCENT)
-        )
-        demand = tuple((kind, amount - dict(lost).get(kind, 0)) for kind, amount in booking.demand)
+        reductions = {
+            kind: booked - actual
+            for (kind, booked), actual in zip(booking.demand, size, strict=True)
+            if actual < booked and actual * 100 >= expected[kind] * min_percent
+        }
+        if not reductions:
+            continue
+        demand = tuple((kind, booked - reductions.get(kind, 0)) for kind, booked in booking.demand)
         smaller = replace(reservation, event=replace(booking, demand=demand))
-        if lost and (moved := _plan_move(state, smaller, (node_id,))):
-            return replace(moved, reduced_by=lost)
+        if moved := _plan_move(state, smaller, (node_id,)):
+            return replace(moved, reduced_by=tuple(reductions.items()))
     return None
 
 
@@ -252,17 +288,26 @@ def _plan_move(
 ) -> ReservationMoved | None:
     """Place the resources that the suppliers in `leaving` provide. The rest stay in place."""
     booking = reservation.event
-    resources = tuple(pair for pair in booking.demand if reservation.supplier(pair[0]) in leaving)
+    resources = _supplied_by(reservation, leaving)
     placement = _place(state, reservation, resources, ended)
     if placement is None:
         return None
     node_id, chosen, devices = placement_ids(state, resources, placement)
     replacements = iter(chosen)
     suppliers = tuple(next(replacements) if old in leaving else old for old in booking.suppliers)
-    if not node_id:
+    if not node_id:  # Only providers changed.
         node_id = booking.node_id
         devices = booking.devices
     return ReservationMoved(booking.reservation_id, node_id, suppliers, devices)
+
+
+def _supplied_by(reservation: Reservation, supplier_ids: Sequence[str]) -> Vector:
+    """Return the part of a reservation's demand that some suppliers provide."""
+    return tuple(
+        (kind, amount)
+        for kind, amount in reservation.event.demand
+        if reservation.supplier(kind) in supplier_ids
+    )
 
 
 def _place(
@@ -277,31 +322,45 @@ def _place(
     if booking.reservation_id in state.reservations.at_risk:
         ahead = waits.holds_ahead(state, booking.priority, booking.reservation_id)
         waits.subtract_plans(state, free, ahead, *window)
+    taken, eligible = _nodes_within_group(state, reservation, demand)
+    return place_reservation(state, free, demand, taken, eligible)
+
+
+def _nodes_within_group(
+    state: State, reservation: Reservation, demand: Demand
+) -> tuple[list[int], Mask]:
+    """Return the rows that belong to other members of a reservation's group, and its eligible nodes.
+
+    Each member needs a node of its own.
+    """
+    booking = reservation.event
     taken = []
     eligible = eligible_nodes(state, demand).copy()
-    for each in work.counted(state.reservations.group(reservation.group_id), 2):
-        row = state.fleet.row(_tentative_supplier(state, each))
-        if row >= 0 and each.event.demand != booking.demand:
-            taken.append(row)  # No other node may be large enough for that one.
-        elif row >= 0 and not state.fleet.is_ready[row]:
-            eligible[row] = cordoned_nodes(state, demand)[row]
-        if each is not reservation:
-            taken.append(state.fleet.row(each.event.node_id))
-            wait = state.waits.by_id.get(each.event.reservation_id)
+    for member in work.counted(state.reservations.group(reservation.group_id), 2):
+        tentative_row = state.fleet.row(_tentative_supplier(state, member))
+        if tentative_row >= 0:
+            if member.event.demand != booking.demand:
+                taken.append(tentative_row)  # No other node may be large enough for that member.
+            elif not state.fleet.is_ready[tentative_row]:  # A cordon honours existing reservations.
+                eligible[tentative_row] = cordoned_nodes(state, demand)[tentative_row]
+        if member is not reservation:
+            taken.append(state.fleet.row(member.event.node_id))
+            wait = state.waits.by_id.get(member.event.reservation_id)
             if wait and wait.owner_id < booking.reservation_id:
                 taken += map(state.fleet.row, wait.nodes)
-    return place_reservation(state, free, demand, [row for row in taken if row >= 0], eligible)
+    return [row for row in taken if row >= 0], eligible
 
 
 def _tentative_supplier(state: State, reservation: Reservation) -> str:
-    """Return the occupied node or provider over which a reservation was accepted, if it still waits."""
+    """Return the occupied node or provider that a tentative reservation waits for. Others have none."""
     risk = state.reservations.at_risk.get(reservation.event.reservation_id)
     return risk.node_id if risk and risk.reason == AWAITING_CAPACITY else ""
 
 
-def _need(state: State, reservation: Reservation) -> CapacityAwaited:
+def _build_wait(state: State, reservation: Reservation) -> CapacityAwaited:
+    """Describe the resources for which a reservation has no supplier."""
     booking = reservation.event
-    missing = tuple(pair for pair in booking.demand if not reservation.supplier(pair[0]))
+    missing = _supplied_by(reservation, (_NO_SUPPLIER,))
     window = max(booking.start_ms, state.now_ms), booking.end_ms
     return CapacityAwaited(
         booking.reservation_id, booking.priority, missing, booking.constraints, *window
@@ -309,16 +368,22 @@ def _need(state: State, reservation: Reservation) -> CapacityAwaited:
 
 
 def _give_way(state: State, reservation: Reservation) -> CapacityAwaited | None:
-    """Unlike one that lost its place, a tentative reservation has no right to pass higher priorities."""
+    """Return a brief hold if a tentative reservation fits, but higher priorities must go first.
+
+    A reservation that lost its supplier had a guarantee, so it does not give way.
+    """
     if not (reservation.open and _tentative_supplier(state, reservation)):
         return None
-    need = _need(state, reservation)
+    need = _build_wait(state, reservation)
     placement = _place(state, reservation, need.demand, None)
     return wait_turns.give_way(state, need, [(need.demand, placement)]) if placement else None
 
 
-def _wait(state: State, reservation: Reservation) -> Events:
-    """Keep freed capacity for a reservation at risk. A tentative one waits for work of any age."""
+def _update_wait(state: State, reservation: Reservation) -> Events:
+    """Hold capacity for a reservation at risk as it is freed, once its start is near.
+
+    A tentative reservation does so however distant its start is, and waits for work of any age.
+    """
     booking = reservation.event
     risk = state.reservations.at_risk.get(booking.reservation_id)
     horizons_ms = [*waits.HORIZONS_MS]
@@ -328,7 +393,7 @@ def _wait(state: State, reservation: Reservation) -> Events:
     if risk is None or not is_due or (risk.reason == AWAITING_NODE and not reservation.open):
         yield from waits.end_wait(state, booking.reservation_id)
         return
-    need = _need(state, reservation)
+    need = _build_wait(state, reservation)
 
     def place_after(ended: Column) -> list[waits.Slot]:
         ended = np.union1d(ended, for_reservation.evictable_rows(state, booking.priority))
@@ -337,7 +402,10 @@ def _wait(state: State, reservation: Reservation) -> Events:
 
     for wait in waits.keep_waiting(state, need, place_after, reservation.until_ms, horizons_ms):
         # Releases retry it anyway, so a wait is of use only with a hold.
-        yield from (wait,) if wait.suppliers else waits.end_wait(state, wait.owner_id)
+        if wait.suppliers:
+            yield wait
+        else:
+            yield from waits.end_wait(state, wait.owner_id)
 
 
 def _preempt(state: State, reservation: Reservation) -> Events:
@@ -346,7 +414,8 @@ def _preempt(state: State, reservation: Reservation) -> Events:
     if not 0 < state.notice_ms(reservation) <= state.now_ms:
         return
     victims = for_reservation.select_victims(state, reservation)
-    if victims and not reservation.open and booking.reservation_id not in state.allocations.victims:
+    has_notified = booking.reservation_id in state.allocations.victims
+    if victims and not reservation.open and not has_notified:
         moved = _plan_move(state, reservation, booking.suppliers)
         if moved and (moved.suppliers, moved.devices) != (booking.suppliers, booking.devices):
             yield moved

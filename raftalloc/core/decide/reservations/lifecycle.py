@@ -1,4 +1,9 @@
-"""Book, open, relocate and end reservations."""
+"""Book, open, relocate and end reservations.
+
+`scheduler.reservations.booking` searches for a window and suppliers; this module records the result.
+A reservation of several nodes is a *group*, with one `Reservation` per node. A *template* is a
+recurring, conditional or named reservation, which books ordinary ones (see `templates`).
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ from raftalloc.core.model.events import (
     Event,
     Promised,
     ReservationAtRisk,
+    ReservationDefined,
     ReservationEnded,
     ReservationMade,
     ReservationMoved,
@@ -55,8 +61,8 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
     if 0 < command.start_ms < state.now_ms and not command.earliest:
         late = (("late_ms", state.now_ms - command.start_ms),)
         return Rejection(rejections.WINDOW_PAST, "start_ms", "", late)
-    if deleted := check_not_deleted(state, origin.principal, command.agent_type):
-        return deleted
+    if rejection := check_not_deleted(state, origin.principal, command.agent_type):
+        return rejection
     if rejection := check_reservation_limit(state, 1):
         return rejection
     yield from plan_overdue_starts(state, command)
@@ -73,10 +79,15 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
 
 
 def plan_overdue_starts(state: State, command: Reserve) -> list[Promised | Unpromised]:
-    """Starts are planned only when something would overtake them, as this reservation may."""
+    """Plan the starts of overdue requests, so that a new reservation cannot overtake them.
+
+    Planning is lazy, so an overdue request may have no plan yet.
+    """
     if not overdue_slots(state).any():
         return []
-    known = tuple(pair for pair in command.demand if state.kinds.column(pair[0]) >= 0)
+    known = tuple(
+        (kind, amount) for kind, amount in command.demand if state.kinds.column(kind) >= 0
+    )
     request = Allocate(command.agent_id, command.agent_type, "", command.priority, known)
     return plan_starts_ahead(state, to_queued(state, request, Origin()))
 
@@ -95,7 +106,7 @@ def build_planner(
 def limit_protection(
     state: State, command: Reserve, plan: Plan | Rejection, principal: str
 ) -> Plan | Rejection:
-    """Replace a plan with a rejection if its owner may not cover that much time."""
+    """Return the plan, or a rejection if it exceeds the principal's limit on reserved time."""
     if isinstance(plan, Rejection):
         return plan
     return protection.check_window(state, command, principal, (plan.start_ms, plan.end_ms)) or plan
@@ -104,7 +115,11 @@ def limit_protection(
 def book(
     state: State, command: Reserve, plan: Plan, principal: str, template_id: int = 0
 ) -> Generator[Event, None, int]:
-    """Make one reservation for each node of a plan, and return the first ID."""
+    """Make one reservation for each node of a plan, and return the first ID.
+
+    A reservation begins at risk if its pool has yet to add its node, or if an allocation without an
+    end time is in its way.
+    """
     yield from ensure_quota(state, command.agent_type)
     first_id = state.next_id
     is_elastic = state.rules.adaptive_scaling and command.pool in node_templates(state).indexes
@@ -132,13 +147,14 @@ def book(
             template_id=template_id,
             whole_node=is_elastic and not command.demand,
         )
+        owner = command.agent_id, command.workflow_id
         if not all(suppliers):
-            yield ReservationAtRisk(
-                reservation_id, AWAITING_NODE, command.agent_id, command.workflow_id, ""
-            )
-        for row in plan.occupied[reservation_id - first_id] if plan.occupied else ():
-            owner = command.agent_id, command.workflow_id
-            yield ReservationAtRisk(reservation_id, AWAITING_CAPACITY, *owner, state.fleet.ids[row])
+            yield ReservationAtRisk(reservation_id, AWAITING_NODE, *owner, "")
+        if plan.occupied:
+            for row in plan.occupied[reservation_id - first_id]:
+                yield ReservationAtRisk(
+                    reservation_id, AWAITING_CAPACITY, *owner, state.fleet.ids[row]
+                )
     return first_id
 
 
@@ -153,7 +169,9 @@ def can_open(state: State, reservation: Reservation) -> bool:
         if fleet.matrix.free[row, state.kinds.column(kind)] < amount:
             return False
     node = fleet.row(booking.node_id)
-    return all(int(fleet.device_free[node, int(d)]) >= amount for d, amount in booking.devices)
+    return all(
+        int(fleet.device_free[node, int(device)]) >= amount for device, amount in booking.devices
+    )
 
 
 def open_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
@@ -206,15 +224,19 @@ def end_group(state: State, group: list[Reservation], reason: str) -> Generator[
 
 
 def cancel_reservation(state: State, command: CancelReservation, origin: Origin) -> Decision:
-    """End a reservation early at its owner's request. A template takes its bookings with it."""
+    """End a reservation early at its owner's request. For a template, end its bookings too."""
     reservations = state.reservations
     reservation_id = command.reservation_id
     template = state.templates.by_id.get(reservation_id)
     groups = reservations.booked_by(reservation_id)
     if reservation_id in reservations.by_id:
         groups = [reservations.resolve(reservation_id)]
-    owner = template.event if template else groups[0][0].event if groups else None
-    if owner is None:
+    owner: ReservationDefined | ReservationMade
+    if template:
+        owner = template.event
+    elif groups:
+        owner = groups[0][0].event
+    else:
         return Rejection(rejections.UNKNOWN_RESERVATION, "id", str(reservation_id))
     if owner.principal != origin.principal:
         return Rejection(rejections.WRONG_OWNER, "id", f"reservation {reservation_id}")

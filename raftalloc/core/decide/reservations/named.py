@@ -36,28 +36,28 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
     old = template.event if template else None
     if old and _definition(templates.to_command(old)) == _definition(command):
         return Outcome(DONE, old.reservation_id, 1)
-    # Nobody can act as the configuration file, so its reservations go to the first administrator.
-    creator = LOCAL if origin.principal == CONFIG_PRINCIPAL else origin.principal
-    owner = old.principal if old else creator
-    outdated = _outdated_bookings(state, old, command) if old else []
+    owner = old.principal if old else _first_owner(origin)
+    if old:
+        outdated = _outdated_bookings(state, old, command)
+        rejection = _check_change(state, old, outdated, command, origin)
+    else:
+        outdated = []
+        rejection = templates.check_template_limit(state)
     rejection = (
-        _check_change(state, old, outdated, command, origin)
-        if old
-        else templates.check_template_limit(state)
-    )
-    if (
-        rejection := rejection
+        rejection
         or _check_window(state, command)
         or templates.check_definition(state, command, owner)
-    ):
+    )
+    if rejection:
         return rejection
-    is_window = not (command.cron or command.trigger)
-    if is_window:
+    is_single_window = not (command.cron or command.trigger)
+    if is_single_window:
         yield from plan_overdue_starts(state, command)
-    # The planner must see the capacity and quota of the old bookings as free.
+    # The planner must see the capacity and quota of the old bookings as free, so they end first.
+    # If the new definition does not fit, `undo` books them again.
     undo = list(_rebook(state, outdated))
     yield from end_group(state, outdated, REPLACED)
-    plan = _plan_window(state, command, owner) if is_window else None
+    plan = _plan_window(state, command, owner) if is_single_window else None
     if isinstance(plan, Rejection):
         yield from undo
         return plan
@@ -68,6 +68,11 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
     return Outcome(DONE, reservation_id, 1)
 
 
+def _first_owner(origin: Origin) -> str:
+    # Nobody can act as the configuration file, so its reservations go to the first administrator.
+    return LOCAL if origin.principal == CONFIG_PRINCIPAL else origin.principal
+
+
 def _definition(command: Reserve) -> Reserve:
     """Clear the fields that describe the caller's rights."""
     return replace(command, overrides_owner=False, limited_protection=False)
@@ -76,8 +81,9 @@ def _definition(command: Reserve) -> Reserve:
 def _outdated_bookings(state: State, old: ReservationDefined, new: Reserve) -> list[Reservation]:
     """Return the bookings to replace. A series keeps its open window, and changes from the next."""
     groups = state.reservations.booked_by(old.reservation_id)
-    keeps_open = old.cron and new.cron
-    return [each for group in groups if not (keeps_open and group[0].open) for each in group]
+    if old.cron and new.cron:
+        groups = [group for group in groups if not group[0].open]
+    return [reservation for group in groups for reservation in group]
 
 
 def _check_change(
@@ -86,12 +92,14 @@ def _check_change(
     if old.principal != origin.principal and not new.overrides_owner:
         return Rejection(rejections.WRONG_OWNER, "id", f"reservation {old.reservation_id}")
     draws = state.allocations.by_reservation
-    if count := sum(len(draws.get(each.event.reservation_id, ())) for each in outdated):
+    count = sum(len(draws.get(reservation.event.reservation_id, ())) for reservation in outdated)
+    if count:
         return Rejection(rejections.RESERVATION_IN_USE, "name", old.name, (("allocations", count),))
     return None
 
 
 def _fixed_end_ms(command: Reserve) -> int:
+    """Return the end of a window that has a fixed start and duration, or else 0."""
     is_fixed = command.start_ms and command.duration_ms and not (command.earliest or command.cron)
     return command.start_ms + command.duration_ms if is_fixed else 0
 
@@ -109,23 +117,20 @@ def _plan_window(state: State, command: Reserve, owner: str) -> Plan | Rejection
     start_ms = max(command.start_ms, state.now_ms)
     if isinstance(planner, Rejection):
         return planner
-    plan = (
-        planner.earliest(start_ms)
-        if command.earliest
-        else planner.at(start_ms, _fixed_end_ms(command))
-    )
+    end_ms = _fixed_end_ms(command)
+    plan = planner.earliest(start_ms) if command.earliest else planner.at(start_ms, end_ms)
     return limit_protection(state, command, plan, owner)
 
 
 def _rebook(state: State, bookings: list[Reservation]) -> Iterator[Event]:
     """Yield the events that book the same windows and suppliers again, under new IDs."""
-    group_ids = {0: 0}
-    for new_id, each in enumerate(bookings, state.next_id):
+    group_ids = {0: 0}  # Old to new. A group takes the ID of its first reservation; 0 is no group.
+    for new_id, reservation in enumerate(bookings, state.next_id):
         yield replace(
-            each.event,
+            reservation.event,
             reservation_id=new_id,
-            group_id=group_ids.setdefault(each.event.group_id, new_id),
-            start_ms=max(each.event.start_ms, state.now_ms),
+            group_id=group_ids.setdefault(reservation.event.group_id, new_id),
+            start_ms=max(reservation.event.start_ms, state.now_ms),
         )
-        if risk := state.reservations.at_risk.get(each.event.reservation_id):
+        if risk := state.reservations.at_risk.get(reservation.event.reservation_id):
             yield replace(risk, reservation_id=new_id)

@@ -1,4 +1,15 @@
-"""Define, extend, trigger and retry recurring and conditional reservations."""
+"""Define, extend, trigger and retry recurring and conditional reservations.
+
+Both are *templates*: they hold no capacity, and book ordinary reservations when their time comes.
+
+- A recurring one is a *series* of *occurrences*. The leader computes their start times and sends
+  them in `ExtendSeries`.
+- A conditional one is booked once, when its trigger fires or its workflow starts or ends.
+
+A window that cannot be booked is recorded in `Template.unbooked`, under the start of its occurrence
+or, for a conditional reservation, under 0. It is retried on a timer. The first window that lacks
+only capacity also waits for it (see `scheduler.capacity_waits.waits`).
+"""
 
 from __future__ import annotations
 
@@ -60,9 +71,8 @@ def to_command(event: ReservationDefined) -> Reserve:
 
 def define_template(state: State, command: Reserve, origin: Origin) -> Decision:
     """Create a recurring or conditional reservation, unless it could never be booked."""
-    if rejection := check_template_limit(state) or check_definition(
-        state, command, origin.principal
-    ):
+    rejection = check_template_limit(state) or check_definition(state, command, origin.principal)
+    if rejection:
         return rejection
     defined = build_defined_event(state, command, state.next_id, origin.principal)
     yield defined
@@ -79,8 +89,8 @@ def check_template_limit(state: State) -> Rejection | None:
 
 def check_definition(state: State, command: Reserve, principal: str) -> Rejection | None:
     """Return a rejection if no window could ever be booked."""
-    if deleted := check_not_deleted(state, principal, command.agent_type):
-        return deleted
+    if rejection := check_not_deleted(state, principal, command.agent_type):
+        return rejection
     planner = build_planner(state, command, principal)
     if isinstance(planner, Rejection):
         return planner
@@ -111,15 +121,18 @@ def extend_series(state: State, command: ExtendSeries) -> Decision:
         return Outcome(DONE)
     if command.defined_index not in (0, template.index):
         return Outcome(DONE)  # The schedule has changed since the leader read it.
-    starts = sorted({each: None for each in command.starts if each > template.through_ms})
+    starts = _distinct_after(command.starts, template.through_ms)
     if starts:
-        known_ms = max(template.schedule, default=0)
-        schedule = sorted({each: None for each in command.schedule if each > known_ms})
+        schedule = _distinct_after(command.schedule, max(template.schedule, default=0))
         yield SeriesExtended(command.reservation_id, starts[-1], tuple(schedule))
         yield from _book_occurrences(state, template, starts)
-        yield from _wait(state, template)
+        yield from _update_wait(state, template)
         yield from _set_timer(state, template, latest_ms=template.check_ms)
     return Outcome(DONE, command.reservation_id, len(starts))
+
+
+def _distinct_after(times_ms: tuple[int, ...], after_ms: int) -> list[int]:
+    return sorted(dict.fromkeys(at_ms for at_ms in times_ms if at_ms > after_ms))
 
 
 def fire_trigger(state: State, command: FireTrigger, origin: Origin) -> Decision:
@@ -155,12 +168,15 @@ def check_template(state: State, template: Template) -> Events:
             yield from _book(state, template, 0, _build_planner(state, event).earliest(start_ms))
     is_booked = not event.cron and state.reservations.find_group(event.reservation_id)
     if event.reservation_id in state.templates.by_id and not is_booked:
-        yield from _wait(state, template)
+        yield from _update_wait(state, template)
         yield from _set_timer(state, template)
 
 
 def _is_condition_met(state: State, template: Template) -> bool:
-    """A workflow starts with its first grant, and ends when it neither holds nor awaits any."""
+    """Return whether the watched workflow has started or ended, as the template requires.
+
+    It starts with its first grant, and ends when it has no allocation or pending request left.
+    """
     event = template.event
     if event.trigger_on == ON_NAME or not template.has_started:
         return False
@@ -182,13 +198,14 @@ def _build_planner(state: State, event: ReservationDefined) -> Planner:
 
 
 def _book_occurrences(state: State, template: Template, starts: list[int]) -> Events:
-    """Book what is left of each occurrence, or report why it cannot be booked."""
+    """Book the remaining time of each occurrence, or report why it cannot be booked."""
     planner = _build_planner(state, template.event)  # Bookings change nothing that it caches.
     for start_ms in work.counted(starts):
         end_ms = template.end_ms(start_ms)
-        plan: Plan | Rejection = Rejection(rejections.WINDOW_PAST, "start_ms", "")
         if end_ms > state.now_ms:
             plan = planner.at(max(start_ms, state.now_ms), end_ms)
+        else:
+            plan = Rejection(rejections.WINDOW_PAST, "start_ms", "")
         yield from _book(state, template, start_ms, plan)
 
 
@@ -207,35 +224,47 @@ def _book(state: State, template: Template, start_ms: int, plan: Plan | Rejectio
         )
 
 
-def _need(state: State, template: Template) -> CapacityAwaited | None:
+def _build_wait(state: State, template: Template) -> CapacityAwaited | None:
     """Describe the window for which a template competes. A conditional one has no fixed end."""
     event = template.event
     start_ms = waits.awaited_start_ms(state, template)
     if not start_ms:
         return None
-    key = template.first_without_capacity()
-    window = start_ms, template.end_ms(key) if key else 0
+    occurrence_ms = template.first_without_capacity()
+    end_ms = template.end_ms(occurrence_ms) if occurrence_ms else 0
     return CapacityAwaited(
-        event.reservation_id, event.priority, event.demand, event.constraints, *window
+        event.reservation_id, event.priority, event.demand, event.constraints, start_ms, end_ms
     )
 
 
-def _give_way(state: State, template: Template, key: int, plan: Plan) -> CapacityAwaited | None:
-    need = _need(state, template) if key == template.first_without_capacity() else None
-    is_placed = all(len(each.suppliers) == len(resources) for resources, each in plan.slots)
+def _give_way(
+    state: State, template: Template, occurrence_ms: int, plan: Plan
+) -> CapacityAwaited | None:
+    """Return a brief hold if the awaited window fits now, but higher priorities must go first."""
+    if occurrence_ms != template.first_without_capacity():
+        return None
+    need = _build_wait(state, template)
+    is_placed = all(
+        len(placement.suppliers) == len(resources) for resources, placement in plan.slots
+    )
     if need is None or not is_placed or plan.start_ms > state.now_ms:
         return None
     return wait_turns.give_way(state, need, plan.slots)
 
 
-def _wait(state: State, template: Template) -> Events:
+def _update_wait(state: State, template: Template) -> Events:
     """Keep freed capacity for the first window that lacks it."""
     event = template.event
-    need = _need(state, template)
+    need = _build_wait(state, template)
     if need is None or 0 < need.end_ms <= state.now_ms:
         yield from waits.end_wait(state, event.reservation_id)
         return
-    end_ms = need.end_ms or (need.start_ms + event.duration_ms if event.duration_ms else FOREVER_MS)
+    if need.end_ms:
+        end_ms = need.end_ms
+    elif event.duration_ms:
+        end_ms = need.start_ms + event.duration_ms
+    else:
+        end_ms = FOREVER_MS
     place = partial(_build_planner(state, event).place_after, need.start_ms, end_ms)
     yield from waits.keep_waiting(state, need, place, need.end_ms or event.expires_ms)
 
@@ -251,6 +280,6 @@ def _set_timer(state: State, template: Template, latest_ms: int = 0) -> Events:
         times.append(now_ms + retry_delay_ms(state, start_ms or now_ms))
         if event.cron:
             times.append(start_ms if start_ms > now_ms else template.end_ms(start_ms))
-    next_ms = min(filter(None, times), default=0)
+    next_ms = min((at_ms for at_ms in times if at_ms), default=0)
     if next_ms != template.check_ms:
         yield ReservationChecked(event.reservation_id, next_ms)

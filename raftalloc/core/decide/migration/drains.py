@@ -1,0 +1,221 @@
+"""Migrate all allocations off a node or provider, and retry those that do not fit elsewhere.
+
+Each attempt goes through the allocations by priority and starts a migration (see `moves`) for those
+that fit. The others may hold capacity as it is freed, and preempt (see `waits`). Attempts repeat
+with backoff until every allocation has a replacement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Hashable
+from dataclasses import replace
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.decide.migration.moves import (
+    check_allocation,
+    place_replacement,
+    start_migration,
+    target_mask,
+)
+from raftalloc.core.decide.migration.waits import DrainWaits
+from raftalloc.core.model.drains import DrainTried, schedule_drain_retry
+from raftalloc.core.model.events import (
+    Event,
+)
+from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.gang import place_gang
+from raftalloc.core.preemption.eligibility import column
+from raftalloc.core.scheduler.capacity_waits.replacements import (
+    build_replacement_request,
+    competes,
+    load_saved_request,
+)
+from raftalloc.core.scheduler.capacity_waits.waits import end_wait
+from raftalloc.core.scheduler.feasibility import (
+    compile_request,
+    end_time_ms,
+)
+from raftalloc.core.state.allocations.table import ColumnName
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.quotas.tenancy import allocation_tenant
+from raftalloc.core.state.root import State
+
+MOVES_MAX = 1_000
+"""Maximum migrations per drain attempt. Later attempts move the rest."""
+LAST_RETRY_MS = 1_000
+"""Minimum time before a drain's deadline at which it is retried early."""
+
+
+def start_drain(state: State, row: int, deadline_ms: int) -> Generator[Event, None, int]:
+    """Migrate allocations off a row, schedule any retry, and return the number moved."""
+    moved = yield from evacuate(state, row, state.allocations.ids_on_supplier(row), deadline_ms)
+    attempt = _schedule_retry(state, row, deadline_ms, 0, moved)
+    if attempt.retry_ms or row in state.fleet.drains:
+        yield attempt
+    return moved
+
+
+def retry_drain(state: State, node_id: str) -> Generator[Event, None, None]:
+    """Retry migrating the allocations left on a draining node."""
+    row = state.fleet.row(node_id)
+    waited_ms = state.fleet.drains[row].wait_ms
+    ids = state.allocations.ids_on_supplier(row)
+    moved = yield from evacuate(state, row, ids, state.fleet.deadlines_ms[row])
+    yield _schedule_retry(state, row, state.fleet.deadlines_ms[row], waited_ms, moved)
+
+
+def _schedule_retry(
+    state: State, row: int, deadline_ms: int, waited_ms: int, moved: int
+) -> DrainTried:
+    """Schedule the next attempt with backoff.
+
+    It comes earlier if a hold is due for review, and within half the time left to the deadline, so
+    that capacity which appears late is still used.
+    """
+    node_id = state.fleet.ids[row]
+    remaining = _count_unmoved(state, row)
+    attempt = schedule_drain_retry(
+        node_id, state.now_ms, waited_ms, moved=moved, remaining=remaining
+    )
+    for wait in work.counted(state.waits.by_id.values(), 1):
+        if wait.node_id == node_id and state.now_ms < wait.review_ms < attempt.retry_ms:
+            attempt = replace(attempt, retry_ms=wait.review_ms)
+    half_ms = (deadline_ms - state.now_ms) // 2
+    if not state.rules.late_drain_retries or half_ms < LAST_RETRY_MS:
+        return attempt
+    return replace(attempt, retry_ms=min(attempt.retry_ms, state.now_ms + half_ms))
+
+
+def _count_unmoved(state: State, row: int) -> int:
+    """Count the allocations on a row that are not migrating."""
+    allocations = state.allocations
+    return sum(
+        not allocations.get(allocations.row(allocation_id), "replacement")
+        for allocation_id in allocations.ids_on_supplier(row)
+    )
+
+
+def evacuate(
+    state: State, source_row: int, ids: list[int], deadline_ms: int
+) -> Generator[Event, None, int]:
+    """Migrate those of a node's or provider's allocations that fit elsewhere; return the count.
+
+    Scarce capacity goes to the highest priority, then the oldest. After a failure, equivalent
+    allocations are skipped until the next attempt, unless waiting for capacity could help them.
+    """
+    moved = 0
+    failed_keys: dict[Hashable, None] = {}
+    drain_waits = DrainWaits(state, state.fleet.ids[source_row], deadline_ms)
+    for allocation_id in work.counted(_by_priority(state, ids), 20):
+        if moved == MOVES_MAX:
+            break
+        row = state.allocations.row(allocation_id)
+        is_competing = competes(state, row, deadline_ms)
+        if not is_competing:
+            yield from end_wait(state, allocation_id)
+        rejection = check_allocation(state, row)
+        # Unlike `Migrate`, a drain moves the members of a strict layout if it can find their gang.
+        is_strict_member = rejection is not None and rejection.field == "gang_layout"
+        if rejection and not (is_strict_member and load_saved_request(state, row).gang_id):
+            continue
+        key = _equivalence_key(state, row)
+        if key in failed_keys and not (is_competing and drain_waits.can_help(row)):
+            continue
+
+        allowed_nodes = _allowed_nodes(state, row, source_row, is_strict_member=is_strict_member)
+        result = place_replacement(state, row, allowed_nodes)
+        if is_competing and isinstance(result, Rejection):
+            has_begun_waiting = yield from drain_waits.wait(row, allowed_nodes)
+            if has_begun_waiting:  # It may now use capacity that is planned for lower priorities.
+                result = place_replacement(state, row, allowed_nodes)
+            if isinstance(result, Rejection):
+                yield from drain_waits.preempt(row, allowed_nodes if is_strict_member else None)
+        if isinstance(result, Rejection):
+            failed_keys[key] = None
+            continue
+
+        queued, placement = result
+        if is_competing and (hold := drain_waits.give_way(row, placement)):
+            yield hold
+            continue
+        yield from start_migration(state, row, queued, placement, deadline_ms)
+        yield from end_wait(state, allocation_id)
+        moved += 1
+    return moved
+
+
+def _by_priority(state: State, ids: list[int]) -> list[int]:
+    """Sort allocation IDs by highest priority, then oldest."""
+    allocations = state.allocations
+
+    def rank(allocation_id: int) -> tuple[int, int]:
+        return -allocations.get(allocations.row(allocation_id), "priority"), allocation_id
+
+    return sorted(ids, key=rank)
+
+
+def _allowed_nodes(
+    state: State, row: int, source_row: int, *, is_strict_member: bool
+) -> Mask | None:
+    """Select the nodes that a replacement may use. None allows all, as when leaving a provider."""
+    other_nodes = target_mask(state, source_row, "") if state.fleet.is_node[source_row] else None
+    if not is_strict_member:
+        return other_nodes
+    in_layout = _nodes_in_layout(state, row, source_row)
+    return in_layout if other_nodes is None else in_layout & other_nodes
+
+
+def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
+    """Select the nodes to which a drain can move a member without breaking its strict layout."""
+    terms = load_saved_request(state, row).terms
+    nodes = column(state, "node")
+    domains = state.fleet.domains(terms.gang_key)
+    work.spend(50 + len(nodes) // 100)
+    # The members of a gang share one saved request, which includes the gang's ID.
+    members = np.flatnonzero(column(state, "wish") == state.allocations.get(row, "wish"))
+    others = members[members != row]
+    if terms.gang_layout == GANG_STRICT_SPREAD:
+        used_domains = domains[nodes[others]].tolist()
+        return np.isin(
+            domains, [-1, *used_domains], invert=True
+        )  # -1 marks nodes without a domain.
+    # Strict packing: join the members that stay, if there are any.
+    is_migrating = column(state, "replacement")[others] != 0
+    staying = others[(nodes[others] != source_row) & ~is_migrating]
+    if len(staying):
+        in_domain: Mask = domains == domains[nodes[staying[0]]]
+        return in_domain
+    # The whole gang leaves, so its first member goes where there is room for all.
+    queued = build_replacement_request(state, row)
+    capacity = FreeCapacity(state)
+    demand = compile_request(state, queued)
+    capacity.planned_starts = state.planned_starts
+    assert isinstance(demand, Demand), "a live allocation has an unknown resource kind"
+    demand = replace(demand, provider_parts=())
+    end_ms = end_time_ms(state, queued)
+    placements = place_gang(state, capacity, demand, len(members), len(members), end_ms)
+    return np.isin(domains, [domains[placements[0].node]] if placements else [])
+
+
+def _equivalence_key(state: State, row: int) -> Hashable:
+    """Return a key shared by allocations with the same placement requirements."""
+    names: tuple[ColumnName, ...] = (
+        "agent",
+        "agent_type",
+        "workflow",
+        "wish",
+        "labels",
+        "ends_ms",
+        "node",
+        "reservation_id",
+    )
+    return (
+        *(state.allocations.get(row, name) for name in names),
+        tuple(state.allocations.parts(row)),
+        allocation_tenant(state, row),
+    )

@@ -1,0 +1,170 @@
+"""Handle `Renew`: keep an allocation's lease alive, and optionally extend its duration.
+
+Renewing a lease needs no check of capacity. An extension does: the extra time must fit the budgets,
+and must leave upcoming reservations their capacity and their quota.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+
+from raftalloc.core.decide.allocations import Decision, find_owned_allocation
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import (
+    Origin,
+    Renew,
+)
+from raftalloc.core.model.events import (
+    Event,
+    Renewed,
+)
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.placement.timeline import capacity_profile
+from raftalloc.core.quota import checks
+from raftalloc.core.quota.checks import Charge, Shortfall, booked_peak
+from raftalloc.core.quota.delegation import get_budget_token
+from raftalloc.core.quota.spending import allocation_workflow
+from raftalloc.core.scheduler.rejections import quota_rejection
+from raftalloc.core.state.quotas.tenancy import allocation_tenant
+from raftalloc.core.state.quotas.tree import NO_LIMIT
+from raftalloc.core.state.root import State
+
+
+def renew(state: State, command: Renew, origin: Origin) -> Decision:
+    """Renew the lease and optionally extend the duration."""
+    row = find_owned_allocation(
+        state, command.allocation_id, command.token, command.agent_id, origin
+    )
+    if isinstance(row, Rejection):
+        return row
+    allocations = state.allocations
+    ttl_ms = allocations.get(row, "lease_ttl_ms")
+    ends_ms = allocations.get(row, "ends_ms")
+    if not ttl_ms and not command.extension_ms:
+        return Rejection(rejections.NO_LEASE, "allocation_id", str(command.allocation_id))
+    if command.extension_ms and ends_ms:
+        new_ends_ms = ends_ms + command.extension_ms
+        rejection = _check_extension(state, row, ends_ms, new_ends_ms)
+        if rejection is None and state.is_uncharged(row):
+            rejection = yield from _extend_original(state, row, new_ends_ms)
+        if rejection is not None:
+            return rejection
+        ends_ms = new_ends_ms
+    expires_ms = 0
+    if ttl_ms:
+        expires_ms = max(allocations.get(row, "expires_ms"), state.now_ms + ttl_ms)
+        if ends_ms:
+            expires_ms = min(expires_ms, ends_ms)
+    yield Renewed(command.allocation_id, expires_ms, ends_ms)
+    return Outcome(DONE, command.allocation_id, 1, command.token)
+
+
+def _extend_original(
+    state: State, replacement: int, new_ends_ms: int
+) -> Generator[Event, None, Rejection | None]:
+    """Extend the original of a migration along with its replacement, given by row.
+
+    The original is charged for both, so its budgets must cover the extra time.
+    """
+    original_id = state.allocations.get(replacement, "replaces")
+    row = state.allocations.row(original_id)
+    ends_ms = state.allocations.get(row, "ends_ms")
+    if not 0 < ends_ms < new_ends_ms:
+        return None
+    rejection = _check_extension(state, row, ends_ms, new_ends_ms)
+    if rejection is None:
+        yield Renewed(original_id, state.allocations.get(row, "expires_ms"), new_ends_ms)
+    return rejection
+
+
+def _check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> Rejection | None:
+    """Check an extension against budgets, its own reservation and future bookings."""
+    if state.has_budgets and not state.is_uncharged(row):
+        shortfall = next(_check_extension_budgets(state, row, new_ends_ms - ends_ms), None)
+        if shortfall is not None:
+            return checks.to_rejection(state, shortfall)
+    reservation_id = state.allocations.get(row, "reservation_id")
+    if reservation_id:
+        end_ms = state.reservations.by_id[reservation_id].until_ms
+        if new_ends_ms > end_ms:
+            return Rejection(
+                rejections.RESERVATION_NOT_OPEN,
+                "extension_ms",
+                str(reservation_id),
+                (("end_ms", end_ms),),
+            )
+        return None
+    if not state.reservations.any_upcoming():
+        return None
+    rejection = _check_extension_capacity(state, row, ends_ms, new_ends_ms)
+    return rejection or _check_extension_limits(state, row, new_ends_ms)
+
+
+def _check_extension_capacity(
+    state: State, row: int, ends_ms: int, new_ends_ms: int
+) -> Rejection | None:
+    """Check that the reservations which start during the extra time leave enough capacity."""
+    allocations = state.allocations
+    for kind, amount, supplier in state.supplied_parts(row):
+        for start_ms, free, device_free in capacity_profile(state, supplier):
+            if not ends_ms <= start_ms < new_ends_ms:
+                continue
+            units = allocations.get(row, "device_amount")
+            devices = allocations.devices(row) if supplier == allocations.get(row, "node") else []
+            if free[kind] < amount or any(device_free[device] < units for device in devices):
+                name = state.kinds.names[kind]
+                numbers = ((f"asked.{name}", amount), (f"free_most.{name}", int(free[kind])))
+                return Rejection(rejections.NO_CAPACITY, "extension_ms", name, numbers)
+    return None
+
+
+def _check_extension_budgets(state: State, row: int, extension_ms: int) -> Iterator[Shortfall]:
+    """Yield the budgets that the extra time alone would overrun."""
+    allocations = state.allocations
+    parts = tuple((kind, amount) for kind, amount, _ in allocations.parts(row))
+    until_ms = state.now_ms + extension_ms
+    token = get_budget_token(state, row)
+    duration_ms = allocations.get(row, "ends_ms") - allocations.get(row, "granted_ms")
+    charge = Charge(
+        agent_type="",
+        agent_id="",
+        parts=parts,
+        members=1,
+        until_ms=until_ms,
+        token=token,
+        extends_ms=duration_ms,
+        workflow_id=allocation_workflow(state, row),
+        tenant=allocation_tenant(state, row),
+    )
+    chain = list(state.quotas.chain(allocations.get(row, "quota")))
+    return checks.check_budgets(state, charge, chain)
+
+
+def _check_extension_limits(state: State, row: int, new_ends_ms: int) -> Rejection | None:
+    """Check that limits still cover the reservations that the extension would overlap.
+
+    The allocation itself is already charged.
+    """
+    for quota in state.quotas.chain(state.allocations.get(row, "quota")):
+        for kind, amount, _ in state.allocations.parts(row):
+            if state.quotas.limit[quota, kind] == NO_LIMIT or quota in state.quotas.soft:
+                continue
+            peak = booked_peak(state, quota, kind, state.now_ms, new_ends_ms)
+            if peak and state.quotas.free(quota, kind) < peak:
+                used = state.quotas.charged(quota, kind) + peak
+                return quota_rejection(state, quota, kind, amount, used)
+    if state.quotas.lending.active:
+        return _check_extension_borrowing(state, row, new_ends_ms)
+    return None
+
+
+def _check_extension_borrowing(state: State, row: int, new_ends_ms: int) -> Rejection | None:
+    """Check that borrowing headroom covers the reservations the extension would overlap."""
+    chain = list(state.quotas.chain(state.allocations.get(row, "quota")))
+    for kind, amount, _ in state.allocations.parts(row):
+        headroom = checks.available_until(state, chain, kind, new_ends_ms)
+        if headroom.amount < 0:
+            shortfall = checks.borrowing_shortfall(state, headroom, kind, amount)
+            return checks.to_rejection(state, shortfall)
+    return None
