@@ -1,28 +1,43 @@
-"""Choose the node, GPU devices and providers for a request. Start with `pipeline`.
+"""Choose the node, GPU devices and providers for a request.
 
-A member takes all its node resources from one node, and each cluster-wide kind from one provider.
+A request consists of one or more *members*. A member takes all its node resources from one node, and
+each cluster-wide kind from one *provider*. Nodes and providers are both *suppliers*. In the fleet's
+arrays, each supplier has a *row* and each resource kind a *column*.
+
+Start with `pipeline`, which places one member:
 
     pipeline       filter, score and select
-    demand         a request compiled to matrix columns
-    free_capacity  the capacity visible to a decision
+    demand         the input: a member's requirements, compiled to columns
+    free_capacity  the capacity visible to a decision, and the resulting placement
     best_fit       the compiled search for the default policy
     filters        node feasibility
-    pools          the providers and future nodes that pools offer
-    packing        the size that an elastic pool needs
+    devices        fractional and whole GPUs
     pressure       nodes throttled by measured load
     topology       spread, affinity and anti-affinity
+    label_counts   the allocations with a label on each node, for `topology`
     scorers        node costs for each policy
     fragmentation  GPU capacity unusable by the typical workload
     stranding      capacity unusable because another kind runs out first
-    devices        fractional and whole GPUs
+
+Several members:
+
+    gang           all-or-nothing placement
+    roles          gangs whose members differ
+
+The future:
+
     timeline       future free capacity
-    at_risk        rows that could serve an unplaced reservation
-    invariants     checks of the caches derived from reservations
     lookahead      conflicts with reservations and planned starts
     reservations   rows that are free throughout a window
     windows        the times at which a reservation might fit
-    gang           all-or-nothing placement
-    roles          gangs whose members differ
+    at_risk        rows that could serve an unplaced reservation
+    invariants     checks of the caches derived from reservations
+
+Pools and external schedulers:
+
+    pools          the providers and future nodes that pools offer
+    packing        the size that an elastic pool needs
+    external       allocations whose node another scheduler chooses
 
 Placement never changes replicated state. The common path is a few NumPy passes over the fleet.
 """

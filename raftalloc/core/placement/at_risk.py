@@ -1,4 +1,10 @@
-"""Find the nodes and providers that could serve a reservation at risk, or another wait."""
+"""Find the nodes and providers on which a release could help a reservation or a migration.
+
+A reservation is *at risk* while one of its resources has no supplier. A *wait* is a migration or
+reservation that competes for freed capacity. Both are retried when a suitable row frees something.
+The fast path cannot do that, so it leaves releases on `watched_rows` to the slow path. The masks may
+therefore include too many rows, but never too few.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +19,18 @@ from raftalloc.core.state.root import State
 
 
 def awaited_rows(state: State) -> Mask:
-    """Return a cached `(rows,)` mask of the rows on which a release may retry such a reservation.
+    """Return a cached `(rows,)` mask of the rows on which a release may retry a reservation at risk.
 
     It must include every row for which `evolve.reservations` would consider one. Do not modify it.
     """
     bookings = state.reservations.bookings
-    if bookings.awaited_rows is None or bookings.awaited_rows[0] != state.fleet.version:
-        bookings.awaited_rows = state.fleet.version, find_awaited_rows(state)
-    return bookings.awaited_rows[1]
+    if bookings.awaited_rows is not None:
+        version, mask = bookings.awaited_rows
+        if version == state.fleet.version:
+            return mask
+    mask = find_awaited_rows(state)
+    bookings.awaited_rows = state.fleet.version, mask
+    return mask
 
 
 def find_awaited_rows(state: State) -> Mask:
@@ -30,19 +40,19 @@ def find_awaited_rows(state: State) -> Mask:
     awaited = np.zeros(len(capacity), np.bool_)
     for reservation_id in work.counted(state.reservations.at_risk, 15 + len(capacity) // 200):
         event = state.reservations.by_id[reservation_id].event
-        on_node = []
+        node_masks = []
         for (kind, amount), supplier in zip(event.demand, event.suppliers, strict=True):
             if supplier:
                 continue
             is_enough = capacity[:, state.kinds.column(kind)] >= amount
             if kind_scope(kind) == NODE:
-                on_node.append(is_enough)
+                node_masks.append(is_enough)
             else:
                 awaited |= is_enough & ~fleet.is_node
-        if on_node:
+        if node_masks:
             in_pool = (Constraint(POOL_ATTRIBUTE, IN, (event.pool,)),) if event.pool else ()
             matches = fleet.constraint_mask(event.constraints + in_pool)
-            awaited |= np.all([fleet.is_node, matches, *on_node], axis=0)
+            awaited |= np.all([fleet.is_node, matches, *node_masks], axis=0)
     return awaited & fleet.is_ready
 
 
@@ -51,16 +61,17 @@ def watched_rows(state: State) -> Mask:
     fleet = state.fleet
     waits = state.waits
     watched = awaited_rows(state).copy()
-    shapes = {(each.demand, each.constraints): None for each in waits.by_id.values()}
+    shapes = dict.fromkeys((wait.demand, wait.constraints) for wait in waits.by_id.values())
     for demand, constraints in work.counted(shapes, 15 + len(watched) // 200):
-        on_node, on_providers = (
-            [fleet.matrix.capacity[:, column] >= amount for column, amount in parts.items()]
-            for parts in state.split_demand(demand)
-        )
-        if on_node:
-            watched |= np.all([fleet.constraint_mask(constraints), *on_node], axis=0)
-        for is_enough in on_providers:
-            watched |= is_enough
-    node_ids = *waits.by_supplier, *(each.node_id for each in waits.by_id.values())
+        capacity = fleet.matrix.capacity
+        node_parts, provider_parts = state.split_demand(demand)
+        # A node must be large enough for all node kinds, but a provider only for one kind.
+        node_masks = [capacity[:, column] >= amount for column, amount in node_parts.items()]
+        if node_masks:
+            watched |= np.all([fleet.constraint_mask(constraints), *node_masks], axis=0)
+        for column, amount in provider_parts.items():
+            watched |= capacity[:, column] >= amount
+    node_ids = list(waits.by_supplier)
+    node_ids += [wait.node_id for wait in waits.by_id.values()]
     watched[[row for row in map(fleet.row, node_ids) if row >= 0]] = True
     return watched

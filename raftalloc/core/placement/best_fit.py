@@ -1,4 +1,14 @@
-"""Prepare a demand for the compiled `best_fit` search, which the kernel uses too."""
+"""Prepare a demand for the compiled `best_fit` search, which the fast path's kernel uses too.
+
+That search, `state.fleet.node_search`, reads only arrays. So the requirements that do not depend on
+usage are compiled once into a *filter*, which all demands with the same `filter_key` share:
+
+    tiers       each node's rank, from 0, or `CLOSED` if it is not eligible or is throttled
+    exclusions  a bit mask per row: a node's GPUs of other models, or a provider's unusable kinds
+
+The search takes the lowest tier, and the best fit within it. It must choose the same node as
+`pipeline.choose_node`.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +62,8 @@ def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: 
     )
     wanted = NodeDemand(demand.node_kinds, demand.node_amounts, demand.gpu, number)
     end_ms = end_ms or FOREVER_MS
-    return best_node.run(wanted, end_ms, end_ms, nodes, spare)[0]
+    node, _ = best_node.run(wanted, end_ms, end_ms, nodes, spare)
+    return node
 
 
 def filter_key(state: State, demand: Demand) -> Hashable:
@@ -76,7 +87,8 @@ def filter_number(state: State, demand: Demand) -> int:
     number = filters.numbers.get(key, -1)
     if number < 0 and not filters.is_full:
         work.spend(50 + len(state.fleet.ids) // 50)
-        number = filters.add(key, *_rank_nodes(state, demand), _find_exclusions(state, demand))
+        tiers, tier_count = _rank_nodes(state, demand)
+        number = filters.add(key, tiers, tier_count, _find_exclusions(state, demand))
     return number
 
 
@@ -91,20 +103,25 @@ def _rank_nodes(state: State, demand: Demand) -> tuple[Octets, int]:
     if not (prefers_fixed or fleet.has_taints(soft=True)):
         return tiers, 1
     taints = fleet.count_untolerated_taints(demand.spec.tolerations, soft=True)
+    # Fewer untolerated soft taints rank first. Among equals, fixed nodes precede elastic ones.
     ranks = 2 * taints + fleet.is_elastic if prefers_fixed else taints
-    counts, tiers[is_open] = np.unique(ranks[is_open], return_inverse=True)
-    assert len(counts) <= CLOSED, "nodes have more soft taints than the API accepts"
-    return tiers, len(counts)
+    distinct_ranks, tiers[is_open] = np.unique(ranks[is_open], return_inverse=True)
+    assert len(distinct_ranks) <= CLOSED, "nodes have more soft taints than the API accepts"
+    return tiers, len(distinct_ranks)
 
 
 def _find_exclusions(state: State, demand: Demand) -> Column:
+    """Return a bit mask per row of the GPU devices, or provider kinds, that the demand cannot use."""
     fleet = state.fleet
     excluded = np.zeros(len(fleet.is_node), np.int64)
     if demand.models:
         for device, matches in enumerate(fleet.model_mask(demand.models).T):
             excluded[~matches] |= bit(device)
+    if not fleet.providers():
+        return excluded
+    # Exclude every kind of every provider (all bits set), then allow the usable ones.
     excluded[list(fleet.providers())] = -1
-    for column, kind in enumerate(state.kinds.names if fleet.providers() else ()):
+    for column, kind in enumerate(state.kinds.names):
         if kind_scope(kind) != NODE:
             work.spend(5 + len(fleet.providers()) // 4)
             excluded[ready_providers(state, demand, column)] &= ~bit(column)

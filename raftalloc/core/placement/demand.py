@@ -20,12 +20,20 @@ _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)
 
 @dataclass(frozen=True)
 class Demand:
-    """The requirements of one member, split into node and provider resources.
+    """The requirements of one member. A *part* is a `(kind column, amount)` pair.
 
-    `gpu` is in thousandths of a device, or 0 for none. A `throttleable` demand avoids throttled
-    nodes. `admitted` names the dedicated pools that it may use. Its topology rules count only the
-    allocations of `tenant`. If a gang's members differ, `roles` has every demand and its number of
-    members, starting with this one.
+    Attributes:
+        resources: The requested amounts by kind name.
+        node_parts: The parts that one node must supply together.
+        provider_parts: The cluster-wide parts, each of which comes from one provider.
+        gpu: Thousandths of a device, or 0 for none.
+        models: The acceptable GPU models, or empty for any.
+        throttleable: Whether to avoid nodes that are throttled by their load.
+        admitted: The dedicated pools that the member may use.
+        tenant: The tenant whose allocations the topology rules count.
+        unplaced_parts: Node parts that need only quota, because an external scheduler picks the node.
+        roles: If a gang's members differ, every demand and its number of members, starting with
+            this one.
     """
 
     resources: Vector
@@ -115,7 +123,7 @@ def compile_demand(
 ) -> Demand | str:
     """Return the compiled demand (cached), or the name of the first unknown kind."""
     pool = state.pools.by_name.get(spec.pool)
-    if pool is not None and pool.policy:
+    if pool is not None and pool.policy:  # A pool's policy overrides that of the request.
         policy = pool.policy
         spec = replace(spec, scorers=()) if spec.scorers else spec
     key = (demand, models, constraints, policy, spec, throttleable, admitted, tenant)
@@ -130,24 +138,21 @@ def compile_demand(
             return kind
         parts = node_parts if kind_scope(kind) == NODE else provider_parts
         parts.append((column, amount))
-    gpu = dict(demand).get(GPU, 0)
-    node = tuple(node_parts)
-    provider = tuple(provider_parts)
     compiled = Demand(
-        demand,
-        node,
-        provider,
-        gpu,
-        models,
-        constraints,
-        policy,
-        spec,
-        throttleable,
-        admitted,
-        tenant,
+        resources=demand,
+        node_parts=tuple(node_parts),
+        provider_parts=tuple(provider_parts),
+        gpu=dict(demand).get(GPU, 0),
+        models=models,
+        constraints=constraints,
+        policy=policy,
+        spec=spec,
+        throttleable=throttleable,
+        admitted=admitted,
+        tenant=tenant,
     )
     if spec.unplaced:
-        compiled = replace(compiled, node_parts=(), gpu=0, unplaced_parts=node)
+        compiled = replace(compiled, node_parts=(), gpu=0, unplaced_parts=compiled.node_parts)
     if len(state.caches.demands) >= CACHE_MAX:
         state.caches.demands.clear()
     state.caches.demands[key] = compiled

@@ -1,7 +1,10 @@
 """Select GPU devices within a node, restricted to the requested models.
 
-An amount below 1000 is a fraction of one device and uses best fit. Larger amounts take the
-lowest-numbered devices that are entirely free.
+GPU amounts are in units of a thousandth of a device. An amount below 1000 is a fraction of one
+device and uses best fit. Larger amounts take the lowest-numbered devices that are entirely free.
+
+For example, four devices have 1000, 600, 400 and 1000 units free. A request for 500 takes device 1,
+and one for 2000 takes devices 0 and 3. A request for 3000 does not fit, although 3000 are free.
 """
 
 from __future__ import annotations
@@ -19,6 +22,13 @@ INFEASIBLE = 1 << 40
 """A shortfall larger than any node's GPU capacity."""
 Devices = tuple[tuple[int, int], ...]
 """`(device number, units)` for each selected device."""
+
+
+def split_gpu(gpu: int) -> tuple[int, int]:
+    """Split a GPU amount into the units per device and the number of devices."""
+    if gpu < DEVICE_UNITS:
+        return gpu, 1
+    return DEVICE_UNITS, gpu // DEVICE_UNITS
 
 
 def fits_devices(device_free: Column, models: Mask, gpu: int) -> Mask:
@@ -48,20 +58,23 @@ def device_shortfall(device_free: Column, models: Mask, gpu: int) -> Column:
 
     Nodes with too few matching devices get `INFEASIBLE`.
     """
-    per_device, count = (gpu, 1) if gpu < DEVICE_UNITS else (DEVICE_UNITS, gpu // DEVICE_UNITS)
+    per_device, count = split_gpu(gpu)
     if count > device_free.shape[1]:
         return np.full(len(device_free), INFEASIBLE, np.int64)
-    shortfall = np.sort(
-        np.where(models, np.maximum(per_device - device_free, 0), INFEASIBLE), axis=1
-    )
-    total: Column = shortfall[:, :count].sum(axis=1)
+    missing = np.maximum(per_device - device_free, 0)
+    smallest_first = np.sort(np.where(models, missing, INFEASIBLE), axis=1)
+    total: Column = smallest_first[:, :count].sum(axis=1)
     return np.minimum(total, INFEASIBLE)
 
 
 def choose_devices(free: NDArray[np.int64], models: Mask, gpu: int) -> Devices | None:
     """Select devices on one node, or return None. Both arrays have shape `(devices,)`."""
     usable = [
-        units * is_model for units, is_model in zip(free.tolist(), models.tolist(), strict=True)
+        units if is_model else 0
+        for units, is_model in zip(free.tolist(), models.tolist(), strict=True)
     ]
     picked = unpack_devices(pick_devices(usable, 0, gpu))
-    return tuple([(device, min(gpu, DEVICE_UNITS)) for device in picked]) or None
+    if not picked:
+        return None
+    per_device = min(gpu, DEVICE_UNITS)
+    return tuple([(device, per_device) for device in picked])

@@ -1,4 +1,9 @@
-"""The nodes and capacity that are left to a workflow whose work an external scheduler places."""
+"""Support allocations whose node an external scheduler, such as kube-scheduler, chooses.
+
+Until that scheduler reports a node, an allocation holds quota and lives on `UNPLACED`: a cordoned
+placeholder node without capacity. When it does report one, other allocations of the same workflow
+may have to leave that node. `in_workflow` and `free_without` tell what that would free.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +27,14 @@ from raftalloc.core.state.root import State
 
 
 def ensure_unplaced_node(state: State) -> Iterator[Event]:
+    """Yield the events that register the placeholder node, if it does not exist."""
     if state.fleet.row(UNPLACED) < 0:
         yield NodeRegistered(UNPLACED, False, (), (), (), True, taints=((UNPLACED, ""),))
         yield NodeStateChanged(UNPLACED, CORDONED)
 
 
 def remove_unplaced_node(state: State) -> Iterator[Event]:
-    """Remove the node once it is empty. A real node of that name would have capacity."""
+    """Yield the placeholder's removal once it is empty. A real node of that name would have capacity."""
     node = state.fleet.find(UNPLACED)
     if node and not node.capacity and not state.fleet.allocations[state.fleet.row(UNPLACED)]:
         yield NodeRemoved(UNPLACED)
@@ -45,18 +51,26 @@ def in_workflow(state: State, rows: Column, principal: int, workflow: int) -> Ma
 def free_without(
     state: State, node: int, rows: Iterable[int], end_ms: int
 ) -> tuple[Column, Column]:
-    """Return a node's least free capacity until `end_ms`, by kind and GPU, if allocations left it."""
+    """Return a node's minimum free capacity until `end_ms` (0 for no end) without the allocation `rows`.
+
+    The arrays have shapes `(kinds,)` and `(devices,)`.
+    """
     fleet = state.fleet
     allocations = state.allocations
     points = [(0, fleet.matrix.free[node], fleet.device_free[node])]
     if state.reservations.any_upcoming_on(fleet.ids[node]):
-        points += [each for each in capacity_profile(state, node) if not 0 < end_ms <= each[0]]
+        for start_ms, free_then, devices_then in capacity_profile(state, node):
+            has_ended = 0 < end_ms <= start_ms
+            if not has_ended:
+                points.append((start_ms, free_then, devices_then))
     times, free, device_free = map(np.array, zip(*points, strict=True))
     for row in work.counted(rows, 10):
         ends_ms = allocations.get(row, "ends_ms")
+        # Points after the allocation's own end already count its capacity as free.
         is_live = times < ends_ms if ends_ms else slice(None)
         for kind, amount, supplier in allocations.parts(row):
-            free[is_live, kind] += amount * (supplier == node)
+            if supplier == node:
+                free[is_live, kind] += amount
         for device in allocations.devices(row):
             device_free[is_live, device] += allocations.get(row, "device_amount")
     return free.min(axis=0), device_free.min(axis=0)

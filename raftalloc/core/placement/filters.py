@@ -1,7 +1,9 @@
-"""Node feasibility filters, cheapest first, and the capacity of an empty fleet.
+"""Find the nodes on which a member fits now, and count the members that an empty fleet could hold.
 
-A filter is a name and a mask over fleet rows. A node is feasible if it passes all of them. Future
-reservations are checked separately, in `lookahead`.
+A filter is a name and a mask over fleet rows. A node is *eligible* if it passes the filters that do
+not depend on usage: state, pool, constraints and taints. It is *feasible* if it also passes those
+that do: capacity, devices, topology and throttling. Placement needs only the combined mask, and
+explanations use the names. Future reservations are checked separately, in `lookahead`.
 """
 
 from __future__ import annotations
@@ -23,6 +25,9 @@ from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import CACHE_MAX, State
 
+UNLIMITED_MEMBERS = 1 << 40
+"""A node's member count before any resource has limited it."""
+
 
 def node_filters(
     state: State, capacity: FreeCapacity, demand: Demand
@@ -37,7 +42,9 @@ def feasible_nodes(
 ) -> Mask:
     """Return a `(rows,)` mask of nodes that can fit one member now."""
     work.spend(30 + len(capacity.score) // 64)
-    mask = (eligible_nodes(state, demand) if eligible is None else eligible).copy()
+    if eligible is None:
+        eligible = eligible_nodes(state, demand)
+    mask = eligible.copy()
     for _, passes in _usage_filters(state, capacity, demand):
         mask &= passes
     return mask
@@ -48,7 +55,8 @@ def _eligibility_filters(state: State, demand: Demand) -> Iterator[tuple[str, Ma
     fleet = state.fleet
     yield "state", fleet.is_ready
     if demand.spec.pool:
-        yield "pool", fleet.constraint_mask(demand.constraints_and_pool[-1:])
+        pool_constraint = demand.constraints_and_pool[-1]
+        yield "pool", fleet.constraint_mask((pool_constraint,))
     if state.pools.by_tenant:
         yield "dedicated", fleet.access_mask(demand.admitted)
     yield "constraint", fleet.constraint_mask(demand.constraints)
@@ -82,10 +90,10 @@ def max_members_when_empty(state: State, demand: Demand) -> int:
     if cached is not None:
         return cached
     capacity = state.fleet.matrix.capacity
-    counts = [
-        sum(capacity.item(row, column) // amount for row in usable_providers(state, demand, column))
-        for column, amount in demand.provider_parts
-    ]
+    counts = []  # Each provider kind sets one bound, and the nodes set another.
+    for column, amount in demand.provider_parts:
+        providers = usable_providers(state, demand, column)
+        counts.append(sum(capacity.item(row, column) // amount for row in providers))
     if demand.unplaced_parts:
         counts.append(COUNT_MAX)
     if demand.node_parts:
@@ -110,7 +118,7 @@ def matching_nodes(state: State, demand: Demand) -> Mask:
 def members_when_empty(state: State, demand: Demand, rows: Column) -> Column:
     """Return the number of members that each of these nodes could hold."""
     fleet = state.fleet
-    members = np.full(len(rows), 1 << 40, np.int64)
+    members = np.full(len(rows), UNLIMITED_MEMBERS, np.int64)
     for column, amount in demand.node_parts:
         members = np.minimum(members, fleet.matrix.capacity[rows, column] // amount)
     if demand.gpu:

@@ -5,6 +5,10 @@ workload is the most frequent demands among live allocations. If a demand needs 
 fit a node, all the node's free GPU capacity is fragmented. Otherwise only devices with too little
 free are. A node's fragmentation is the frequency-weighted mean over the demands.
 
+For example, a node's two devices have 300 and 1000 units free. Half of the workload needs 500 units,
+and the other half no GPU. The first half cannot use 300 units and the second cannot use 1300, so the
+fragmentation is 800.
+
 Values are thousandths of a device times 2^20, since frequencies are 20-bit fractions. A node with
 64 devices stays below 2^36.
 
@@ -24,6 +28,7 @@ from raftalloc.core import work
 from raftalloc.core.model.placement_spec import TypicalDemand
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector, kind_scope
 from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.devices import split_gpu
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.state.allocations.demand_mix import SHAPES_MAX
 from raftalloc.core.state.fleet.inventory import Mask
@@ -33,12 +38,22 @@ from raftalloc.core.state.root import State
 FREQUENCY_BITS = 20
 _CACHE_VALUES_MAX = 1 << 22
 """Maximum number of cached int64 values: 32 MB per state."""
-_PRIMES = (0x9E3779B97F4A7C15, 0xC2B2AE3D27D4EB4F)
+_AMOUNT_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
+_KIND_MULTIPLIER = np.uint64(0xC2B2AE3D27D4EB4F)
+"""Large odd constants that mix a demand's amounts and kinds into its hash."""
+LEVEL_BITS = 10
+"""Bits that hold a device's *level*: its free units, which are at most 1000."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Shape:
-    """A typical demand: frequency, units per device, device count and other resources."""
+    """A typical demand for GPUs.
+
+    Attributes:
+        frequency: Its fraction of the workload, times 2^20.
+        units: The units that it needs of each of its `devices`.
+        parts: Its other node resources, as `(index into FragmentationModel.columns, amount)`.
+    """
 
     frequency: int
     units: int
@@ -62,7 +77,13 @@ class _DemandCache:
 
 
 class FragmentationModel:
-    """A compiled workload and the cached fragmentation of each node under it."""
+    """A compiled workload and the cached fragmentation of each node under it.
+
+    Attributes:
+        columns: The kind columns that GPU demands use, apart from the GPU itself.
+        current: `(rows,)` each node's fragmentation, as of its change counter in `current_version`.
+        cache: The results of placing a member, by demand.
+    """
 
     def __init__(self, state: State) -> None:
         self.key = model_key(state)
@@ -70,12 +91,12 @@ class FragmentationModel:
         self._shapes: list[_Shape] = []
         self.columns = self._compile(state)
         units = [shape.units for shape in self._shapes]
-        levels = list(dict.fromkeys(units))
-        # Distinct units per device, (levels, 1), and the first shape of each level, (levels,).
-        self._units = np.array(levels, np.int32).reshape(-1, 1)
-        self._level_starts = [units.index(level) for level in levels]
-        # `_level` is (shapes,); the next two are (shapes, 1).
-        self._level = [levels.index(each) for each in units]
+        # Shapes of one size (units per device) can use the same devices, so they are counted once.
+        sizes = list(dict.fromkeys(units))
+        self._sizes = np.array(sizes, np.int32).reshape(-1, 1)
+        self._first_shape_of_size = [units.index(size) for size in sizes]
+        self._size_index_of_shape = [sizes.index(size) for size in units]
+        # These two are (shapes, 1), to broadcast over rows.
         self._devices = np.array([[shape.devices] for shape in self._shapes], np.int32)
         self._frequency = np.array([[shape.frequency] for shape in self._shapes], np.int32)
         self._requested = _requested_amounts(self._shapes, len(self.columns))
@@ -88,7 +109,7 @@ class FragmentationModel:
         """Sort the GPU demands by units per device and return the other columns they use."""
         shapes = state.demand_mix.shapes
         total = sum(shape.count for shape in shapes)
-        index: dict[int, int] = {}
+        column_indexes: dict[int, int] = {}
         for shape in shapes:
             frequency = (shape.count << FREQUENCY_BITS) // total
             self._total_frequency += frequency
@@ -96,14 +117,15 @@ class FragmentationModel:
             gpu = demand.pop(GPU, 0)
             if not gpu:
                 continue
-            on_node = [
-                (state.kinds.column(k), a) for k, a in demand.items() if kind_scope(k) == NODE
-            ]
-            local = tuple((index.setdefault(column, len(index)), a) for column, a in on_node)
-            units, devices = (gpu, 1) if gpu < DEVICE_UNITS else (DEVICE_UNITS, gpu // DEVICE_UNITS)
-            self._shapes.append(_Shape(frequency, units, devices, local))
+            parts = []
+            for kind, amount in demand.items():
+                if kind_scope(kind) == NODE:
+                    index = column_indexes.setdefault(state.kinds.column(kind), len(column_indexes))
+                    parts.append((index, amount))
+            units, devices = split_gpu(gpu)
+            self._shapes.append(_Shape(frequency, units, devices, tuple(parts)))
         self._shapes.sort(key=lambda shape: shape.units)
-        return list(index)
+        return list(column_indexes)
 
     def measure(self, free: Column, devices: Column) -> Column:
         """Return each row's fragmentation: free GPU capacity less the usable part.
@@ -118,15 +140,17 @@ class FragmentationModel:
             return fragmented
         # Everything but the final products fits in int32, which is faster.
         devices = devices.astype(np.int32)
-        large = devices[:, None, :] >= self._units
-        fits = np.add.reduce(large, axis=0, dtype=np.int32)[self._level] >= self._devices
+        has_size = devices[:, None, :] >= self._sizes  # (devices, sizes, rows)
+        device_counts = np.add.reduce(has_size, axis=0, dtype=np.int32)  # (sizes, rows)
+        fits = device_counts[self._size_index_of_shape] >= self._devices  # (shapes, rows)
         for column, requested in zip(free, self._requested, strict=True):
             fits &= column >= requested
-        # Multiply by the mask: `np.where` is slower on unpredictable masks.
+        # For each size and row, total the frequency of the shapes that fit and the units that they
+        # can use. Multiply by the masks: `np.where` is slower on unpredictable ones.
         frequency = np.add.reduceat(
-            fits * self._frequency, self._level_starts, axis=0, dtype=np.int64
+            fits * self._frequency, self._first_shape_of_size, axis=0, dtype=np.int64
         )
-        usable = np.add.reduce(large * devices[:, None, :], axis=0, dtype=np.int32)
+        usable = np.add.reduce(has_size * devices[:, None, :], axis=0, dtype=np.int32)
         fragmented -= (usable * frequency).sum(axis=0)
         return fragmented
 
@@ -136,17 +160,23 @@ class FragmentationModel:
         cached = self.cache.get(key)
         if cached is None:
             rows = len(self.current)
-            if (len(self.cache) + 1) * rows * 3 > _CACHE_VALUES_MAX:
+            values_per_entry = 3 * rows
+            if (len(self.cache) + 1) * values_per_entry > _CACHE_VALUES_MAX:
                 self.cache.clear()
-            zeros = np.zeros(rows, np.int64)
-            cached = self.cache[key] = _DemandCache(
-                zeros, zeros.copy(), np.full(rows, -1, np.int64)
+            cached = _DemandCache(
+                after=np.zeros(rows, np.int64),
+                level=np.zeros(rows, np.int64),
+                version=np.full(rows, -1, np.int64),
             )
+            self.cache[key] = cached
         return cached
 
 
 def _requested_amounts(shapes: list[_Shape], columns: int) -> Column:
-    """Return the amount each shape requests, as `(columns, shapes, 1)`."""
+    """Return each shape's amounts as `(columns, shapes, 1)`.
+
+    A kind that a shape does not use gets the lowest int64, so that even negative free capacity fits.
+    """
     requested = np.full((columns, len(shapes), 1), np.iinfo(np.int64).min, np.int64)
     for number, shape in enumerate(shapes):
         for column, amount in shape.parts:
@@ -179,34 +209,36 @@ def fragmentation_delta(
     placed = capacity.members_by_node
     if memo is None or placed is None:
         return _compute_delta(state, capacity, demand, rows)
+    # While a gang is placed, a row changes only when it receives a member.
     key = (demand.node_parts, demand.gpu, demand.models)
     if key not in memo:
         memo[key] = np.full((3, len(placed)), -1, np.int64)
-    delta, level, placed_then = memo[key]
-    stale = rows[placed_then[rows] != placed[rows]]
+    delta, level, placed_when_computed = memo[key]
+    stale = rows[placed_when_computed[rows] != placed[rows]]
     if len(stale):
         delta[stale], level[stale] = _compute_delta(state, capacity, demand, stale)
-        placed_then[stale] = placed[stale]
+        placed_when_computed[stale] = placed[stale]
     return delta[rows], level[rows]
 
 
 def _compute_delta(
     state: State, capacity: FreeCapacity, demand: Demand, rows: Column
 ) -> tuple[Column, Column]:
+    """Compute `fragmentation_delta` from the model's caches, refreshing their stale rows."""
     model = get_fragmentation_model(state)
-    changed = state.fleet.matrix.row_versions
+    versions = state.fleet.matrix.row_versions
     cached = model.cache_entry(demand)
-    stale = rows[cached.version[rows] < changed[rows]]
+    stale = rows[cached.version[rows] < versions[rows]]
     if len(stale):
         after, cached.level[stale] = _measure_after(
             state, model, FreeCapacity(state), demand, stale
         )
         cached.after[stale] = after
-        cached.version[stale] = changed[stale]
-    stale = rows[model.current_version[rows] < changed[rows]]
+        cached.version[stale] = versions[stale]
+    stale = rows[model.current_version[rows] < versions[rows]]
     if len(stale):
         model.current[stale] = _measure_current(model, FreeCapacity(state), stale)
-        model.current_version[stale] = changed[stale]
+        model.current_version[stale] = versions[stale]
     delta = cached.after[rows] - model.current[rows]
     level = cached.level[rows]
     modified = _modified_rows(state, capacity, rows)
@@ -233,23 +265,27 @@ def least_fragmenting_device(
 ) -> int:
     """Return the device on which a fractional GPU leaves the least fragmentation, or -1.
 
-    Ties go to the fullest device, then the lowest number.
+    `device_free` is what each device keeps free for the member's whole duration. Ties go to the
+    fullest device, then the lowest number.
     """
     models = state.fleet.model_mask(demand.models)[row]
-    fits = [d for d in np.flatnonzero(models).tolist() if device_free[d] >= demand.gpu]
-    if not fits:
+    matching = np.flatnonzero(models).tolist()
+    candidates: list[int] = [device for device in matching if device_free[device] >= demand.gpu]
+    if not candidates:
         return -1
     levels = capacity.device_free[row].tolist()
     if device_free.tolist() == levels:
         # Nothing is booked on these devices, so reuse the level cached during scoring.
         _, (level,) = fragmentation_delta(state, capacity, demand, np.array([row]))
-        return next(device for device in fits if levels[device] == level)
+        return next(device for device in candidates if levels[device] == level)
+    # Measure one copy of the node per candidate, with the member on that device.
     model = get_fragmentation_model(state)
-    free = _free_after(model, capacity, demand, np.full(len(fits), row, np.int64))
-    devices = np.repeat(capacity.device_free[row][:, None], len(fits), axis=1)
-    devices[fits, np.arange(len(fits))] -= demand.gpu
+    free = _free_after(model, capacity, demand, np.full(len(candidates), row, np.int64))
+    devices = np.repeat(capacity.device_free[row][:, None], len(candidates), axis=1)
+    devices[candidates, np.arange(len(candidates))] -= demand.gpu
     costs = model.measure(free, devices).tolist()
-    return fits[min(range(len(fits)), key=lambda at: (costs[at], levels[fits[at]]))]
+    cost_by_device = dict(zip(candidates, costs, strict=True))
+    return min(candidates, key=lambda device: (cost_by_device[device], levels[device]))
 
 
 def _measure_current(model: FragmentationModel, capacity: FreeCapacity, rows: Column) -> Column:
@@ -274,6 +310,7 @@ def _gather_device_free(capacity: FreeCapacity, rows: Column) -> Column:
 def _free_after(
     model: FragmentationModel, capacity: FreeCapacity, demand: Demand, rows: Column
 ) -> Column:
+    """Return `_gather_free` for the model's columns, less one member."""
     requested = dict(demand.node_parts)
     free = _gather_free(capacity, model.columns, rows)
     for index, column in enumerate(model.columns):
@@ -284,6 +321,7 @@ def _free_after(
 def _measure_after(
     state: State, model: FragmentationModel, capacity: FreeCapacity, demand: Demand, rows: Column
 ) -> tuple[Column, Column]:
+    """Return each row's fragmentation with one more member, and the level of a fraction's device."""
     free = _free_after(model, capacity, demand, rows)
     devices = _gather_device_free(capacity, rows)
     zeros = np.zeros(len(rows), np.int64)
@@ -292,6 +330,7 @@ def _measure_after(
     models = np.ascontiguousarray(state.fleet.model_mask(demand.models).take(rows, axis=0).T)
     if demand.gpu < DEVICE_UNITS:
         return _measure_after_fraction(model, free, devices, models, demand.gpu)
+    # Whole GPUs: take the first matching devices that are entirely free.
     whole = models & (devices == DEVICE_UNITS)
     taken = whole & (np.cumsum(whole, axis=0) <= demand.gpu // DEVICE_UNITS)
     return model.measure(free, np.where(taken, 0, devices)), zeros
@@ -304,19 +343,23 @@ def _measure_after_fraction(
 
     All rows are evaluated in one pass, and equally free devices are tried once.
     """
-    levels = np.sort(np.where(models & (devices >= gpu), devices, -1), axis=0)
-    tried = levels >= 0
-    tried[1:] &= levels[1:] != levels[:-1]
-    indexes, rows = tried.nonzero()
-    level = levels[indexes, rows]
-    after = devices.take(rows, axis=1)
-    taken = (after == level).argmax(axis=0)
-    after[taken, np.arange(len(rows))] -= gpu
-    # Pack the level (at most 1000) into the low ten bits.
+    # There is one trial for each row and distinct level that is high enough.
+    fits = models & (devices >= gpu)
+    levels = np.sort(np.where(fits, devices, -1), axis=0)
+    is_tried = levels >= 0
+    is_tried[1:] &= levels[1:] != levels[:-1]
+    indexes, rows = is_tried.nonzero()
+    trial_levels = levels[indexes, rows]
+    trial_devices = devices.take(rows, axis=1)
+    chosen_devices = (trial_devices == trial_levels).argmax(axis=0)
+    trial_devices[chosen_devices, np.arange(len(rows))] -= gpu
+    costs = model.measure(free.take(rows, axis=1), trial_devices)
+    # With the level in the low bits, one minimum finds the lowest cost and then the fullest device.
     packed = np.full(levels.shape, np.iinfo(np.int64).max, np.int64)
-    packed[indexes, rows] = (model.measure(free.take(rows, axis=1), after) << 10) | level
+    packed[indexes, rows] = (costs << LEVEL_BITS) | trial_levels
     best = packed.min(axis=0)
-    return best >> 10, best & 1023
+    level_mask = (1 << LEVEL_BITS) - 1
+    return best >> LEVEL_BITS, best & level_mask
 
 
 def typical_shapes(state: State) -> tuple[TypicalDemand, ...]:
@@ -331,21 +374,24 @@ def typical_shapes(state: State) -> tuple[TypicalDemand, ...]:
     amounts = table.columns["amounts"][live].astype(np.uint64)
     hashes = np.zeros(len(live), np.uint64)
     for index in range(kinds.shape[1]):
-        hashes = hashes * np.uint64(_PRIMES[0]) + amounts[:, index]
-        hashes = hashes * np.uint64(_PRIMES[1]) + kinds[:, index]
+        hashes = hashes * _AMOUNT_MULTIPLIER + amounts[:, index]
+        hashes = hashes * _KIND_MULTIPLIER + kinds[:, index]
         hashes ^= hashes >> np.uint64(29)
-    _, first, counts = np.unique(hashes, return_index=True, return_counts=True)
+    _, first_indexes, counts = np.unique(hashes, return_index=True, return_counts=True)
+    example_rows = live[first_indexes]
     shapes = [
-        TypicalDemand(_demand(state, int(live[at])), count)
-        for at, count in _most_frequent(first.tolist(), counts.tolist())
+        TypicalDemand(_demand(state, row), count)
+        for row, count in _most_frequent(example_rows.tolist(), counts.tolist())
     ]
-    return tuple(sorted(shapes, key=lambda shape: (-shape.count, shape.demand))[:SHAPES_MAX])
+    shapes.sort(key=lambda shape: (-shape.count, shape.demand))
+    return tuple(shapes[:SHAPES_MAX])
 
 
-def _most_frequent(first: list[int], counts: list[int]) -> list[tuple[int, int]]:
+def _most_frequent(rows: list[int], counts: list[int]) -> list[tuple[int, int]]:
     """Keep the top `SHAPES_MAX` counts and their ties, to avoid decoding the long tail."""
-    least = sorted(counts, reverse=True)[:SHAPES_MAX][-1:] or [0]
-    return [(at, count) for at, count in zip(first, counts, strict=True) if count >= least[0]]
+    top_counts = sorted(counts, reverse=True)[:SHAPES_MAX]
+    threshold = min(top_counts, default=0)
+    return [(row, count) for row, count in zip(rows, counts, strict=True) if count >= threshold]
 
 
 def _demand(state: State, row: int) -> Vector:

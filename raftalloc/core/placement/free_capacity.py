@@ -39,7 +39,22 @@ class Placement:
 
 
 class FreeCapacity:
-    """A view of the fleet's free capacity, or a mutable copy for tentative placements."""
+    """A view of the fleet's free capacity, or a mutable copy for tentative placements.
+
+    Attributes:
+        free: `(rows, kinds)` free amounts.
+        device_free: `(rows, devices)` free thousandths of each GPU.
+        score: `(rows,)` the sum of `free` by `weights`, by which `best_fit` ranks nodes.
+        planned_starts: The starts that a placement must not delay. None means that the arrays
+            already account for reservations and planned starts.
+        is_end_imposed: Whether the member's end comes from a reservation and not from the request.
+            The member must then also leave capacity for planned starts after that end.
+        planned: The amounts tentatively placed, by column.
+        members_by_node: `(rows,)` the members tentatively placed, or None if there are none.
+        label_counts: Allocations by row for some labels, which override the live counts.
+        fragmentation_memo: Fragmentation results by demand. Set it only on a copy that changes
+            through `take` alone, because results are reused until their row gets another member.
+    """
 
     __slots__ = (
         "device_free",
@@ -55,25 +70,16 @@ class FreeCapacity:
     )
 
     def __init__(self, state: State) -> None:
-        """Reference the state's arrays without copying them.
-
-        `planned_starts` holds the starts that a placement must not delay. None means that the
-        arrays already account for reservations and planned starts.
-        """
+        """Reference the state's arrays without copying them."""
         self.planned_starts: ProtectedStarts | None = NO_PLANNED_STARTS
         self.free = state.fleet.matrix.free
         self.score = state.fleet.matrix.score
         self.weights = state.fleet.matrix.weights
         self.device_free = state.fleet.device_free
-        # If set, planned starts after the end of a member count as well.
         self.is_end_imposed = False
-        # Amounts tentatively placed, by column.
         self.planned: dict[int, int] = {}
-        # Allocations by row for some labels, in place of the live counts.
         self.label_counts: dict[Label, Column] = {}
-        # Members tentatively placed, by row; None if there are none.
         self.members_by_node: Column | None = None
-        # Set on a copy that changes only through `take`, so that results for other rows are reused.
         self.fragmentation_memo: dict[object, Column] | None = None
 
     def copy(self) -> FreeCapacity:
@@ -87,9 +93,9 @@ class FreeCapacity:
         clone.device_free = self.device_free.copy()
         clone.label_counts = self.label_counts
         clone.planned = dict(self.planned)
-        clone.members_by_node = (
-            None if self.members_by_node is None else self.members_by_node.copy()
-        )
+        clone.members_by_node = None
+        if self.members_by_node is not None:
+            clone.members_by_node = self.members_by_node.copy()
         clone.fragmentation_memo = None
         return clone
 

@@ -9,7 +9,11 @@ attribute value, or a single node if no key is given.
     strict_spread  a different domain for every member
 
 A domain's capacity is the number of members that fit now. The request's policy selects nodes within
-it. Choosing a domain costs O(rows), and each member needs one placement.
+it. Choosing a domain costs O(rows), and each member needs one placement. Members are placed on a copy
+of the free capacity, so a gang that fails takes nothing.
+
+For example, three racks can hold 2, 4 and 6 members. A gang of 4 gets 0 + 4 + 0 under `pack`, and
+1 + 1 + 2 under `spread`. A gang of 8 gets 2 + 0 + 6 under `pack`, and fails under `strict_pack`.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from raftalloc.core.model.placement_spec import (
 )
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.filters import feasible_nodes
+from raftalloc.core.placement.filters import UNLIMITED_MEMBERS, feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.state.fleet.inventory import Mask
@@ -52,9 +56,9 @@ def place_gang(
     capacity.fragmentation_memo = {}
     placements: list[Placement] = []
     while len(placements) < members:
-        placement = planner.place_next(
-            capacity, members - len(placements), min_members - len(placements), end_ms
-        )
+        remaining = members - len(placements)
+        needed = min_members - len(placements)
+        placement = planner.place_next(capacity, remaining, needed, end_ms)
         if placement is None:
             break
         capacity.take(demand, placement)
@@ -63,7 +67,14 @@ def place_gang(
 
 
 class _GangPlanner:
-    """Tracks the usable domains and the number of members placed in each."""
+    """Chooses the domain for each member of one gang.
+
+    Attributes:
+        domains: `(rows,)` each node's domain number, or -1 if it has none.
+        members: `(domains,)` the number of members placed so far.
+        closed: `(domains,)` whether a placement has failed there.
+        chosen: The domain that a packing layout is filling, or -1.
+    """
 
     def __init__(self, state: State, demand: Demand) -> None:
         """Number the domains by their earliest registered node, which breaks ties."""
@@ -113,6 +124,7 @@ class _GangPlanner:
                 return None
 
     def _choose_domain(self, capacity: FreeCapacity, remaining: int, needed: int) -> int:
+        """Return the domain for the next member, or -1 if the layout allows none."""
         candidates = feasible_nodes(self.state, capacity, self.demand)
         spare = self._domain_capacity(capacity, candidates)
         is_open = (spare > 0) & ~self.closed
@@ -123,6 +135,7 @@ class _GangPlanner:
             return -1
         if self.layout in (GANG_PACK, GANG_STRICT_PACK):
             return self._choose_to_pack(open_domains, spare, remaining, needed)
+        # Spread: take a domain with the fewest members, and among those the one with most capacity.
         members = self.members[open_domains]
         emptiest = open_domains[members == members.min()]
         return int(emptiest[spare[emptiest].argmax()])
@@ -130,10 +143,11 @@ class _GangPlanner:
     def _choose_to_pack(
         self, open_domains: Column, spare: Column, remaining: int, needed: int
     ) -> int:
+        """Keep filling the chosen domain, or else choose the tightest that fits, or the largest."""
         if self.chosen in open_domains:
             return self.chosen
         strict = self.layout == GANG_STRICT_PACK
-        if strict and self.chosen >= 0:
+        if strict and self.chosen >= 0:  # The only allowed domain is full.
             return -1
         large_enough = open_domains[spare[open_domains] >= remaining]
         if len(large_enough):
@@ -163,7 +177,7 @@ class _GangPlanner:
 
 def members_per_node(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     """Return the number of members that fit on each node now, shape `(rows,)`."""
-    counts = np.full(len(rows), 1 << 40, np.int64)
+    counts = np.full(len(rows), UNLIMITED_MEMBERS, np.int64)
     for column, amount in demand.node_parts:
         counts = np.minimum(counts, np.maximum(capacity.free[rows, column], 0) // amount)
     if demand.gpu:

@@ -21,20 +21,32 @@ def check_reservation_caches(state: State) -> Iterator[str]:
         yield "the cached rows that could serve a reservation at risk are stale"
     if not state.reservations.any_upcoming():
         return
+    yield from _check_quota_peaks(state)
+    yield from _check_spare_capacity(state)
+
+
+def _check_quota_peaks(state: State) -> Iterator[str]:
     bookings = state.reservations.bookings
     quotas = state.quotas
-    cells = np.ones(quotas.used.shape, np.bool_)
-    cached = bookings.quota_peaks(quotas.parents, cells)
-    if not np.array_equal(cached, bookings.find_quota_peaks(quotas.parents, cells)):
+    all_cells = np.ones(quotas.used.shape, np.bool_)
+    cached = bookings.quota_peaks(quotas.parents, all_cells)
+    if not np.array_equal(cached, bookings.find_quota_peaks(quotas.parents, all_cells)):
         yield "the cached peaks of booked quota are stale"
+
+
+def _check_spare_capacity(state: State) -> Iterator[str]:
     spare = timeline.spare_table(state)
     arrays = spare.arrays
     booked = timeline.booked_rows(state)
-    in_use = arrays.rows[arrays.times < FOREVER_MS]
-    if not np.array_equal(np.bincount(in_use, minlength=len(arrays.counts)), arrays.counts):
+    rows_of_used_points = arrays.rows[arrays.times < FOREVER_MS]
+    points_per_row = np.bincount(rows_of_used_points, minlength=len(arrays.counts))
+    if not np.array_equal(points_per_row, arrays.counts):
         yield "the spare capacity table has points that belong to no row"
-    for row in work.counted(dict.fromkeys([*booked, *np.flatnonzero(arrays.counts).tolist()])):
-        if row not in spare.missing and not all(
-            map(np.array_equal, spare.get(row), timeline.build_booked_profile(state, row))
-        ):
+    filled = np.flatnonzero(arrays.counts).tolist()
+    for row in work.counted(dict.fromkeys([*booked, *filled])):
+        if row in spare.missing:
+            continue
+        cached = spare.get(row)
+        fresh = timeline.build_booked_profile(state, row)
+        if not all(map(np.array_equal, cached, fresh)):
             yield f"row {row}: cached spare capacity at its reservations is stale"

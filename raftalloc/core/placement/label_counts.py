@@ -1,4 +1,9 @@
-"""Count the allocations with a label on each node, recounting only the nodes that changed."""
+"""Count the allocations with a label on each node, for the topology rules.
+
+Counts are cached per label and tenant, with each row's change counter. A lookup recounts only the
+nodes whose counter has moved, unless a scan of all allocations is cheaper. An *implied* label, such
+as the agent, is a column of the allocation table. All others are in the label index.
+"""
 
 from __future__ import annotations
 
@@ -23,26 +28,29 @@ def count_by_node(state: State, label: Label, tenant: str = "") -> Column:
     cached = cache.get((label, tenant))
     if cached is not None and len(cached.versions) == len(versions):
         stale = np.flatnonzero(cached.versions != versions)
-        if (int(cached.total[stale].sum()) + len(stale)) * _WALK_COST <= state.live_count():
-            for node in stale.tolist():
-                rows = (
-                    state.allocations.supplier_index.rows(node) if state.fleet.is_node[node] else []
-                )
-                work.spend(10 + len(rows))
-                cached.matching[node], cached.total[node] = (
-                    _count_matches(state, label, tenant, rows),
-                    len(rows),
-                )
-            cached.versions[stale] = versions[stale]
+        visits = int(cached.total[stale].sum()) + len(stale)
+        if visits * _WALK_COST <= state.live_count():
+            _recount_nodes(state, label, tenant, cached, stale)
             return cached.matching
     if cached is None and len(cache) >= _LABELS_MAX:
         cache.clear()
     work.spend(state.live_count() // _WALK_COST)
     matching = _count_rows(state, rows_with_label(state, label, tenant))
-    cache[label, tenant] = NodeCounts(
-        matching, _count_rows(state, state.allocations.live_rows()), versions.copy()
-    )
+    total = _count_rows(state, state.allocations.live_rows())
+    cache[label, tenant] = NodeCounts(matching, total, versions.copy())
     return matching
+
+
+def _recount_nodes(
+    state: State, label: Label, tenant: str, cached: NodeCounts, nodes: Column
+) -> None:
+    """Bring the cached counts of some nodes up to date."""
+    for node in nodes.tolist():
+        rows = state.allocations.supplier_index.rows(node) if state.fleet.is_node[node] else []
+        work.spend(10 + len(rows))
+        cached.matching[node] = _count_matches(state, label, tenant, rows)
+        cached.total[node] = len(rows)
+    cached.versions[nodes] = state.fleet.matrix.row_versions[nodes]
 
 
 def rows_with_label(state: State, label: Label, tenant: str = "") -> Column:
@@ -52,22 +60,23 @@ def rows_with_label(state: State, label: Label, tenant: str = "") -> Column:
         return tenant_rows(state, tenant, np.array(state.label_index.rows(label), np.int64))
     table = state.allocations.table
     number = state.strings.find(value)
-    named = table.columns[key][: table.high_water] == number
-    live: Column = np.flatnonzero(named & (table.columns["kind_count"][: table.high_water] > 0))
-    return tenant_rows(state, tenant, live)
+    has_value = table.columns[key][: table.high_water] == number
+    is_live = table.columns["kind_count"][: table.high_water] > 0
+    return tenant_rows(state, tenant, np.flatnonzero(has_value & is_live))
 
 
 def _count_matches(state: State, label: Label, tenant: str, rows: list[int]) -> int:
+    """Count the tenant's allocations with a label among the allocation `rows`."""
     if tenant:
         rows = tenant_rows(state, tenant, np.array(rows, np.int64)).tolist()
     key, value = label
     if key not in IMPLIED_LABELS:
         return state.label_index.count_among(label, rows)
-    return int(
-        np.count_nonzero(state.allocations.table.columns[key][rows] == state.strings.find(value))
-    )
+    has_value = state.allocations.table.columns[key][rows] == state.strings.find(value)
+    return int(np.count_nonzero(has_value))
 
 
 def _count_rows(state: State, rows: Column) -> Column:
+    """Count the allocation `rows` on each node."""
     nodes = state.allocations.table.columns["node"][rows]
     return np.bincount(nodes[nodes >= 0], minlength=len(state.fleet.matrix.row_versions))

@@ -1,4 +1,16 @@
-"""Check a placement against the reservations and planned starts that it would overlap."""
+"""Check a placement against the reservations and planned starts that it would overlap.
+
+A member that fits now may use a node only if every reservation and planned start before its end
+still has its capacity. `fit_for_duration` is the exact check for one node, at the points that
+`timeline.time_points` yields.
+
+`exclude_booked` and `exclude_planned` rule out many nodes at once, and only nodes that would fail
+the exact check. The former uses each node's *horizon*: the first reservation start that leaves too
+little for the member.
+
+For example, an idle node has 8 CPUs, and a reservation books 4 of them from 11:00. For a member of 6
+CPUs the horizon is 11:00, so it fits only if it ends by then. A member of 4 CPUs can run forever.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +32,7 @@ from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
 EXCLUDED_MIN = 8
-"""Plans on fewer suppliers are cheaper to check node by node."""
+"""`exclude_planned` pays off after this many nodes have failed, and for plans of this many suppliers."""
 
 
 def exclude_booked(
@@ -28,8 +40,9 @@ def exclude_booked(
 ) -> None:
     """Clear the nodes in `mask` that will have too little for a reservation before `end_ms`.
 
-    This only saves `fit_for_duration` calls, which also fill in the rows that the table lacks.
-    Combined scorers are normalized over the candidates, so those stay unless none would remain.
+    This only saves `fit_for_duration` calls. A row that the spare capacity table lacks is kept, and
+    that call then fills it in. Combined scorers are normalized over the candidates, so removing some
+    could change the choice. For those, the mask changes only if no node would remain.
     """
     if capacity.planned_starts is None:
         return
@@ -50,12 +63,17 @@ def booked_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Col
         return _find_horizons(state, capacity, demand)
     # The search for an imposed end asks repeatedly.
     key = demand, fleet.version, fleet.matrix.version, spare.version
-    if spare.last_horizons is None or spare.last_horizons[0] != key:
-        spare.last_horizons = key, _find_horizons(state, capacity, demand)
-    return spare.last_horizons[1]
+    if spare.last_horizons is not None:
+        cached_key, horizons = spare.last_horizons
+        if cached_key == key:
+            return horizons
+    horizons = _find_horizons(state, capacity, demand)
+    spare.last_horizons = key, horizons
+    return horizons
 
 
 def _find_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Column:
+    """Compute `booked_horizons` from the spare capacity table: one point per row and reservation start."""
     arrays = state.caches.spare.arrays
     size = state.caches.spare.size
     fleet = state.fleet
@@ -65,14 +83,17 @@ def _find_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Colu
     for column, amount in demand.node_parts:
         free = arrays.free[column, :size]
         if capacity.free is not fleet.matrix.free:  # Count tentative members and victims.
-            free = free + (capacity.free[:, column] - fleet.matrix.free[:, column]).take(rows)
+            tentative_change = capacity.free[:, column] - fleet.matrix.free[:, column]
+            free = free + tentative_change.take(rows)
         is_short |= free < amount
     horizons = np.full(len(arrays.counts), FOREVER_MS)
     if demand.gpu:
         _limit_by_devices(state, capacity, demand, horizons)
-    points = is_short.nonzero()[0]
-    np.minimum.at(horizons, rows.take(points), arrays.times.take(points))
-    for request_id in state.planned_starts.claims:  # A claim's start counts its victims as ended.
+    short_points = is_short.nonzero()[0]
+    np.minimum.at(horizons, rows.take(short_points), arrays.times.take(short_points))
+    # At a claim's start the exact check counts victims as ended, which the table does not. So the
+    # table gives no bound for claimed rows.
+    for request_id in state.planned_starts.claims:
         claimed = map(fleet.row, state.planned_starts.by_id[request_id].amounts)
         horizons[[row for row in claimed if row >= 0]] = FOREVER_MS
     return horizons
@@ -93,18 +114,31 @@ def _limit_by_devices(
     free = arrays.device_free[:size]
     if capacity.device_free is not fleet.device_free:
         free = free + (capacity.device_free - fleet.device_free).take(rows, 0)
-    cells = np.flatnonzero((free < units) & is_usable.take(rows, 0))
-    points = cells // width
-    # Index by device first, because NumPy is slow to reduce or sort short rows.
-    cells = (cells - points * width) * len(horizons) + rows.take(points)
-    by_device = np.ascontiguousarray(is_usable.T) * FOREVER_MS
-    np.minimum.at(by_device.reshape(-1), cells, arrays.times.take(points))
-    for _ in range(min(demand.gpu // units, width) - 1):  # Drop each node's latest horizon.
-        latest = by_device[0]
-        by_device = by_device[1:]
-        for other in by_device:
-            latest, other[:] = np.maximum(latest, other), np.minimum(latest, other)
-    by_device.max(axis=0, out=horizons)
+    # Find the (point, device) pairs at which a device that is usable now has too little.
+    short_cells = np.flatnonzero((free < units) & is_usable.take(rows, 0))
+    points = short_cells // width
+    devices = short_cells - points * width
+    # Each device's own horizon is the first such point, or 0 if it is unusable now. The array is
+    # (devices, rows), because NumPy is slow to reduce or sort short rows.
+    device_horizons = np.ascontiguousarray(is_usable.T) * FOREVER_MS
+    flat_indexes = devices * len(horizons) + rows.take(points)
+    np.minimum.at(device_horizons.reshape(-1), flat_indexes, arrays.times.take(points))
+    # A member that needs n devices can stay until the n-th latest of their horizons.
+    needed = min(demand.gpu // units, width)
+    for _ in range(needed - 1):
+        device_horizons = _drop_column_maxima(device_horizons)
+    device_horizons.max(axis=0, out=horizons)
+
+
+def _drop_column_maxima(values: Column) -> Column:
+    """Remove each column's largest value, with one pass of bubble sort. This overwrites `values`."""
+    largest = values[0]
+    rest = values[1:]
+    for row in rest:
+        larger = np.maximum(largest, row)
+        row[:] = np.minimum(largest, row)
+        largest = larger
+    return rest
 
 
 def exclude_planned(
@@ -120,23 +154,31 @@ def exclude_planned(
         return
     for plan in work.counted(state.planned_starts.by_id.values(), 2):
         event = plan.event
-        if plan.is_claim or len(plan.amounts) < EXCLUDED_MIN or 0 < end_ms <= event.start_ms:
+        ends_before_plan = 0 < end_ms <= event.start_ms
+        if plan.is_claim or len(plan.amounts) < EXCLUDED_MIN or ends_before_plan:
             continue
-        if not any(each is plan for each in protected.on_supplier(next(iter(plan.amounts)))):
+        # Protected plans can only be looked up by supplier, and any of this plan's will do.
+        supplier_id = next(iter(plan.amounts))
+        if not any(other is plan for other in protected.on_supplier(supplier_id)):
             continue
         work.spend(len(plan.amounts))
         rows = np.array(list(map(fleet.row, plan.amounts)))
-        room = capacity.free if event.start_ms <= state.now_ms else fleet.matrix.capacity
+        # By a future start, the whole node may have become free.
+        most_free = capacity.free if event.start_ms <= state.now_ms else fleet.matrix.capacity
         for column, amount in demand.node_parts:
             kind = state.kinds.names[column]
-            planned = np.array([each.get(kind, 0) for each in plan.amounts.values()])
-            mask[rows[(room[rows, column] - planned < amount) & (rows >= 0)]] = False
+            planned = np.array([amounts.get(kind, 0) for amounts in plan.amounts.values()])
+            is_short = most_free[rows, column] - planned < amount
+            mask[rows[is_short & (rows >= 0)]] = False
 
 
 def fit_for_duration(
     state: State, capacity: FreeCapacity, row: int, demand: Demand, end_ms: int
 ) -> Devices | None:
-    """Select devices on a feasible node, or return None if it is needed before `end_ms`."""
+    """Select devices on a feasible node, or return None if it is needed before `end_ms`.
+
+    A member without GPUs that fits gets an empty tuple.
+    """
     device_free = capacity.device_free[row]
     is_booked = state.reservations.any_upcoming_on(state.fleet.ids[row])
     if capacity.planned_starts is not NO_PLANNED_STARTS or is_booked:
@@ -161,6 +203,7 @@ def _fits_until(
     free_now = state.fleet.matrix.free
     plans = capacity.planned_starts
     if capacity.free is free_now and plans is not None and not plans.on_supplier(node_id):
+        # With no plans and no tentative members, the cached profile is all that matters.
         if not state.reservations.any_upcoming_on(node_id):
             return True
         times, free, _ = booked_profile(state, row)
@@ -170,18 +213,15 @@ def _fits_until(
             for column, amount in demand.node_parts
         )
     # Tentatively placed members also occupy the node until `end_ms`.
-    needs = [
-        (
-            column,
-            state.kinds.names[column],
-            amount,
-            free_now.item(row, column) - capacity.free.item(row, column),
-        )
-        for column, amount in demand.node_parts
-    ]
+    needs = []
+    for column, amount in demand.node_parts:
+        taken = free_now.item(row, column) - capacity.free.item(row, column)
+        needs.append((column, state.kinds.names[column], amount, taken))
     for free_then, _, active, has_ended in _points_to_check(state, capacity, row, end_ms):
         for column, kind, amount, taken in needs:
-            remaining = free_then.item(column) - amount - (0 if has_ended else taken)
+            remaining = free_then.item(column) - amount
+            if not has_ended:
+                remaining -= taken
             for planned in active:
                 remaining -= planned.amounts[node_id].get(kind, 0)
             if remaining < 0:
@@ -202,15 +242,13 @@ def free_until(
     # Tentatively placed members also occupy the row until `end_ms`.
     taken = state.fleet.matrix.free[row] - free
     devices_taken = state.fleet.device_free[row] - device_free
-    for free_then, devices_then, active, has_ended in _points_to_check(
-        state, capacity, row, end_ms
-    ):
-        remaining = free_then.copy()
-        devices_left = devices_then.copy()
-        if not has_ended:
+    for point in _points_to_check(state, capacity, row, end_ms):
+        remaining = point.free.copy()
+        devices_left = point.device_free.copy()
+        if not point.has_ended:
             remaining -= taken
             devices_left -= devices_taken
-        for planned in active:
+        for planned in point.planned_starts:
             for kind, amount in planned.amounts[node_id].items():
                 remaining[state.kinds.column(kind)] -= amount
             for device, units in planned.devices.get(node_id, {}).items():
@@ -224,14 +262,10 @@ def _points_to_check(
     state: State, capacity: FreeCapacity, row: int, end_ms: int
 ) -> Iterator[TimePoint]:
     """Yield the future points to check, unless `capacity` already accounts for them."""
-    planned_starts = (
-        capacity.planned_starts.on_supplier(state.fleet.ids[row])
-        if capacity.planned_starts is not None
-        else ()
-    )
-    if planned_starts or (
-        capacity.planned_starts is not None and state.reservations.any_upcoming()
-    ):
+    if capacity.planned_starts is None:
+        return
+    planned_starts = capacity.planned_starts.on_supplier(state.fleet.ids[row])
+    if planned_starts or state.reservations.any_upcoming():
         yield from time_points(
             state, row, planned_starts, until_ms=end_ms, all_plans=capacity.is_end_imposed
         )

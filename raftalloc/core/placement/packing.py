@@ -1,4 +1,12 @@
-"""Estimate how many nodes of an elastic pool a set of demands needs."""
+"""Estimate how many nodes of an elastic pool a set of demands needs.
+
+This is first-fit bin packing onto empty copies of the pool's node template. A node is added only
+when the nodes already used cannot take a member. The result is an estimate: it depends on the order
+of the demands, and it tracks a node's GPUs as one total.
+
+For example, with a template of 8 CPUs, five members of 3 CPUs need three nodes (2 + 2 + 1). Four
+members of 2 CPUs then fit in what is left (1 + 1 + 2).
+"""
 
 from __future__ import annotations
 
@@ -16,11 +24,14 @@ from raftalloc.core.state.root import State
 class TemplatePacker:
     """Packs members onto at most `nodes_max` empty copies of a pool's template, by first fit.
 
-    With `apart`, each member needs a node of its own. Every `together` members share a node.
+    With `apart`, each member needs a node of its own. A node takes members only in multiples of
+    `together`.
     """
 
     def __init__(self, state: State, pool: PoolSet, nodes_max: int) -> None:
-        self._state, self._pool, self._nodes_max = state, pool, max(nodes_max, 0)
+        self._state = state
+        self._pool = pool
+        self._nodes_max = max(nodes_max, 0)
         self._capacity = state.kinds.columns(pool.capacity)
         self._free = {column: np.zeros(0, np.int64) for column in self._capacity}
         self.nodes_used = 0
@@ -32,13 +43,17 @@ class TemplatePacker:
             return 0
         slots = self._slots(demand, per_node, together)
         missing = max(members - int(slots.sum()), 0)
-        if added := min(-(-missing // per_node), self._nodes_max - self.nodes_used):
+        nodes_needed = -(-missing // per_node)  # Rounded up.
+        added = min(nodes_needed, self._nodes_max - self.nodes_used)
+        if added:
             self.nodes_used += added
             slots = np.append(slots, np.full(added, per_node))
             for column, amount in self._capacity.items():
                 self._free[column] = np.append(self._free[column], np.full(added, amount))
+        # Fill the nodes in order until the running total reaches `members`.
         rows = np.flatnonzero(slots)[:members]
-        taken = np.diff(np.minimum(slots[rows].cumsum(), members), prepend=0)
+        running_total = np.minimum(slots[rows].cumsum(), members)
+        taken = np.diff(running_total, prepend=0)
         for column, amount in self._padded_parts(demand):
             self._free[column][rows] -= taken * amount
         return int(taken.sum())
@@ -48,7 +63,10 @@ class TemplatePacker:
     ) -> int:
         """Return how many of `members` would fit without another node."""
         per_node = self._per_node(demand, members, apart, together)
-        return min(int(self._slots(demand, per_node, together).sum()), members) if per_node else 0
+        if not per_node:
+            return 0
+        slots = self._slots(demand, per_node, together)
+        return min(int(slots.sum()), members)
 
     def largest_load(self) -> Vector:
         """Return the most that any used node holds of each kind."""
@@ -59,8 +77,10 @@ class TemplatePacker:
         )
 
     def _per_node(self, demand: Demand, members: int, apart: bool, together: int) -> int:
+        """Return the most of `members` that an empty node would take."""
         per_node = members_per_template(self._state, self._pool, demand)
-        return min(per_node, 1 if apart else members) // together * together
+        allowed = 1 if apart else members
+        return min(per_node, allowed) // together * together
 
     def _slots(self, demand: Demand, per_node: int, together: int) -> Column:
         """Return the number of members that each used node could still hold."""
@@ -71,8 +91,12 @@ class TemplatePacker:
         return slots // together * together if together > 1 else slots
 
     def _padded_parts(self, demand: Demand) -> list[tuple[int, int]]:
-        """Round a GPU fraction up to a divisor of a device, since it cannot span two."""
+        """Return the node parts, with a GPU fraction rounded up to an equal share of a device.
+
+        A fraction cannot span two devices. Only two members of 400 fit on one, so each counts as 500.
+        """
         parts = dict(demand.node_parts)
         if 0 < demand.gpu < DEVICE_UNITS:
-            parts[self._state.kinds.column(GPU)] = DEVICE_UNITS // (DEVICE_UNITS // demand.gpu)
+            members_per_device = DEVICE_UNITS // demand.gpu
+            parts[self._state.kinds.column(GPU)] = DEVICE_UNITS // members_per_device
         return list(parts.items())

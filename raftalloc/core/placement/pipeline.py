@@ -1,8 +1,16 @@
 """Place one member: choose providers, then filter, score and select a node.
 
-The selected rows must have capacity for the whole duration. Among providers, `worst_fit` and
-`spread` choose the one with the most free capacity, `first_fit` the first, and other policies the
-one with the least.
+1. `filters` keeps the nodes on which the member fits now.
+2. `choose_node` prefers the fewest violations of soft rules, then fixed nodes over elastic ones, and
+   then the lowest cost from `scorers`.
+3. `lookahead` checks that node against reservations and planned starts. If it fails, the node is
+   dropped and step 2 repeats.
+
+So the selected rows have capacity for the member's whole duration. For the default policy, `best_fit`
+does steps 1 and 2 in one compiled loop.
+
+Among providers, `worst_fit` and `spread` choose the one with the most free capacity, `first_fit` the
+first, and other policies the one with the least.
 """
 
 from __future__ import annotations
@@ -50,10 +58,14 @@ def place(
     if not demand.node_parts:
         return Placement(-1, suppliers, ())
     # The compiled search needs no masks, and its choice rarely fails the exact check.
-    node = best_fit_node(state, capacity, demand, end_ms) if allowed_nodes is None else None
+    node = None
+    devices = None
+    if allowed_nodes is None:
+        node = best_fit_node(state, capacity, demand, end_ms)
     if node == -1:
         return None
-    devices = None if node is None else fit_for_duration(state, capacity, node, demand, end_ms)
+    if node is not None:
+        devices = fit_for_duration(state, capacity, node, demand, end_ms)
     if node is None or devices is None:
         node, devices = _search_masks(state, capacity, demand, end_ms, allowed_nodes)
         if node < 0:
@@ -66,7 +78,7 @@ def place(
 def _search_masks(
     state: State, capacity: FreeCapacity, demand: Demand, end_ms: int, allowed_nodes: Mask | None
 ) -> tuple[int, Devices]:
-    """Return the best node that lasts until `end_ms` under any policy, or -1, and its devices."""
+    """Search under any policy. Return the best node that lasts until `end_ms`, or -1, and its devices."""
     mask = feasible_nodes(state, capacity, demand)
     if allowed_nodes is not None:
         mask &= allowed_nodes
@@ -96,7 +108,8 @@ def choose_node(state: State, capacity: FreeCapacity, demand: Demand, mask: Mask
         rows = rows[violations == violations.min()]
     if state.pools.managed and state.rules.adaptive_scaling:
         is_elastic = state.fleet.is_elastic[rows]
-        rows = rows[is_elastic == is_elastic.min()]
+        if not is_elastic.all():  # Prefer fixed nodes, so that elastic pools can shrink.
+            rows = rows[~is_elastic]
     return cheapest_row(state, rows, score_nodes(state, capacity, demand, rows))
 
 
@@ -111,7 +124,8 @@ def choose_provider(
     for row in usable_providers(state, demand, column):
         if not state.fleet.is_ready[row] or capacity.free[row, column] < amount:
             continue
-        free = int(free_until(state, capacity, row, end_ms)[0][column])
+        free_by_kind, _ = free_until(state, capacity, row, end_ms)
+        free = int(free_by_kind[column])
         if free < amount:
             continue
         better = free > best_free if policy in (WORST_FIT, SPREAD) else free < best_free

@@ -1,4 +1,9 @@
-"""The providers that pools open to a demand, and the nodes that elastic pools could add for it."""
+"""Find the providers that pools open to a demand, and the nodes that elastic pools could add for it.
+
+An elastic pool orders nodes up to its `max_nodes`. Its *template* describes such a node: capacity,
+devices and attributes. A request that fits no existing node can still wait if it fits a template, so
+this module counts members on future nodes as `filters` does on existing ones.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +38,9 @@ def usable_providers(state: State, demand: Demand, column: int) -> Sequence[int]
     rows = fleet.providers()
     if demand.spec.pool in state.pools.by_name:
         members = fleet.members(demand.spec.pool)
-        rows = [
-            row for row in rows if row in members and fleet.matrix.capacity[row, column]
-        ] or rows
+        in_pool = [row for row in rows if row in members and fleet.matrix.capacity[row, column]]
+        if in_pool:
+            rows = in_pool
     is_open = fleet.access_mask(demand.admitted)
     return [row for row in rows if is_open[row]]
 
@@ -54,9 +59,9 @@ class NodeTemplates:
 
     Attributes:
         capacity: A new node's amount of each kind column.
-        growth: The number of nodes that each pool lacks of its maximum.
-        orders_max: The same, if all of its ordered nodes were gone.
-        is_ordered: A `(rows,)` mask of those nodes.
+        growth: The number of nodes that each pool can still add before it reaches its maximum.
+        orders_max: The number that it could add if it first removed all the nodes that it ordered.
+        is_ordered: A `(rows,)` mask of the nodes that a pool ordered, as opposed to fixed ones.
     """
 
     def __init__(self, state: State, pools: list[PoolSet]) -> None:
@@ -78,7 +83,8 @@ class NodeTemplates:
             nodes = pool_nodes(state, pool.name)
             growth = pool.max_nodes - len(nodes)
             self.growth[index] = max(growth, 0)
-            self.orders_max[index] = max(growth + int(self.is_ordered[nodes].sum()), 0)
+            ordered_count = int(self.is_ordered[nodes].sum())
+            self.orders_max[index] = max(growth + ordered_count, 0)
         self._is_shared = np.array([not pool.dedicated_to for pool in self.pools], np.bool_)
         self._matching: dict[tuple[tuple[Constraint, ...], str, tuple[str, ...]], Mask] = {}
         self._devices: dict[tuple[str, ...], Column] = {}
@@ -89,15 +95,21 @@ class NodeTemplates:
         if key not in self._matching:
             if len(self._matching) >= CACHE_MAX:
                 self._matching.clear()
-            work.spend(10 + len(demand.admitted) // 10)
-            mask = self._is_shared.copy()
-            mask[[self.indexes[name] for name in demand.admitted if name in self.indexes]] = True
-            if demand.spec.pool:
-                mask &= np.arange(len(mask)) == self.indexes.get(demand.spec.pool, -1)
-            for index in work.counted(np.flatnonzero(mask).tolist() if key[0] else (), 3):
-                mask[index] = satisfies(self.attributes[index], demand.constraints)
-            self._matching[key] = mask
+            self._matching[key] = self._find_matching(demand)
         return self._matching[key]
+
+    def _find_matching(self, demand: Demand) -> Mask:
+        work.spend(10 + len(demand.admitted) // 10)
+        mask = self._is_shared.copy()
+        admitted = [self.indexes[name] for name in demand.admitted if name in self.indexes]
+        mask[admitted] = True
+        if demand.spec.pool:
+            named_index = self.indexes.get(demand.spec.pool, -1)
+            mask &= np.arange(len(mask)) == named_index
+        if demand.constraints:
+            for index in work.counted(np.flatnonzero(mask).tolist(), 3):
+                mask[index] = satisfies(self.attributes[index], demand.constraints)
+        return mask
 
     def members_per_node(self, demand: Demand) -> Column:
         """Count the members that a new node of each pool could hold."""
@@ -115,6 +127,7 @@ class NodeTemplates:
         return np.minimum(members, devices // (demand.gpu // DEVICE_UNITS))
 
     def _count_devices(self, models: tuple[str, ...]) -> Column:
+        """Count the GPUs of acceptable models in each template."""
         if models not in self._devices:
             if len(self._devices) >= CACHE_MAX:
                 self._devices.clear()
@@ -148,17 +161,19 @@ def members_per_template(state: State, pool: PoolSet, demand: Demand) -> int:
 
 
 def members_after_scaling(state: State, demand: Demand, rows: Column, members: Column) -> int:
-    """Count the members that fit on nodes `rows`, which hold `members`, and on future ones.
+    """Count the members that fit on existing and future nodes together.
 
-    The pools either keep their ordered nodes or replace them, whichever holds more.
+    `members` gives the count for each existing node in `rows`. The pools either keep their ordered
+    nodes or replace them with new ones, whichever holds more.
     """
     templates = node_templates(state)
     per_node = templates.members_per_node(demand)
     grown = exact_sum(members) + int(per_node @ templates.growth)
     if not state.pools.managed:
         return grown
-    kept = members[~templates.is_ordered[rows]]
-    return max(grown, exact_sum(kept) + int(per_node @ templates.orders_max))
+    on_fixed_nodes = members[~templates.is_ordered[rows]]
+    replaced = exact_sum(on_fixed_nodes) + int(per_node @ templates.orders_max)
+    return max(grown, replaced)
 
 
 def pool_nodes(state: State, name: str) -> list[int]:
@@ -172,24 +187,34 @@ def pool_nodes(state: State, name: str) -> list[int]:
 def growth_left(state: State, pool: PoolSet) -> int:
     """Return how many more nodes an elastic pool may have once its retired ones are gone."""
     managed = work.counted(state.pools.managed_in(pool.name), 1)
-    retired = sum(each.stage == REMOVING and state.fleet.row(each.node_id) >= 0 for each in managed)
+    retired = sum(node.stage == REMOVING and state.fleet.row(node.node_id) >= 0 for node in managed)
     return max(pool.max_nodes - len(pool_nodes(state, pool.name)) + retired, 0)
 
 
 def reserved_on_new_node(state: State, booking: ReservationMade) -> Vector:
-    """Return what a reservation needs of a new node. A whole node is as large as machines really are."""
+    """Return the node resources that a reservation needs of a new node.
+
+    Machines can turn out smaller than their pool's template states. A whole node that was booked at
+    the stated size then needs only the real size.
+    """
     pool = state.pools.by_name.get(booking.pool) if booking.whole_node else None
     real = dict(state.pools.as_registered(pool).capacity) if pool else {}
     stated = dict(pool.capacity) if pool else {}
-    return tuple(
-        (kind, min(amount, real.get(kind, amount)) if amount <= stated.get(kind, 0) else amount)
-        for kind, amount in booking.demand
-        if kind_scope(kind) == NODE
-    )
+    needed = []
+    for kind, amount in booking.demand:
+        if kind_scope(kind) != NODE:
+            continue
+        if amount <= stated.get(kind, 0):
+            amount = min(amount, real.get(kind, amount))
+        needed.append((kind, amount))
+    return tuple(needed)
 
 
 def awaits_new_domain(state: State, demand: Demand, key: str) -> bool:
-    """Return whether a pool that is not failing has ordered a suitable node for an empty domain."""
+    """Return whether an ordered node will open a new topology domain for the attribute `key`.
+
+    The node must suit the demand, and its pool must not be backing off after a failed order.
+    """
     if not (state.rules.adaptive_scaling and state.pools.ordering and key):
         return False
     templates = node_templates(state)

@@ -1,4 +1,9 @@
-"""Place a reservation on rows that are free throughout its window."""
+"""Place a reservation on rows that are free throughout its window.
+
+`window_capacity` reduces the window to each row's minimum free capacity. Whatever fits in that
+minimum fits at every moment of the window, so `place_reservation` can use the ordinary filters and
+best fit, without looking ahead. `charged_at` and `agent_usage_of` give the matching quota usage.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,7 @@ def window_capacity(
     """Return a copy of the capacity that is free throughout a window.
 
     `moving_id` is the reservation being relocated, whose current booking is ignored. So are the
-    allocation rows in `ended`.
+    allocation rows in `ended`. The bookings in `expected` count as made.
     """
     capacity = FreeCapacity(state)
     capacity.free, capacity.device_free = min_free_during(
@@ -99,12 +104,17 @@ def cordoned_nodes(state: State, demand: Demand) -> Mask:
 
 
 def suits_whole(state: State, demand: Demand) -> Mask:
-    """Return a `(rows,)` mask of what can be reserved whole. Named GPU models exclude all others."""
+    """Return a `(rows,)` mask of the rows that can be reserved whole.
+
+    If the demand names GPU models, a node must have GPUs, and all of them must match.
+    """
     fleet = state.fleet
     mask: Mask = fleet.matrix.capacity.max(axis=1, initial=0) > 0
     if demand.models:
         matching = fleet.model_mask(demand.models)
-        mask &= matching.any(axis=1) & (matching == fleet.model_mask(())).all(axis=1)
+        installed = fleet.model_mask(())
+        mask &= matching.any(axis=1)
+        mask &= (matching == installed).all(axis=1)
     return mask
 
 
@@ -129,15 +139,18 @@ def placement_ids(
 
     A kind that has no supplier yet gets an empty ID.
     """
-    ids = state.fleet.ids
+    node_id = state.fleet.ids[placement.node] if placement.node >= 0 else ""
     rows = [placement.suppliers.get(state.kinds.column(kind), -1) for kind, _ in demand]
     suppliers = tuple(state.fleet.ids_for_rows(rows))
     devices = tuple((str(device), amount) for device, amount in placement.devices)
-    return ids[placement.node] if placement.node >= 0 else "", suppliers, devices
+    return node_id, suppliers, devices
 
 
 def _credit_draws_left_behind(state: State, capacity: FreeCapacity, reservation_id: int) -> None:
-    """Count draws on earlier suppliers as free: the reservation absorbs them if it moves back."""
+    """Count a moving reservation's draws that still run on its former suppliers as free capacity.
+
+    If the reservation moves back there, it covers those draws again instead of competing with them.
+    """
     allocations = state.allocations
     for row in work.counted(allocations.by_reservation.get(reservation_id, ()), 10):
         reservation = state.reservations.by_id[reservation_id]
@@ -161,10 +174,14 @@ def charged_at(
     is_gone = release_times(state, slice(allocations.table.high_water), victims=False) <= at_ms
     if ended is not None:
         is_gone[ended] = True
-    rows, kinds, amounts, _, _ = allocations.all_parts(state.charged_rows(np.flatnonzero(is_gone)))
-    closed = (booked.start_ms == 0) & (booked.end_ms <= at_ms) & (booked.slot == column)
+    # Total by quota what is freed by then: ended allocations, and open reservations that close.
     freed = np.zeros(len(state.quotas.parents), np.int64)
-    np.add.at(freed, allocations.table.columns["quota"][rows], amounts * (kinds == column))
+    gone_rows = state.charged_rows(np.flatnonzero(is_gone))
+    rows, kinds, amounts, _, _ = allocations.all_parts(gone_rows)
+    amounts_of_kind = np.where(kinds == column, amounts, 0)
+    np.add.at(freed, allocations.table.columns["quota"][rows], amounts_of_kind)
+    is_open = booked.start_ms == 0
+    closed = is_open & (booked.end_ms <= at_ms) & (booked.slot == column)
     np.add.at(freed, booked.quota[closed], booked.amount[closed])
     inside = [row for row in np.flatnonzero(freed).tolist() if state.quotas.in_subtree(row, quota)]
     return state.quotas.charged(quota, column) - int(freed[inside].sum())
@@ -175,6 +192,7 @@ def agent_usage_of(state: State, agent_id: str, agent_type: str, column: int, ro
     columns = state.allocations.table.columns
     work.spend(30 + len(rows) // 20)
     is_own = columns["agent"][rows] == state.strings.find(agent_id)
-    rows = rows[is_own & (columns["quota"][rows] == state.quotas.row(agent_type))]
+    is_own &= columns["quota"][rows] == state.quotas.row(agent_type)
+    rows = rows[is_own]
     _, kinds, amounts, _, _ = state.allocations.all_parts(state.charged_rows(rows))
     return int(amounts[kinds == column].sum())

@@ -1,8 +1,12 @@
-"""Place a gang whose members differ.
+"""Place a gang whose members differ. A *role* is a demand and the number of members that have it.
 
-This is bin packing, so the search is a heuristic. The role with the least spare capacity goes first.
-A role that then fails moves to the front. Each order is tried with the request's policy, and then
-with each role spread over the nodes.
+This is bin packing, so the search is a heuristic: a result always fits, but a gang that could fit
+may be missed. The role with the least spare capacity goes first. Each order is tried with the
+request's policy, and then with each role spread over the nodes. If both fail, the role that failed
+moves to the front.
+
+For example, two nodes have 8 and 4 CPUs free, and a gang has two members of 2 CPUs and one of 8. Six
+small members would fit but only one large one, so the large one goes first.
 """
 
 from __future__ import annotations
@@ -19,29 +23,34 @@ from raftalloc.core.placement.gang import members_per_node, place_gang
 from raftalloc.core.state.root import State
 
 ORDERS_MAX = 4
+"""The most orders of the roles that one search tries."""
 
 
 def place_roles(
     state: State, capacity: FreeCapacity, demand: Demand, end_ms: int
 ) -> list[Placement] | None:
     """Return a placement for every member, in member order, or None."""
-    spare = [_spare_thousandths(state, capacity, *each) for each in demand.roles]
+    spare = [_spare_thousandths(state, capacity, role, count) for role, count in demand.roles]
     if min(spare) < 0:
         return None
     order = sorted(range(len(spare)), key=spare.__getitem__)
-    for _ in order[:ORDERS_MAX]:
+    for _ in range(min(len(order), ORDERS_MAX)):
         for spreads in (False, True):
             placed = _place_in_order(state, capacity.copy(), demand, order, end_ms, spreads=spreads)
             if len(placed) == len(order):
-                return [each for number in sorted(placed) for each in placed[number]]
-        if not placed:
+                return [member for number in sorted(placed) for member in placed[number]]
+        if not placed:  # The first role fails even alone, so no other order can help.
             break
-        order.insert(0, order.pop(len(placed)))
+        failed_role = order.pop(len(placed))
+        order.insert(0, failed_role)
     return None
 
 
 def blocking_role(state: State, demand: Demand, members: int) -> tuple[Demand, int]:
-    """Return the first role that would not fit even alone and its size, or else the arguments."""
+    """Return the first role that would not fit even alone, and its number of members.
+
+    If there is none, return `demand` and `members` unchanged.
+    """
     for role, count in demand.roles:
         capacity = FreeCapacity(state)
         capacity.planned_starts = None
@@ -64,11 +73,12 @@ def count_placeable(state: State, capacity: FreeCapacity, demand: Demand) -> int
 
 
 def _spare_thousandths(state: State, capacity: FreeCapacity, role: Demand, count: int) -> int:
-    """Return the members that would fit beyond `count`, relative to it."""
+    """Return how many more members than `count` would fit, in thousandths of `count`."""
     if not role.node_parts:
         return 0
     nodes = np.flatnonzero(feasible_nodes(state, capacity, role))
-    return (int(members_per_node(state, capacity, role, nodes).sum()) - count) * 1000 // count
+    fitting = int(members_per_node(state, capacity, role, nodes).sum())
+    return (fitting - count) * 1000 // count
 
 
 def _place_in_order(
@@ -91,5 +101,5 @@ def _place_in_order(
             break
         for placement in placements:
             capacity.take(role, placement)
-        placed[number] = [replace(each, role=number) for each in placements]
+        placed[number] = [replace(placement, role=number) for placement in placements]
     return placed

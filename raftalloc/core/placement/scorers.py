@@ -33,7 +33,7 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.quantities import GPU, NODE, kind_scope
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.fragmentation import FREQUENCY_BITS, fragmentation_delta
+from raftalloc.core.placement.fragmentation import FREQUENCY_BITS, LEVEL_BITS, fragmentation_delta
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.stranding import SHARE_BITS, stranding_delta
 from raftalloc.core.state.fleet.inventory import Mask
@@ -46,7 +46,10 @@ Scorer = Callable[[State, FreeCapacity, Demand, Column], Column]
 UNIT_BITS = 20
 """Fixed-point precision of utilizations and normalized costs."""
 _LARGE = 1 << 41
-"""Amounts this large drop their low bits before scaling, to avoid overflow."""
+_LARGE_SHIFT = 9
+"""Amounts of at least `_LARGE` drop this many low bits before scaling, to avoid overflow."""
+_GAIN_BITS = 10
+"""Fixed-point precision of the fragmentation gains in `_SIGMOID`."""
 
 STRANDING_WEIGHT = 3
 """Weight of stranding relative to fragmentation in `least_waste`."""
@@ -55,6 +58,8 @@ _GRAINS_PER_NODE = 128
 nodes unevenly.
 """
 
+# FGD scores a node as 100 * sigmoid(gain / 1000), where the gain is the fragmentation that a member
+# removes. A table of thresholds gives that score without floats.
 # Gains (in 2^-10 thousandths of a device) at which 100 * sigmoid(gain / 1000) reaches 51, 52, ...
 # 99. The thresholds below 50 are symmetric.
 _SIGMOID = (
@@ -71,7 +76,8 @@ def score_nodes(state: State, capacity: FreeCapacity, demand: Demand, rows: Colu
     work.spend(20 + len(rows) // 32)
     scorers = demand.scorers
     if len(scorers) == 1:
-        return SCORERS[scorers[0][0]](state, capacity, demand, rows)
+        policy, _ = scorers[0]
+        return SCORERS[policy](state, capacity, demand, rows)
     cost = np.zeros(len(rows), np.int64)
     for policy, weight in scorers:
         cost += weight * _normalize(SCORERS[policy](state, capacity, demand, rows))
@@ -81,7 +87,9 @@ def score_nodes(state: State, capacity: FreeCapacity, demand: Demand, rows: Colu
 def cheapest_row(state: State, rows: Column, cost: Column) -> int:
     """Return the cheapest of the non-empty `rows`; the earliest registered wins a tie."""
     best = rows[cost == cost[cost.argmin()]]
-    return int(best[state.fleet.serial[best].argmin()] if len(best) > 1 else best[0])
+    if len(best) == 1:
+        return int(best[0])
+    return int(best[state.fleet.serial[best].argmin()])
 
 
 def _normalize(cost: Column) -> Column:
@@ -96,29 +104,30 @@ def _normalize(cost: Column) -> Column:
     return normalized
 
 
-def _best_fit(_state: State, capacity: FreeCapacity, _ask: Demand, rows: Column) -> Column:
+def _best_fit(_state: State, capacity: FreeCapacity, _demand: Demand, rows: Column) -> Column:
     return capacity.score.take(rows)
 
 
-def _worst_fit(state: State, capacity: FreeCapacity, _ask: Demand, rows: Column) -> Column:
+def _worst_fit(state: State, capacity: FreeCapacity, _demand: Demand, rows: Column) -> Column:
     score = capacity.score.take(rows)
-    measures = state.fleet.load_reports
-    for column in measures.columns:
+    load_reports = state.fleet.load_reports
+    for column in load_reports.columns:
         free = capacity.free[:, column].take(rows)
-        idle = np.maximum(free - measures.excess(capacity.free.shape)[:, column].take(rows), 0)
-        score -= (np.maximum(free, 0) - idle) * capacity.weights[column]
+        # Load above the granted amount uses up capacity that the score counts as free.
+        excess = load_reports.excess(capacity.free.shape)[:, column].take(rows)
+        idle = np.maximum(free - excess, 0)
+        free_but_busy = np.maximum(free, 0) - idle
+        score -= free_but_busy * capacity.weights[column]
     return -score
 
 
-def _first_fit(_state: State, _room: FreeCapacity, _ask: Demand, rows: Column) -> Column:
+def _first_fit(_state: State, _capacity: FreeCapacity, _demand: Demand, rows: Column) -> Column:
     return np.zeros(len(rows), np.int64)
 
 
 def _spread(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
-    return reduce(
-        np.maximum,
-        (share for share, _ in _utilization_after(state, capacity, demand, rows, measured=True)),
-    )
+    utilizations = _utilization_after(state, capacity, demand, rows, measured=True)
+    return reduce(np.maximum, (share for share, _ in utilizations))
 
 
 def _balanced(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
@@ -129,14 +138,16 @@ def _balanced(state: State, capacity: FreeCapacity, demand: Demand, rows: Column
     deviations = reduce(
         np.add, (np.abs(share * kinds - total) * has_kind for share, has_kind in utilizations)
     )
+    # The shift keeps ten bits of the quotient's fraction.
     cost: Column = (deviations << 10) // (kinds * kinds)
     return cost
 
 
 def _fgd(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     delta, _ = fragmentation_delta(state, capacity, demand, rows)
-    gain = -delta >> (FREQUENCY_BITS - 10)
-    return -np.searchsorted(_STEPS, gain, side="right").astype(np.int64)
+    gain = -delta >> (FREQUENCY_BITS - _GAIN_BITS)
+    score = np.searchsorted(_STEPS, gain, side="right").astype(np.int64)
+    return -score
 
 
 def _least_waste(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
@@ -145,9 +156,10 @@ def _least_waste(state: State, capacity: FreeCapacity, demand: Demand, rows: Col
     weight = int(capacity.weights[state.kinds.column(GPU)]) >> 8
     fragmented = ((delta >> 10) * weight) >> (FREQUENCY_BITS - 10)
     wasted = fragmented + STRANDING_WEIGHT * stranding_delta(state, capacity, demand, rows)
-    grain = max(1, (1 << SHARE_BITS) // (_GRAINS_PER_NODE * max(1, state.fleet.node_count)))
-    # Break ties toward the fullest device. The level is at most 1000.
-    return ((wasted // grain) << 10) + level
+    fleet_grains = _GRAINS_PER_NODE * max(1, state.fleet.node_count)
+    grain = max(1, (1 << SHARE_BITS) // fleet_grains)
+    # The level in the low bits breaks ties toward the fullest device.
+    return ((wasted // grain) << LEVEL_BITS) + level
 
 
 def _utilization_after(
@@ -172,10 +184,11 @@ def _utilization_after(
             used += fleet.load_reports.excess(capacity.free.shape)[:, column].take(rows)
         if fleet.totals[column] >= _LARGE:
             large = node_total >= _LARGE
-            used = np.where(large, used >> 9, used)
-            node_total = np.where(large, node_total >> 9, node_total)
+            used = np.where(large, used >> _LARGE_SHIFT, used)
+            node_total = np.where(large, node_total >> _LARGE_SHIFT, node_total)
         maximum = node_total << 1 if measured else node_total
-        yield (np.minimum(used, maximum) << UNIT_BITS) // np.maximum(node_total, 1), has_kind
+        utilization = (np.minimum(used, maximum) << UNIT_BITS) // np.maximum(node_total, 1)
+        yield utilization, has_kind
 
 
 SCORERS: dict[int, Scorer] = {

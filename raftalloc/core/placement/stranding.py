@@ -5,6 +5,9 @@ is idle. A node fits min(free / mix) units of the mix, and the remainder is stra
 packing 3-5% better than best fit by minimizing stranded resources (Verma et al., EuroSys'15,
 section 3.2). The metric here is specific to this project.
 
+For example, the fleet uses 4 GiB of memory per CPU. A node with 8 CPUs and 8 GiB free fits two units
+of that mix, so 6 of its CPUs are stranded.
+
 Values are fractions of fleet capacity times 2^40, summed over kinds. They fit in int64: a row has
 at most 2^41 per kind, or 2^47 for 64 kinds.
 """
@@ -43,6 +46,7 @@ def stranding_delta(state: State, capacity: FreeCapacity, demand: Demand, rows: 
     free = np.empty((2, len(rows)), np.int64)
     stranded = np.zeros((2, len(rows)), np.int64)
     mix_units = np.full((2, len(rows)), np.iinfo(np.int64).max)
+    # Start with all free capacity, and find how many units of the mix the scarcest kind allows.
     for column, proportion in mix.items():
         capacity.free[:, column].take(rows, out=free[0])
         np.subtract(free[0], requested.get(column, 0), out=free[1])
@@ -51,29 +55,30 @@ def stranding_delta(state: State, capacity: FreeCapacity, demand: Demand, rows: 
         share <<= _MIX_BITS
         share //= proportion
         np.minimum(mix_units, share, out=mix_units)
+    # Subtract what those units use. The remainder is stranded.
     for proportion in mix.values():
         taken = mix_units * proportion
         taken >>= _MIX_BITS
         stranded -= taken
-    delta: Column = stranded[1] - stranded[0]
+    before, after = stranded
+    delta: Column = after - before
     return delta
 
 
 def current_mix(state: State, capacity: FreeCapacity) -> dict[int, int]:
     """Return each column's nonzero proportion, scaled so that the largest is 2^20."""
     weights = state.fleet.matrix.weights.tolist()
-    columns = [c for c, kind in enumerate(state.kinds.names) if kind_scope(kind) == NODE]
+    columns = [column for column, kind in enumerate(state.kinds.names) if kind_scope(kind) == NODE]
     root = state.quotas.row(ROOT)
-    taken = {
-        column: weights[column]
-        * (state.quotas.charged(root, column) + capacity.planned.get(column, 0))
-        for column in columns
-    }
-    if not any(taken.values()):
-        taken = {column: weights[column] * state.fleet.totals[column] for column in columns}
-    largest = max(taken.values(), default=0)
-    used = [column for column in columns if taken[column] > 0]
-    return {column: max(1, (taken[column] << _MIX_BITS) // largest) for column in used}
+    shares: dict[int, int] = {}
+    for column in columns:
+        usage = state.quotas.charged(root, column) + capacity.planned.get(column, 0)
+        shares[column] = weights[column] * usage
+    if not any(shares.values()):
+        shares = {column: weights[column] * state.fleet.totals[column] for column in columns}
+    largest = max(shares.values(), default=0)
+    present = [column for column in columns if shares[column] > 0]
+    return {column: max(1, (shares[column] << _MIX_BITS) // largest) for column in present}
 
 
 def _fleet_share(free: Column, weight: int) -> Column:

@@ -1,12 +1,21 @@
 """Project free capacity into the future, for one row or the whole fleet.
 
-Capacity returns when allocations reach their end time and when open reservations close. It falls
-only when a booked reservation starts, so checking those starts covers a whole interval.
+Capacity returns when an allocation reaches its end time or a reservation closes. It falls only when
+a reservation starts. So the minimum over an interval lies at its beginning or at a reservation's
+start, and no other time needs checking.
 
-Allocations without an end time are assumed to run forever. Lease expiry is ignored because leases
-can be renewed. Capacity drawn from a reservation is free only when the reservation closes. With
-`victims=True`, preemption deadlines also count as end times, although a preemption can still be
-cancelled.
+For example, a node has 8 CPUs. An allocation uses 6 until 10:00, and a reservation books 4 from 11:00
+to 12:00. Then 2 are free now, 8 from 10:00, 4 from 11:00 and 8 from 12:00. The minimum from 10:30 to
+13:00 is 4. Such a series of free amounts is a *profile*. Each row's profile at the starts of its
+reservations is cached in the *spare capacity table*.
+
+Projections count only on releases that are certain:
+
+- An allocation without an end time runs forever. Lease expiry is ignored: leases can be renewed.
+- A draw (an allocation made from a reservation) returns its capacity to the reservation, so that
+  capacity is free only when the reservation closes.
+- A victim's preemption deadline counts as its end only with `victims=True`, because a preemption
+  can still be cancelled.
 """
 
 from __future__ import annotations
@@ -37,7 +46,13 @@ _PROJECTIONS_MAX = 16
 
 
 class Changes(NamedTuple):
-    """Changes to free capacity. A slot is a kind column, or `~number` for a GPU device."""
+    """Timed changes to free capacity, as parallel arrays.
+
+    Attributes:
+        rows: The fleet row that changes.
+        slots: The kind column or, for a GPU device, the negative value `~number`.
+        amounts: Positive if capacity is freed, and negative if it is taken.
+    """
 
     rows: Column
     slots: Column
@@ -62,44 +77,61 @@ def join_changes(*changes: Changes) -> Changes:
     return Changes(*map(np.concatenate, zip(*changes, strict=True)))
 
 
-def booking_changes(found: BookingColumns) -> Changes:
+def booking_changes(bookings: BookingColumns) -> Changes:
     """Return the capacity that bookings take and return. Open ones have already taken theirs."""
+    taken = np.where(bookings.start_ms > 0, bookings.amount, 0)
     return join_changes(
-        Changes(found.row, found.slot, found.start_ms, -found.amount * (found.start_ms > 0)),
-        Changes(found.row, found.slot, found.end_ms, found.amount),
+        Changes(bookings.row, bookings.slot, bookings.start_ms, -taken),
+        Changes(bookings.row, bookings.slot, bookings.end_ms, bookings.amount),
     )
 
 
 def releases_of(state: State, rows: Column, times: Column) -> Changes:
     """Return the capacity freed if each of the allocation `rows` ends at its entry of `times`."""
     work.spend(30 + len(rows) // 8)
+    changes = _kind_releases(state, rows, times)
+    work.spend(len(rows) // 8)
+    with_devices = state.allocations.table.columns["devices"][rows].nonzero()[0]
+    if not len(with_devices):
+        return changes
+    return join_changes(changes, _device_releases(state, rows[with_devices], times[with_devices]))
+
+
+def _kind_releases(state: State, rows: Column, times: Column) -> Changes:
+    """Return one change per allocation and resource kind."""
     columns = state.allocations.table.columns
-    held = np.arange(columns["kinds"].shape[1]) < columns["kind_count"][rows][:, None]
+    # An allocation's parts fill the first `kind_count` positions of its row.
+    is_freed = np.arange(columns["kinds"].shape[1]) < columns["kind_count"][rows][:, None]
+    # A migration's replacement does not free the provider capacity that it shares with its original.
     for index in work.counted(columns["replaces"][rows].nonzero()[0].tolist(), 15):
         parts = state.allocations.parts(rows[index])
         supplied = state.supplied_parts(rows[index])
-        held[index, : len(parts)] = [part in supplied for part in parts]
-    owners, positions = held.nonzero()
-    suppliers, kinds, amounts = (
-        columns[name][rows[owners], positions].astype(np.int64)
-        for name in ("suppliers", "kinds", "amounts")
+        is_freed[index, : len(parts)] = [part in supplied for part in parts]
+    indexes, positions = is_freed.nonzero()
+    cells = (rows[indexes], positions)
+    return Changes(
+        rows=columns["suppliers"][cells].astype(np.int64),
+        slots=columns["kinds"][cells].astype(np.int64),
+        times=times[indexes],
+        amounts=columns["amounts"][cells].astype(np.int64),
     )
-    work.spend(len(rows) // 8)
-    changes = Changes(suppliers, kinds, times[owners], amounts)
-    holders = columns["devices"][rows].nonzero()[0]
-    if not len(holders):
-        return changes
-    numbers = np.arange(state.fleet.device_free.shape[1])
-    owners, devices = ((columns["devices"][rows[holders]][:, None] >> numbers) & 1).nonzero()
-    rows = rows[holders[owners]]
-    times = times[holders[owners]]
-    return join_changes(
-        changes, Changes(columns["node"][rows], ~devices, times, columns["device_amount"][rows])
+
+
+def _device_releases(state: State, rows: Column, times: Column) -> Changes:
+    """Return one change per allocation and GPU device."""
+    columns = state.allocations.table.columns
+    device_numbers = np.arange(state.fleet.device_free.shape[1])
+    # The `devices` column has one bit per device.
+    uses_device = (columns["devices"][rows][:, None] >> device_numbers) & 1
+    indexes, devices = uses_device.nonzero()
+    owners = rows[indexes]
+    return Changes(
+        columns["node"][owners], ~devices, times[indexes], columns["device_amount"][owners]
     )
 
 
 def release_times(state: State, rows: Column | slice, *, victims: bool) -> Column:
-    """Return each allocation's end, or `FOREVER_MS`. A draw returns to its reservation instead."""
+    """Return when each allocation frees its capacity: `FOREVER_MS` for a draw, or without an end."""
     columns = state.allocations.table.columns
     ends = np.where(columns["ends_ms"][rows] > 0, columns["ends_ms"][rows], FOREVER_MS)
     if victims:
@@ -127,8 +159,8 @@ def build_profile(
         ends[np.isin(rows, ended)] = 0
     changes = releases_of(state, rows, ends)
     if state.reservations.by_id and len(times):
-        found = state.reservations.bookings.on_row(row, times.item(0), times.item(-1) + 1)
-        changes = join_changes(changes, booking_changes(found))
+        bookings = state.reservations.bookings.on_row(row, times.item(0), times.item(-1) + 1)
+        changes = join_changes(changes, booking_changes(bookings))
     changes = changes.select(changes.rows == row)
     work.spend(50 + len(changes.rows) // 8)
     free_now = state.fleet.matrix.free[row]
@@ -138,7 +170,9 @@ def build_profile(
     device_free = np.zeros((len(times) + 1, len(devices_now)), np.int64)
     free[0] = free_now
     device_free[0] = devices_now
-    changes._replace(rows=times.searchsorted(changes.times)).add_to(free, device_free)
+    # These arrays are indexed by time step, so each change goes to the first step that includes it.
+    changes_by_step = changes._replace(rows=times.searchsorted(changes.times))
+    changes_by_step.add_to(free, device_free)
     return Profile(times, free[:-1].cumsum(axis=0), device_free[:-1].cumsum(axis=0))
 
 
@@ -155,7 +189,7 @@ def booked_rows(state: State) -> list[int]:
 
 
 def spare_table(state: State) -> SpareCapacity:
-    """Return `Caches.spare`, emptied if the fleet's arrays have grown. Rows may be missing."""
+    """Return the spare capacity table, emptied if the fleet's arrays have grown. Rows may be missing."""
     rows, kinds = state.fleet.matrix.free.shape
     shape = rows, kinds, state.fleet.device_free.shape[1]
     if state.caches.spare.shape != shape:
@@ -213,37 +247,50 @@ def time_points(
     until_ms: int,
     all_plans: bool,
 ) -> Iterator[TimePoint]:
-    """Yield the lowest points of a row's capacity before `until_ms` (0 for no end).
+    """Yield the lowest points of a row's capacity for members that end at `until_ms` (0 for never).
 
-    There is one for each planned start, and one for the reservations that start between successive
-    starts and ends of plans. A start held by a preemptor is checked even if it is later, and assumes
-    that its victims have ended. With `all_plans`, `until_ms` applies only to reservations and waits.
+    There is a point for each planned start before `until_ms`. A claim gets one even if it starts
+    later, because no other request may use what its victims free. With `all_plans`, so does the plan
+    of every pending request. The remaining points cover the reservations that start before `until_ms`.
     """
-    held = dict.fromkeys(planned.event.start_ms for planned in planned_starts if planned.is_claim)
-    starts = dict.fromkeys(planned.event.start_ms for planned in planned_starts)
-    queued = dict.fromkeys(each.event.start_ms for each in planned_starts if not each.is_wait)
-    awaited = dict.fromkeys(each.event.start_ms for each in planned_starts if each.is_wait)
+    starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts)
+    claim_starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts if plan.is_claim)
+    request_starts = dict.fromkeys(
+        plan.event.start_ms for plan in planned_starts if not plan.is_wait
+    )
     for time_ms in starts:
-        has_ended = 0 < until_ms <= time_ms and not (all_plans and time_ms in queued)
-        if has_ended and time_ms not in held:
+        is_claimed = time_ms in claim_starts
+        ignores_end = all_plans and time_ms in request_starts
+        has_ended = 0 < until_ms <= time_ms and not ignores_end
+        if has_ended and not is_claimed:
             continue
-        active = [planned for planned in planned_starts if planned.is_active(time_ms)]
-        yield TimePoint(
-            *project_row_cached(state, row, time_ms, victims=time_ms in held), active, has_ended
-        )
-    if not state.reservations.any_upcoming_on(state.fleet.ids[row]):
-        return
+        active = [plan for plan in planned_starts if plan.is_active(time_ms)]
+        free, device_free = project_row_cached(state, row, time_ms, victims=is_claimed)
+        yield TimePoint(free, device_free, active, has_ended)
+    if state.reservations.any_upcoming_on(state.fleet.ids[row]):
+        yield from _reservation_points(state, row, planned_starts, until_ms or FOREVER_MS)
+
+
+def _reservation_points(
+    state: State, row: int, planned_starts: Sequence[PlannedStart], until_ms: int
+) -> Iterator[TimePoint]:
+    """Yield the minimum at reservation starts, for each interval in which the same plans are active."""
     times, free, device_free = booked_profile(state, row)
-    until_ms = until_ms or FOREVER_MS
-    edges = sorted([0, *starts, *(planned.event.end_ms for planned in planned_starts), until_ms])
+    starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts)
+    wait_starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts if plan.is_wait)
+    ends = [plan.event.end_ms for plan in planned_starts]
+    edges = sorted([0, *starts, *ends, until_ms])
     for from_ms, to_ms in pairwise(edge for edge in edges if edge <= until_ms):
-        # `booked_horizons` does not count on a migration's victims, so neither may this.
-        is_checked = from_ms in starts and from_ms not in awaited
-        first, last = times.searchsorted((from_ms + is_checked, to_ms)).tolist()
+        # A planned start already has its own point. That of a wait is checked again, because it may
+        # count on a migration's victims, and `lookahead.booked_horizons` does not.
+        is_checked = from_ms in starts and from_ms not in wait_starts
+        first_ms = from_ms + 1 if is_checked else from_ms
+        first, last = times.searchsorted((first_ms, to_ms)).tolist()
         if first < last:
-            active = [planned for planned in planned_starts if planned.is_active(from_ms)]
-            lowest = free[first:last].min(axis=0), device_free[first:last].min(axis=0)
-            yield TimePoint(*lowest, active, has_ended=False)
+            active = [plan for plan in planned_starts if plan.is_active(from_ms)]
+            least_free = free[first:last].min(axis=0)
+            least_device_free = device_free[first:last].min(axis=0)
+            yield TimePoint(least_free, least_device_free, active, has_ended=False)
 
 
 def project_row(
@@ -293,9 +340,14 @@ def update_projections(
 def _projections_before(
     state: State, row: int, ends_ms: int, known_end_ms: int
 ) -> Iterator[tuple[Column, Column]]:
-    """Yield the cached arrays that precede an allocation's end, indexed by kind and by device."""
+    """Yield the cached arrays that precede an allocation's end, indexed by kind and by device.
+
+    `known_end_ms` is its end if a preemption deadline counts too.
+    """
     for (at_ms, victims), projection in state.caches.timelines.get(row, {}).items():
-        if not 0 < (known_end_ms if victims else ends_ms) <= at_ms:
+        released_ms = known_end_ms if victims else ends_ms
+        has_ended = 0 < released_ms <= at_ms
+        if not has_ended:
             yield projection
     if state.caches.spare.size and spare_table(state).arrays.counts[row]:
         times, free, device_free = state.caches.spare.get(row)
@@ -324,16 +376,18 @@ def min_free_during(
     ends = release_times(state, slice(state.allocations.table.high_water), victims=False)
     if ended is not None:
         ends[ended] = start_ms
-    found = state.reservations.bookings.during(start_ms, end_ms)
+    bookings = state.reservations.bookings.during(start_ms, end_ms)
     if expected is not None:
-        found = join_bookings(found, expected.where(expected.row >= 0))
-    is_moving = found.reservation_id == moving_id
-    found.end_ms[is_moving] = found.start_ms[is_moving]
-    changes = booking_changes(found)
+        bookings = join_bookings(bookings, expected.where(expected.row >= 0))
+    # A booking that ends when it starts has no effect. If it is open, its capacity returns at once.
+    is_moving = bookings.reservation_id == moving_id
+    bookings.end_ms[is_moving] = bookings.start_ms[is_moving]
+    changes = booking_changes(bookings)
     free, device_free = _free_without(state, ends <= start_ms)
     work.spend(200 + len(free) // 20 + len(changes.rows) // 8 + len(ends) // 200)
     changes.select(changes.times <= start_ms).add_to(free, device_free)
-    if (found.start_ms > start_ms).any():
+    # Capacity can fall below its level at `start_ms` only if a booking starts inside the window.
+    if (bookings.start_ms > start_ms).any():
         rows = np.flatnonzero((ends > start_ms) & (ends < end_ms))
         changes = join_changes(releases_of(state, rows, ends[rows]), changes)
         later = changes.select((changes.times > start_ms) & (changes.times < end_ms))
@@ -342,25 +396,32 @@ def min_free_during(
 
 
 def _free_without(state: State, has_ended: NDArray[np.bool_]) -> tuple[Column, Column]:
-    """Return new free arrays without some allocations. Successive moves share one computation."""
+    """Return new free arrays in which the allocations selected by `has_ended` are gone.
+
+    The last result is cached, because reservations that move in succession often need the same one.
+    """
     fleet = state.fleet
     shapes = fleet.matrix.free.shape, fleet.device_free.shape
     key = fleet.matrix.version, shapes, has_ended.tobytes()
-    if state.caches.released is None or state.caches.released[0] != key:
-        free = fleet.matrix.free.copy(order="F")
-        device_free = fleet.device_free.copy()
-        rows = np.flatnonzero(has_ended)
-        releases_of(state, rows, np.zeros_like(rows)).add_to(free, device_free)
-        state.caches.released = key, free, device_free
-    _, free, device_free = state.caches.released
+    if state.caches.released is not None:
+        cached_key, free, device_free = state.caches.released
+        if cached_key == key:
+            return free.copy(order="F"), device_free.copy()
+    free = fleet.matrix.free.copy(order="F")
+    device_free = fleet.device_free.copy()
+    rows = np.flatnonzero(has_ended)
+    releases_of(state, rows, np.zeros_like(rows)).add_to(free, device_free)
+    state.caches.released = key, free, device_free
     return free.copy(order="F"), device_free.copy()
 
 
 def _deepest_dips(changes: Changes, row_count: int) -> Changes:
     """Reduce changes to the largest net decrease of each row and slot."""
-    steps = accumulate(changes.slots * row_count + changes.rows, changes.times, changes.amounts)
+    cell_keys = changes.slots * row_count + changes.rows  # One number per (row, slot) pair.
+    steps = accumulate(cell_keys, changes.times, changes.amounts)
     cells, firsts = np.unique(steps.keys, return_index=True)
-    dips = np.minimum(np.minimum.reduceat(steps.levels, firsts), 0)
+    lowest_levels = np.minimum.reduceat(steps.levels, firsts)
+    dips = np.minimum(lowest_levels, 0)
     return Changes(cells % row_count, cells // row_count, steps.times[firsts], dips)
 
 
@@ -378,19 +439,19 @@ def project_fleet(releases: ReleaseSchedule, at_ms: int) -> tuple[Column, Column
 
 
 def project_releases(releases: ReleaseSchedule, at_ms: int) -> tuple[Column, Column]:
-    """Project the fleet without bookings, so that the result never decreases with time."""
+    """Project the fleet without upcoming reservations, so that the result never decreases with time."""
     return _project_fleet(releases, at_ms, booked_before_ms=0)
 
 
 def _project_fleet(
     releases: ReleaseSchedule, at_ms: int, *, booked_before_ms: int
 ) -> tuple[Column, Column]:
+    """Project the fleet, counting open reservations and those that start before `booked_before_ms`."""
     free, device_free = releases.free_at(at_ms)
     work.spend(50 + len(free) // 20)
-    if releases.state.reservations.by_id:
-        changes = booking_changes(
-            releases.state.reservations.bookings.during(at_ms, booked_before_ms)
-        )
+    reservations = releases.state.reservations
+    if reservations.by_id:
+        changes = booking_changes(reservations.bookings.during(at_ms, booked_before_ms))
         changes.select(changes.times <= at_ms).add_to(free, device_free)
     return free, device_free
 
@@ -409,24 +470,27 @@ class ReleaseSchedule:
         changes = releases_of(state, rows, ends[rows])
         work.spend(len(rows) // 8)
         self._changes = changes.select(np.argsort(changes.times, kind="stable"))
+        # Free arrays by the number of changes applied, so times with the same releases share one.
         self._cache: dict[int, tuple[Column, Column]] = {}
 
     def free_at(self, at_ms: int) -> tuple[Column, Column]:
         """Return new `(rows, kinds)` and `(rows, devices)` arrays with releases applied."""
-        ended = int(np.searchsorted(self._changes.times, at_ms, side="right"))
-        if ended not in self._cache:
+        change_count = int(np.searchsorted(self._changes.times, at_ms, side="right"))
+        if change_count not in self._cache:
             if len(self._cache) >= _PROJECTIONS_MAX:
-                del self._cache[next(iter(self._cache))]
-            self._cache[ended] = self._project(ended)
-        free, device_free = self._cache[ended]
+                oldest = next(iter(self._cache))
+                del self._cache[oldest]
+            self._cache[change_count] = self._project(change_count)
+        free, device_free = self._cache[change_count]
         return free.copy(order="F"), device_free.copy()
 
-    def _project(self, ended: int) -> tuple[Column, Column]:
+    def _project(self, change_count: int) -> tuple[Column, Column]:
+        """Apply the first `change_count` changes, continuing from the nearest cached projection."""
         fleet = self.state.fleet
-        begin = max((before for before in self._cache if before <= ended), default=0)
-        work.spend((ended - begin) // 16)
-        free, device_free = self._cache.get(begin, (fleet.matrix.free, fleet.device_free))
+        applied = max((count for count in self._cache if count <= change_count), default=0)
+        work.spend((change_count - applied) // 16)
+        free, device_free = self._cache.get(applied, (fleet.matrix.free, fleet.device_free))
         free = free.copy(order="F")
         device_free = device_free.copy()
-        self._changes.select(slice(begin, ended)).add_to(free, device_free)
+        self._changes.select(slice(applied, change_count)).add_to(free, device_free)
         return free, device_free

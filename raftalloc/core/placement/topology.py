@@ -3,6 +3,11 @@
 The semantics follow Kubernetes' PodTopologySpread and InterPodAffinity. A domain is the nodes that
 share an attribute value. Counts include live allocations and tentatively placed members. A domain's
 skew is its count, including the new member, minus the lowest count of any eligible domain.
+
+A hard rule filters nodes. A soft rule only ranks them: `pipeline` prefers the fewest violations.
+
+For example, three zones have 2, 1 and 1 allocations with a label. Another one would give the first
+zone a skew of 2 and either other zone a skew of 1, so `max_skew=1` rules out the first.
 """
 
 from __future__ import annotations
@@ -47,9 +52,8 @@ def count_soft_violations(
     soft_rules = any(rule.soft for rule in demand.spec.spread + demand.spec.affinity)
     if not soft_rules and not state.fleet.has_taints(soft=True):
         return None
-    violations: Column = state.fleet.count_untolerated_taints(demand.spec.tolerations, soft=True)[
-        rows
-    ]
+    soft_taints = state.fleet.count_untolerated_taints(demand.spec.tolerations, soft=True)
+    violations: Column = soft_taints[rows]
     if not soft_rules:
         return violations if violations.any() else None
     eligible = eligible_nodes(state, demand)
@@ -73,10 +77,10 @@ def unknown_attributes(state: State, spec: PlacementSpec) -> tuple[str, ...]:
     """Return the attributes that a hard rule requires but no node or node template has."""
     keys = [rule.key for rule in spec.spread if not rule.soft]
     keys += [rule.key for rule in spec.affinity if not (rule.soft or rule.anti)]
-    named = (key for key in dict.fromkeys(keys) if key)
+    named = (key for key in dict.fromkeys(keys) if key)  # An empty key stands for the node itself.
     absent = [key for key in named if state.fleet.domains(key).max(initial=-1) < 0]
     templates = node_templates(state).attributes if absent else []
-    return tuple(key for key in absent if not any(key in each for each in templates))
+    return tuple(key for key in absent if not any(key in attributes for attributes in templates))
 
 
 def lacks_affinity_target(state: State, demand: Demand) -> bool:
@@ -93,32 +97,35 @@ def lacks_affinity_target(state: State, demand: Demand) -> bool:
 def _within_skew(
     state: State, capacity: FreeCapacity, demand: Demand, spread: Spread, eligible: Mask
 ) -> Mask:
+    """Return a `(rows,)` mask of the nodes on which one more member keeps within `max_skew`."""
     domains = state.fleet.domains(spread.key)
     eligible_domains = domains[eligible & (domains >= 0)]
     if not len(eligible_domains):
         return np.zeros(len(domains), np.bool_)
     counts = _domain_counts(state, capacity, demand, spread.label, domains)
-    matches_self = spread.label in demand.spec.labels
+    added = 1 if spread.label in demand.spec.labels else 0
     min_count = int(counts[eligible_domains].min())
     if min_count and awaits_new_domain(state, demand, spread.key):
         min_count = 0  # Otherwise the first machine to boot would take every member.
-    within: Mask = (domains >= 0) & (counts[domains] + matches_self - min_count <= spread.max_skew)
+    skew = counts[domains] + added - min_count
+    within: Mask = (domains >= 0) & (skew <= spread.max_skew)
     return within
 
 
 def _satisfies_affinity(
     state: State, capacity: FreeCapacity, demand: Demand, affinity: Affinity
 ) -> Mask:
+    """Return a `(rows,)` mask of the nodes that satisfy an affinity or anti-affinity rule."""
     domains = state.fleet.domains(affinity.key)
     counts = _domain_counts(state, capacity, demand, affinity.label, domains)
     has_domain: Mask = domains >= 0
-    if not len(counts):
+    if not len(counts):  # No node has the attribute.
         return ~has_domain if affinity.anti else has_domain
     if affinity.anti:
         no_match: Mask = ~has_domain | (counts[domains] == 0)
         return no_match
     if not counts.any() and affinity.label in demand.spec.labels:
-        return has_domain
+        return has_domain  # The first of a group that must stay together can start in any domain.
     has_match: Mask = has_domain & (counts[domains] > 0)
     return has_match
 
