@@ -1,7 +1,13 @@
 """Track how many members of a request would fit on the fleet as victims are chosen.
 
 Members are identical, so a count per node and provider decides whether they fit. That keeps the
-test independent of any one placement, and cheap enough to repeat for every victim.
+test independent of any one placement, and cheap enough to repeat for every victim. A node's *slots*
+are the members that fit on it. For example, with members of 4 CPUs, a node with 6 free has one slot.
+A victim of 1 CPU leaves it at one, and another of 1 CPU makes it two.
+
+Only capacity that stays free throughout the run counts. The trial starts from what is free now, with
+the earlier claims completed: their victims gone and their preemptors running. A row that a reservation
+or planned start will need during the run has a *timeline*, and counts at its minimum over that.
 """
 
 from __future__ import annotations
@@ -15,15 +21,16 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import GANG_ANY, GANG_STRICT_PACK, GANG_STRICT_SPREAD
-from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.model.quantities import GPU
 from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.devices import split_gpu
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import members_per_node, place_gang
 from raftalloc.core.placement.pools import ready_providers
 from raftalloc.core.placement.timeline import build_profile
 from raftalloc.core.preemption.eligibility import column
-from raftalloc.core.preemption.holdings import Holdings
+from raftalloc.core.preemption.holdings import Holdings, add_device_units
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column, score_rows
@@ -52,7 +59,8 @@ class Target:
     def earlier_claims(self, state: State) -> list[PlannedStart]:
         """Return the other requests' claims that are due by the start."""
         plans = state.planned_starts
-        others = (plans.by_id[each] for each in plans.claims if each != self.option.request_id)
+        own_id = self.option.request_id
+        others = (plans.by_id[request_id] for request_id in plans.claims if request_id != own_id)
         return [claim for claim in others if claim.event.start_ms <= self.start_ms]
 
 
@@ -68,9 +76,12 @@ class CapacityTrial:
 
     Attributes:
         holdings: What the candidates hold.
-        nodes: The nodes that would fit a member without any of the candidates.
-        members_max: An upper bound on the members that they would fit.
-        slots: Members that fit on each of those nodes.
+        nodes: The nodes that would fit a member if all the candidates ended.
+        members_max: An upper bound on the members that those nodes would fit.
+        free: The capacity with the current victims gone.
+        providers: The usable provider rows for each cluster-wide kind.
+        slots: The members that fit on each node with the current victims gone.
+        domain_slots: The sum of `slots` in each domain.
         domains: Each node's domain in the gang layout. There is just one if it has no layout.
     """
 
@@ -83,22 +94,15 @@ class CapacityTrial:
         self.demand = demand
         self.free = FreeCapacity(state).copy()
         self.free.planned_starts = None
-        migrations = (state.waits.holds[each] for each in state.waits.claims.values())
-        claims = target.earlier_claims(state)
-        claims += [each for each in migrations if each.event.start_ms <= target.start_ms]
-        _release_all(state, self.free, victims_of(state, claims))
-        for claim in work.counted(claims, 5):
-            for node_id in claim.amounts:
-                if (row := state.fleet.row(node_id)) >= 0:
-                    _subtract(state, claim, row, self.free.free[row], self.free.device_free[row])
+        self._complete_earlier_claims()
         self.domains = np.zeros(len(state.fleet.is_node), np.int64)
         if demand.spec.gang_layout != GANG_ANY:
             self.domains = state.fleet.domains(demand.spec.gang_key)
         # Free capacity now and at each future commitment, for the rows that have any.
         self._timelines: dict[int, Timeline] = {}
-        self._notified = dict.fromkeys(
-            candidates[column(state, "preempt_ms").take(candidates) > 0].tolist()
-        )
+        # Candidates can already have a notice when a claim is planned again.
+        has_notice = column(state, "preempt_ms").take(candidates) > 0
+        self._notified = dict.fromkeys(candidates[has_notice].tolist())
         self._select_suppliers(candidates)
         self._apply_commitments()
         self._count_slots()
@@ -109,7 +113,23 @@ class CapacityTrial:
         self._select_suppliers(candidates)
         self._count_slots()
 
+    def _complete_earlier_claims(self) -> None:
+        """Free the victims of the claims that are due by the start, and take what they claim."""
+        state = self._state
+        claims = self._target.earlier_claims(state)
+        for owner_id in state.waits.claims.values():
+            migration_claim = state.waits.holds[owner_id]
+            if migration_claim.event.start_ms <= self._target.start_ms:
+                claims.append(migration_claim)
+        _release_all(state, self.free, victims_of(state, claims))
+        for claim in work.counted(claims, 5):
+            for node_id in claim.amounts:
+                row = state.fleet.row(node_id)
+                if row >= 0:
+                    _subtract(state, claim, row, self.free.free[row], self.free.device_free[row])
+
     def _select_suppliers(self, candidates: Column) -> None:
+        """Find the providers and nodes that could serve a member if every candidate ended."""
         state = self._state
         demand = self.demand
         self.providers = {
@@ -144,6 +164,7 @@ class CapacityTrial:
             if demand.gpu:
                 free.device_free = free.device_free + ended.device_units
         if demand.spec.has_topology_rules:
+            # Victims can change what these rules allow, so `labels` checks them separately.
             demand = replace(demand, spec=replace(demand.spec, spread=(), affinity=()))
         nodes = np.flatnonzero(feasible_nodes(state, free, demand) & (self.domains >= 0))
         slots[nodes] = members_per_node(state, free, demand, nodes)
@@ -162,18 +183,22 @@ class CapacityTrial:
         totals = self.domain_slots if slots is None else self.sum_by_domain(slots)
         if self.demand.spec.gang_layout == GANG_STRICT_SPREAD:
             return int(np.count_nonzero(totals))
-        is_packed = self.demand.spec.gang_layout == GANG_STRICT_PACK
-        return int(totals.max() if is_packed else totals.sum())
+        if self.demand.spec.gang_layout == GANG_STRICT_PACK:
+            return int(totals.max())
+        return int(totals.sum())
 
     def short_provider_kinds(self, members: int) -> Kinds:
+        """Return the cluster-wide kinds of which the providers have too little for `members`."""
         free = self.free.free
-        return tuple(
-            kind
-            for kind, amount in self.demand.provider_parts
-            if sum(max(0, free.item(row, kind)) // amount for row in self.providers[kind]) < members
-        )
+        short = []
+        for kind, amount in self.demand.provider_parts:
+            slots = sum(max(0, free.item(row, kind)) // amount for row in self.providers[kind])
+            if slots < members:
+                short.append(kind)
+        return tuple(short)
 
     def short_node_kinds(self, node: int, members: int) -> Kinds:
+        """Return the kinds of which a node has too little for `members`."""
         return tuple(kind for kind, count in self._members_by_kind(node) if count < members)
 
     def is_needed(self, node: int, parts: list[Part], members: int) -> bool:
@@ -205,6 +230,7 @@ class CapacityTrial:
         node = self._state.allocations.get(victim, "node")
         for row in dict.fromkeys(supplier for _, _, supplier in parts):
             timeline = self._timelines.get(row)
+            # A row without a timeline is updated in place, as a single point.
             points = timeline or [(0, self.free.free[row], self.free.device_free[row])]
             _release_on_row(self._state, victim, parts, row, points, sign)
             if timeline:
@@ -215,45 +241,56 @@ class CapacityTrial:
             self.slots[node] = slots
 
     def _members_by_kind(self, node: int) -> list[tuple[int, int]]:
+        """Return `(kind, members)` for each bound on a node's slots. Single GPUs add a second bound."""
         demand = self.demand
         free = self.free.free
         counts = [(kind, free.item(node, kind) // amount) for kind, amount in demand.node_parts]
         if demand.gpu:
             models = self._state.fleet.model_mask(demand.models)[node]
-            share = min(demand.gpu, DEVICE_UNITS)
-            shares = sum(max(0, n) // share for n in self.free.device_free[node][models].tolist())
-            counts.append((self._state.kinds.column(GPU), shares // (demand.gpu // share)))
+            units, devices_per_member = split_gpu(demand.gpu)
+            device_free = self.free.device_free[node][models].tolist()
+            shares = sum(max(0, free_units) // units for free_units in device_free)
+            counts.append((self._state.kinds.column(GPU), shares // devices_per_member))
         return counts
 
     def _apply_commitments(self) -> None:
         """Set aside the capacity of reservations and planned starts on the usable rows."""
         state = self._state
         target = self._target
-        committed = dict.fromkeys(state.reservations.upcoming_suppliers())
-        plans: dict[int, None] = {}
+        committed_suppliers = dict.fromkeys(state.reservations.upcoming_suppliers())
+        respected_ids: dict[int, None] = {}
         for request_id, plan in state.planned_starts.by_id.items():
-            if request_id != target.option.request_id and (plan.is_claim or target.respects(plan)):
-                plans[request_id] = None
-                if not plan.is_claim or plan.event.start_ms > target.start_ms:
-                    committed.update(dict.fromkeys(plan.amounts))
-        for node_id in committed:
+            if request_id == target.option.request_id:
+                continue
+            if plan.is_claim or target.respects(plan):
+                respected_ids[request_id] = None
+                # An earlier claim is already part of `free`, so it needs no timeline of its own.
+                is_earlier_claim = plan.is_claim and plan.event.start_ms <= target.start_ms
+                if not is_earlier_claim:
+                    committed_suppliers.update(dict.fromkeys(plan.amounts))
+        for node_id in committed_suppliers:
             row = state.fleet.row(node_id)
             if row >= 0 and self._is_usable(row):
-                on_row = state.planned_starts.on_supplier(node_id)
-                holds = (
-                    state.waits.holds[each.owner_id] for each in state.waits.on_supplier(node_id)
-                )
-                respected = [plan for plan in on_row if plan.event.request_id in plans]
-                self._add_timeline(row, respected + [each for each in holds if each.is_claim])
+                self._add_timeline(row, self._respected_plans(node_id, respected_ids))
+
+    def _respected_plans(self, node_id: str, respected_ids: dict[int, None]) -> list[PlannedStart]:
+        """Return a supplier's plans that belong to these requests, and the claims of its waits."""
+        state = self._state
+        on_supplier = state.planned_starts.on_supplier(node_id)
+        plans = [plan for plan in on_supplier if plan.event.request_id in respected_ids]
+        wait_plans = [state.waits.holds[wait.owner_id] for wait in state.waits.on_supplier(node_id)]
+        return plans + [plan for plan in wait_plans if plan.is_claim]
 
     def _add_timeline(self, row: int, plans: list[PlannedStart]) -> None:
+        """Project a row to the start of each reservation and plan before the run ends, if there is one."""
         state = self._state
         target = self._target
-        times = [
-            each.event.start_ms for each in state.reservations.upcoming_on(state.fleet.ids[row])
-        ]
-        times += [plan.event.start_ms for plan in plans]
-        times = [max(at_ms, target.start_ms) for at_ms in times if not 0 < target.end_ms <= at_ms]
+        reservations = state.reservations.upcoming_on(state.fleet.ids[row])
+        starts = [reservation.event.start_ms for reservation in reservations]
+        starts += [plan.event.start_ms for plan in plans]
+        if target.end_ms:
+            starts = [start_ms for start_ms in starts if start_ms < target.end_ms]
+        times = [max(start_ms, target.start_ms) for start_ms in starts]
         if not times:
             return
         timeline = [(0, self.free.free[row].copy(), self.free.device_free[row].copy())]
@@ -266,20 +303,23 @@ class CapacityTrial:
                     _subtract(state, plan, row, free, device_free)
             timeline.append((at_ms, free, device_free))
         # The projections already omit notified candidates, but a trial starts without victims.
-        for victim in (each for each in on_row if each in self._notified):
-            _release_on_row(state, victim, state.supplied_parts(victim), row, timeline[1:], -1)
+        for victim in on_row:
+            if victim in self._notified:
+                _release_on_row(state, victim, state.supplied_parts(victim), row, timeline[1:], -1)
         self._timelines[row] = timeline
         self._take_minimum(row)
 
     def _take_minimum(self, row: int) -> None:
         _, free, device_free = zip(*self._timelines[row], strict=True)
         work.spend(2 * len(free))
-        self.free.free[row], self.free.device_free[row] = np.min(free, 0), np.min(device_free, 0)
+        self.free.free[row] = np.min(free, axis=0)
+        self.free.device_free[row] = np.min(device_free, axis=0)
 
 
 def _release_on_row(
     state: State, victim: int, parts: list[Part], row: int, timeline: Timeline, sign: int
 ) -> None:
+    """Free what a victim holds on one row at each point of a timeline (`sign` +1), or undo that (-1)."""
     get = state.allocations.get
     devices = state.allocations.devices(victim) if row == get(victim, "node") else ()
     for at_ms, free, device_free in timeline:
@@ -293,6 +333,7 @@ def _release_on_row(
 
 
 def _subtract(state: State, plan: PlannedStart, row: int, free: Column, devices: Column) -> None:
+    """Subtract what a plan uses on a row from its free `(kinds,)` and `(devices,)` arrays."""
     node_id = state.fleet.ids[row]
     for kind, amount in plan.amounts[node_id].items():
         free[state.kinds.column(kind)] -= amount
@@ -301,15 +342,16 @@ def _subtract(state: State, plan: PlannedStart, row: int, free: Column, devices:
 
 
 def _release_all(state: State, capacity: FreeCapacity, rows: Column) -> None:
+    """Free the capacity of many allocation rows at once."""
     if not len(rows):
         return
-    for row in work.counted(rows[column(state, "replaces")[rows] != 0].tolist(), 15):
+    # A migration's replacement shares provider capacity with its original, so it is freed by part.
+    replacements = rows[column(state, "replaces")[rows] != 0]
+    for row in work.counted(replacements.tolist(), 15):
         for kind, amount, supplier in state.supplied_parts(row):
             capacity.free[supplier, kind] += amount
     _, kinds, amounts, suppliers, _ = state.allocations.all_parts(state.charged_rows(rows))
+    # These are indexes into the flattened, column-major matrix.
     cells = kinds.astype(np.int64) * len(capacity.free) + suppliers
     np.add.at(capacity.free.reshape(-1, order="F"), cells, amounts)
-    rows = rows[column(state, "devices")[rows] != 0]
-    nodes, masks, units = (column(state, c)[rows] for c in ("node", "devices", "device_amount"))
-    for device in range(capacity.device_free.shape[1] if len(rows) else 0):
-        np.add.at(capacity.device_free[:, device], nodes, (masks >> device & 1) * units)
+    add_device_units(state, rows, capacity.device_free)

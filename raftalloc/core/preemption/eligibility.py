@@ -1,4 +1,11 @@
-"""Which allocations can be preempted at all, and which must end together."""
+"""Tell which allocations can be preempted at all, in which order, and which must end together.
+
+Two kinds of group end together. A gang cannot run below its minimum number of members. A migration
+has two *halves*, the original allocation and its replacement, which share one charge. In the
+allocation table, the original's `replacement` and the replacement's `replaces` name each other.
+
+An allocation's subpriority and gang are part of its saved request, which the `wish` column refers to.
+"""
 
 from __future__ import annotations
 
@@ -32,23 +39,26 @@ def column(state: State, name: ColumnName) -> Column:
 def grade(state: State, row: int) -> int:
     """Return an allocation's `victim_grade`."""
     get = state.allocations.get
-    return victim_grade(get(row, "priority"), _saved_terms(state, get(row, "wish")))
+    return victim_grade(get(row, "priority"), _saved_spec(state, get(row, "wish")))
 
 
 def grades(state: State, rows: Column) -> Column:
     """Return the `victim_grade` of allocation rows, in any shape."""
     columns = state.allocations.table.columns
     saved = columns["wish"].take(rows)
-    found: Column = columns["priority"].take(rows).astype(np.int64) * GRADES_PER_CLASS
+    row_grades: Column = columns["priority"].take(rows).astype(np.int64) * GRADES_PER_CLASS
     if not np.count_nonzero(saved):
-        return found + victim_grade(0, NO_PLACEMENT_SPEC)
-    ids, indices = distinct(saved.ravel())
-    offsets = [victim_grade(0, _saved_terms(state, each)) for each in work.counted(ids, 1)]
-    found += np.array(offsets, np.int64)[indices].reshape(rows.shape)
-    return found
+        return row_grades + victim_grade(0, NO_PLACEMENT_SPEC)
+    # The grade at priority 0 is the subpriority's part. Decode each saved request only once.
+    saved_ids, indexes = distinct(saved.ravel())
+    offsets = [
+        victim_grade(0, _saved_spec(state, saved_id)) for saved_id in work.counted(saved_ids, 1)
+    ]
+    row_grades += np.array(offsets, np.int64)[indexes].reshape(rows.shape)
+    return row_grades
 
 
-def _saved_terms(state: State, saved_id: int) -> PlacementSpec:
+def _saved_spec(state: State, saved_id: int) -> PlacementSpec:
     return decode_saved_request(state.strings.text(saved_id)).terms
 
 
@@ -74,17 +84,19 @@ def is_row_preemptible(state: State, row: int) -> bool:
 
 
 def is_candidate(state: State, *, any_age: bool = False) -> Mask:
-    """Select what a request may preempt under rules 2: also both halves of a migration."""
+    """Select what a request may preempt from rules 2 on: `is_preemptible`, and whole migrations."""
     mask = is_preemptible(state, any_age=any_age)
-    granted_by_ms = state.now_ms - (0 if any_age else state.queue.settings.min_run_ms)
+    min_run_ms = 0 if any_age else state.queue.settings.min_run_ms
     get = state.allocations.get
     for replacement in work.counted(np.flatnonzero(column(state, "replaces")).tolist(), 5):
         original = state.allocations.row(get(replacement, "replaces"))
-        mask[[original, replacement]] = get(original, "granted_ms") <= granted_by_ms and not any(
-            get(row, name)
-            for row in (original, replacement)
-            for name in ("protected", "reservation_id", "preempt_ms")
+        halves = [original, replacement]
+        is_old_enough = get(original, "granted_ms") <= state.now_ms - min_run_ms
+        is_exempt = any(
+            get(row, "protected") or get(row, "reservation_id") or get(row, "preempt_ms")
+            for row in halves
         )
+        mask[halves] = is_old_enough and not is_exempt
     return mask
 
 
@@ -107,7 +119,11 @@ def in_victim_order(state: State, rows: Column) -> Column:
 def hourly_victim_counts(state: State) -> dict[str, int]:
     """Return the number of victims in the current hour, by agent type."""
     hour = state.now_ms // HOUR_MS
-    return {name: count for name, (counted, count) in state.preemptions.items() if counted == hour}
+    return {
+        agent_type: count
+        for agent_type, (counted_hour, count) in state.preemptions.items()
+        if counted_hour == hour
+    }
 
 
 def is_under_hourly_cap(state: State) -> Mask:
@@ -161,34 +177,45 @@ class Gangs:
 
     def with_stranded(self, victims: Iterable[int]) -> list[int]:
         """Return the victims, then the other members of gangs that they leave too small."""
-        found = dict.fromkeys(victims)
-        for gang in dict.fromkeys(map(self.of, found)):
-            if gang and sum(row not in found for row in gang.rows) < gang.minimum:
-                found.update(dict.fromkeys(gang.rows))
-        return list(found)
+        ending = dict.fromkeys(victims)
+        for gang in dict.fromkeys(map(self.of, ending)):
+            if gang is None:
+                continue
+            survivors = sum(row not in ending for row in gang.rows)
+            if survivors < gang.minimum:
+                ending.update(dict.fromkeys(gang.rows))
+        return list(ending)
 
     @cached_property
     def _by_saved_request(self) -> dict[int, Gang]:
         """Index by saved request, which includes the gang's ID. A gang has one for each role."""
         state = self._state
-        gangs = {}
         among = is_running(state) if self._among is None else self._among
         saved = column(state, "wish")
         rows = np.flatnonzero(among & (saved != 0))
-        rows = rows[np.argsort(saved[rows], kind="stable")]
-        groups = np.split(rows, np.flatnonzero(np.diff(saved[rows])) + 1) if len(rows) else []
-        by_id: dict[tuple[int, int], list[Column]] = {}
-        for group in work.counted(groups):
+        roles_by_gang: dict[tuple[int, int], list[Column]] = {}
+        for group in work.counted(_group_by(rows, saved)):
             request = decode_saved_request(state.strings.text(saved.item(group[0])))
             if request.gang_min:
-                by_id.setdefault((request.gang_id, request.gang_min), []).append(group)
-        for (_, minimum), roles in work.counted(by_id.items()):
+                roles_by_gang.setdefault((request.gang_id, request.gang_min), []).append(group)
+        gangs = {}
+        for (_, minimum), roles in work.counted(roles_by_gang.items()):
             members = np.concatenate(roles)
             # A migrating member has two rows.
             migrating = int(np.count_nonzero(column(state, "replaces")[members]))
             gang = Gang(in_victim_order(state, members).tolist(), minimum + migrating)
-            gangs.update({saved.item(each[0]): gang for each in roles})
+            for role_rows in roles:
+                gangs[saved.item(role_rows[0])] = gang
         return gangs
+
+
+def _group_by(rows: Column, keys: Column) -> list[Column]:
+    """Split rows into groups that have the same value of `keys[row]`."""
+    if not len(rows):
+        return []
+    rows = rows[np.argsort(keys[rows], kind="stable")]
+    boundaries = np.flatnonzero(np.diff(keys[rows])) + 1
+    return np.split(rows, boundaries)
 
 
 def in_same_gangs(state: State, saved_requests: Iterable[int]) -> Mask:
@@ -199,10 +226,12 @@ def in_same_gangs(state: State, saved_requests: Iterable[int]) -> Mask:
 
     saved = column(state, "wish")
     keys = list(saved_requests)
-    sizes = {each.gang_id: each.gang_size for each in map(load, keys)}
+    sizes_by_gang = {request.gang_id: request.gang_size for request in map(load, keys)}
     work.spend(len(saved) // 100)
-    found = np.isin(saved, keys)
-    if np.count_nonzero(column(state, "replaces")[found] == 0) == sum(sizes.values()):
-        return found  # These are all the members, so there is no other role to search for.
+    is_member = np.isin(saved, keys)
+    member_count = np.count_nonzero(column(state, "replaces")[is_member] == 0)
+    if member_count == sum(sizes_by_gang.values()):
+        return is_member  # These are all the members, so there is no other role to search for.
     in_use = work.counted(np.flatnonzero(np.bincount(saved)).tolist(), 1)
-    return np.isin(saved, [key for key in in_use if key and load(key).gang_id in sizes])
+    keys_of_all_roles = [key for key in in_use if key and load(key).gang_id in sizes_by_gang]
+    return np.isin(saved, keys_of_all_roles)

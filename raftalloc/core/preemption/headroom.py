@@ -1,4 +1,12 @@
-"""Track the quota rules that still block a request as victims are chosen."""
+"""Track the quota rules that still block a request as victims are chosen.
+
+A violated limit becomes a `Deficit`, and each victim that counts towards it reduces it by its own
+amount. For example, a quota is limited to 10 CPUs and uses 9. A request for 4 has a deficit of 3.
+
+Borrowing is not linear: what a victim frees for others depends on each quota's lending limit. Those
+deficits are therefore recomputed from an overlay of the quota tree. A budget has no deficit, because
+preemption does not refund what was spent.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +27,15 @@ from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.root import State
 
+ALLOCATION_COUNT = -1
+"""Stands for the kind in a limit on the number of allocations."""
+
 
 @dataclass(slots=True)
 class Deficit:
     """Usage that must end in a quota's subtree, or just for one agent in it.
 
-    A `kind` of -1 counts allocations.
+    `kind` is a resource column or `ALLOCATION_COUNT`.
     """
 
     quota: int
@@ -35,11 +46,17 @@ class Deficit:
     def holders(self, state: State, rows: Column) -> Column:
         """Select the allocations that count towards this usage."""
         quotas = column(state, "quota")[rows]
-        inside = [q for q in np.unique(quotas).tolist() if state.quotas.in_subtree(q, self.quota)]
+        inside = [
+            quota
+            for quota in np.unique(quotas).tolist()
+            if state.quotas.in_subtree(quota, self.quota)
+        ]
         rows = rows[np.isin(quotas, inside)]
         if self.agent:
             rows = self.agent.select(state, rows)
-        return rows if self.kind < 0 else holders_of(state, rows, self.kind)
+        if self.kind == ALLOCATION_COUNT:
+            return rows
+        return holders_of(state, rows, self.kind)
 
 
 class QuotaTrial:
@@ -55,11 +72,12 @@ class QuotaTrial:
         self._committed = cache(self._committed_amount)
         self._chain = list(state.quotas.chain(state.quotas.charged_row(target.option.agent_type)))
         self.exceeds_budget = False
-        if isinstance(target.option, Replacement):
+        if isinstance(target.option, Replacement):  # A migration's original bears its charge.
             return
         charge = partial(build_charge, target.option, target.demand, members)
         # Budgets pay for the run alone, without the grace period.
-        until_ms = target.end_ms and target.end_ms - target.start_ms + state.now_ms
+        grace_ms = target.start_ms - state.now_ms
+        until_ms = target.end_ms - grace_ms if target.end_ms else 0
         self.exceeds_budget = any(checks.check_budgets(state, charge(until_ms), self._chain))
         for shortfall in checks.find_shortfalls(state, charge(target.end_ms)):
             if shortfall.rule == checks.BORROWING:
@@ -69,7 +87,7 @@ class QuotaTrial:
 
     def deficits(self) -> list[Deficit]:
         """Return the remaining deficits."""
-        found = [deficit for deficit in self._deficits if deficit.amount > 0]
+        remaining = [deficit for deficit in self._deficits if deficit.amount > 0]
         for kind, requested in self._borrowed.items():
             headroom = self._state.quotas.lending.available_with(
                 self._chain,
@@ -78,8 +96,8 @@ class QuotaTrial:
                 partial(self._committed, kind),
             )
             if headroom.amount < requested:
-                found.append(Deficit(headroom.row, kind, requested - headroom.amount))
-        return found
+                remaining.append(Deficit(headroom.row, kind, requested - headroom.amount))
+        return remaining
 
     def release(self, victim: int, parts: list[Part], sign: int) -> None:
         """Refund a victim's charge (`sign` +1) or undo that (-1)."""
@@ -91,11 +109,13 @@ class QuotaTrial:
         for deficit in self._deficits:
             is_counted = deficit.agent is None or deficit.agent.owns_row(state, victim)
             if is_counted and state.quotas.in_subtree(quota, deficit.quota):
-                deficit.amount -= sign * (1 if deficit.kind < 0 else amounts.get(deficit.kind, 0))
+                freed = 1 if deficit.kind == ALLOCATION_COUNT else amounts.get(deficit.kind, 0)
+                deficit.amount -= sign * freed
         if self._borrowed:
             self._loads.charge(quota, amounts.items(), -sign)
 
     def _to_deficit(self, shortfall: checks.Shortfall) -> Deficit:
+        """Convert a shortfall now to the usage that must end by the target's start."""
         state = self._state
         option = self._target.option
         quota = shortfall.row
@@ -104,9 +124,12 @@ class QuotaTrial:
         if shortfall.rule == checks.LIMIT and self._can_burst(quota):
             amount -= burst.max_limit(state, option.priority, quota, kind) - shortfall.limit
         agent = checks.limited_agent(state, option, shortfall.rule)
-        # The victims of earlier claims may free more than their preemptors need.
+        # The shortfall counts the other claims at their peak from now on. Only their peak from the
+        # start matters, and by then their victims may have freed more than their preemptors need.
         claimed = partial(claimed_quota, state, quota, kind, option.request_id, agent)
-        return Deficit(quota, kind, amount - claimed() + claimed(self._target.start_ms), agent)
+        amount -= claimed(from_ms=0)
+        amount += claimed(from_ms=self._target.start_ms)
+        return Deficit(quota, kind, amount, agent)
 
     def _can_burst(self, quota: int) -> bool:
         """Return whether burst time remains at the start."""
@@ -115,6 +138,7 @@ class QuotaTrial:
         return not runs_out and burst.burst_remaining_ms(self._state, quota) > 0
 
     def _committed_amount(self, kind: int, quota: int) -> int:
+        """Return what other claims and upcoming reservations will need of a quota during the run."""
         state = self._state
         target = self._target
         claimed = claimed_quota(state, quota, kind, target.option.request_id, None, target.start_ms)

@@ -18,7 +18,7 @@ class Holdings:
 
     Attributes:
         hosts: Each allocation's node, or -1.
-        totals: The sum of each kind.
+        totals: For each kind, its sum on every node.
     """
 
     def __init__(self, state: State, demand: Demand, rows: Column) -> None:
@@ -29,14 +29,19 @@ class Holdings:
         self._amounts = {kind: np.zeros(len(rows), np.int64) for kind, _ in demand.node_parts}
         kinds = column(state, "kinds")
         amounts = column(state, "amounts")
-        for position in range(column(state, "kind_count").take(rows).max(initial=0)):
+        # An allocation lists its kinds in any positions, so read one position of all of them at a time.
+        positions = column(state, "kind_count").take(rows).max(initial=0)
+        for position in range(positions):
             held_kinds = kinds[:, position].take(rows)
             held = amounts[:, position].take(rows)
-            for kind, found in self._amounts.items():
-                # Unused positions hold an amount of 0.
-                if (is_kind := held_kinds == kind).any():
-                    found += held * is_kind
-        self.totals = {kind: self.by_node(np.add, found) for kind, found in self._amounts.items()}
+            for kind, by_allocation in self._amounts.items():
+                is_kind = held_kinds == kind
+                if is_kind.any():
+                    by_allocation += held * is_kind  # Unused positions hold an amount of 0.
+        self.totals = {
+            kind: self.by_node(np.add, by_allocation)
+            for kind, by_allocation in self._amounts.items()
+        }
 
     def by_node(self, reduce: np.ufunc, values: Column, initial: int = 0) -> Column:
         """Reduce one value per allocation to one per node."""
@@ -47,16 +52,25 @@ class Holdings:
         return reduced[:-1]
 
     def largest(self, kind: int) -> Column:
-        """Return the largest single amount of a kind, and at least 1."""
+        """Return each node's largest single amount of a kind, and at least 1."""
         return self.by_node(np.maximum, self._amounts[kind], 1)
 
     @cached_property
     def device_units(self) -> Column:
         """The units held of each GPU, shape `(fleet rows, devices)`."""
-        state = self._state
         units = np.zeros_like(self._state.fleet.device_free)
-        rows = self.rows[column(state, "devices").take(self.rows) != 0]
-        nodes, masks, each = (column(state, c)[rows] for c in ("node", "devices", "device_amount"))
-        for device in range(units.shape[1] if len(rows) else 0):
-            np.add.at(units[:, device], nodes, (masks >> device & 1) * each)
+        add_device_units(self._state, self.rows, units)
         return units
+
+
+def add_device_units(state: State, rows: Column, totals: Column) -> None:
+    """Add the GPU units that the allocation `rows` hold to a `(fleet rows, devices)` array."""
+    rows = rows[column(state, "devices").take(rows) != 0]
+    if not len(rows):
+        return
+    nodes = column(state, "node")[rows]
+    device_bits = column(state, "devices")[rows]
+    units_per_device = column(state, "device_amount")[rows]
+    for device in range(totals.shape[1]):
+        uses_device = (device_bits >> device) & 1
+        np.add.at(totals[:, device], nodes, uses_device * units_per_device)

@@ -1,4 +1,13 @@
-"""Track a request's spread and affinity rules as victims are chosen."""
+"""Track a request's hard spread and affinity rules as victims are chosen.
+
+The rules count the allocations that carry a label, so a victim changes where the request may go:
+
+- Spread and anti-affinity rules *repel*. Preempting a carrier, an *obstacle*, can open its domain.
+- Affinity rules *attract*. Preempting a domain's last carrier closes it, and `selection` refuses
+  such a victim if a member is to run there.
+
+Like the capacity, the counts start from the state in which all earlier claims have completed.
+"""
 
 from __future__ import annotations
 
@@ -19,22 +28,23 @@ from raftalloc.core.state.root import State
 
 
 def affinity_targets(state: State) -> list[int]:
-    """Return the allocations that a preemptor needs beside it in order to start."""
-    found: list[int] = []
-    for request_id in (
-        state.planned_starts.claims if state.queue.buckets.topology_request_count else ()
-    ):
+    """Return the allocations that some preemptor needs beside it in order to start."""
+    if not state.queue.buckets.topology_request_count:
+        return []
+    targets: list[int] = []
+    for request_id in state.planned_starts.claims:
         queued = state.queue.requests[request_id].queued
+        claim = state.planned_starts.by_id[request_id]
         for rule in queued.terms.affinity:
-            if not (rule.anti or rule.soft):
-                work.spend(100)
-                domains = state.fleet.domains(rule.key)
-                rows = rows_with_label(state, rule.label, current_tenant(state, queued))
-                claimed = list(map(state.fleet.row, state.planned_starts.by_id[request_id].amounts))
-                found += rows[
-                    np.isin(domains[column(state, "node")[rows]], domains[claimed])
-                ].tolist()
-    return found
+            if rule.anti or rule.soft:
+                continue
+            work.spend(100)
+            domains = state.fleet.domains(rule.key)
+            carriers = rows_with_label(state, rule.label, current_tenant(state, queued))
+            carrier_domains = domains[column(state, "node")[carriers]]
+            claimed_domains = domains[list(map(state.fleet.row, claim.amounts))]
+            targets += carriers[np.isin(carrier_domains, claimed_domains)].tolist()
+    return targets
 
 
 class LabelTrial:
@@ -49,9 +59,11 @@ class LabelTrial:
         affinity = [rule for rule in spec.affinity if not rule.soft]
         self._repelling = spread + [(rule.key, rule.label) for rule in affinity if rule.anti]
         self._attracting = [(rule.key, rule.label) for rule in affinity if not rule.anti]
+        # For each label, a mask of the allocation rows that have it.
         self._carriers: dict[Label, Mask] = {}
-        for _, label in self._repelling + self._attracting if target.demand.node_parts else ():
-            self._count(label, target)
+        if target.demand.node_parts:
+            for _, label in self._repelling + self._attracting:
+                self._count(label, target)
         self.has_rules = bool(self._carriers)
 
     def _count(self, label: Label, target: Target) -> None:
@@ -60,16 +72,17 @@ class LabelTrial:
         claims = target.earlier_claims(self._state)
         nodes = column(state, "node")
         tenant = target.demand.tenant
-        carriers = self._carriers[label] = np.zeros(len(nodes), np.bool_)
+        carriers = np.zeros(len(nodes), np.bool_)
         carriers[rows_with_label(state, label, tenant)] = True
         carriers[victims_of(state, claims)] = False
         carriers &= nodes >= 0
+        self._carriers[label] = carriers
         counts = np.bincount(nodes[carriers], minlength=len(state.fleet.is_node))
         if target.option.request_id in state.planned_starts.claims:
             # Claims that are due together start in arrival order.
             turn = target.start_ms, target.option.request_id
             claims = [
-                each for each in claims if (each.event.start_ms, each.event.request_id) < turn
+                other for other in claims if (other.event.start_ms, other.event.request_id) < turn
             ]
         for claim in work.counted(claims, 10):
             owner = state.queue.requests[claim.event.request_id].queued
@@ -82,7 +95,8 @@ class LabelTrial:
         """Remove a victim's labels (`sign` +1) or undo that (-1)."""
         for label, carriers in self._carriers.items():
             if carriers[victim]:
-                self._free.label_counts[label][self._state.allocations.get(victim, "node")] -= sign
+                node = self._state.allocations.get(victim, "node")
+                self._free.label_counts[label][node] -= sign
 
     def is_counted(self, row: int) -> bool:
         """Return whether a rule counts this allocation."""
@@ -91,7 +105,8 @@ class LabelTrial:
     def allowed_nodes(self, placed: list[int]) -> Mask:
         """Select the nodes that the rules allow after members were placed on `placed`."""
         work.spend(200)
-        allowed = eligible = eligible_nodes(self._state, self._demand)
+        eligible = eligible_nodes(self._state, self._demand)
+        allowed = eligible
         self._free.members_by_node = np.bincount(np.array(placed, np.int64), minlength=len(allowed))
         for _, passes in topology_filters(self._state, self._free, self._demand, eligible):
             allowed = allowed & passes
@@ -103,25 +118,28 @@ class LabelTrial:
         for key, label in self._attracting:
             domains = self._state.fleet.domains(key)
             counts = self._free.label_counts[label]
-            is_first = label in self._demand.spec.labels and not counts.any()
-            if not is_first and not np.isin(domains[placed], domains[counts > 0]).all():
+            if label in self._demand.spec.labels and not counts.any():
+                continue  # The first allocation with the label needs no target.
+            domains_with_target = domains[counts > 0]
+            if not np.isin(domains[placed], domains_with_target).all():
                 return False
         return True
 
     def obstacles(self, node: int, rows: Column) -> Column:
         """Select the allocations that count against a node under spread or anti-affinity."""
-        found = np.zeros(len(rows), np.bool_)
+        is_obstacle = np.zeros(len(rows), np.bool_)
         for key, label in self._repelling:
             domains = self._state.fleet.domains(key)
             shares_domain = domains[column(self._state, "node")[rows]] == domains[node]
-            found |= self._carriers[label][rows] & shares_domain
-        return rows[found]
+            is_obstacle |= self._carriers[label][rows] & shares_domain
+        return rows[is_obstacle]
 
     def obstructed_nodes(self, rows: Column) -> Mask:
         """Select the nodes for which `obstacles` finds any of these allocations."""
-        found = np.zeros(len(self._state.fleet.is_node), np.bool_)
+        is_obstructed = np.zeros(len(self._state.fleet.is_node), np.bool_)
         for key, label in self._repelling:
             domains = self._state.fleet.domains(key)
-            nodes = column(self._state, "node")[rows[self._carriers[label][rows]]]
-            found |= np.isin(domains, domains[nodes])
-        return found
+            carriers = rows[self._carriers[label][rows]]
+            nodes = column(self._state, "node")[carriers]
+            is_obstructed |= np.isin(domains, domains[nodes])
+        return is_obstructed

@@ -27,9 +27,11 @@ def build_spared_event(state: State, allocation_id: int) -> Spared:
 
 
 def awaits_release(state: State, row: int) -> bool:
-    """Return whether a victim outlives its deadline."""
+    """Return whether a victim keeps running past its deadline, until its owner releases it."""
     saved_id = state.allocations.get(row, "wish")
-    return bool(saved_id) and decode_saved_request(state.strings.text(saved_id)).terms.await_release
+    if not saved_id:
+        return False
+    return decode_saved_request(state.strings.text(saved_id)).terms.await_release
 
 
 def renew_notice(state: State, row: int) -> Iterator[Event]:
@@ -39,7 +41,8 @@ def renew_notice(state: State, row: int) -> Iterator[Event]:
     if preemptor in state.planned_starts.claims:
         claim = state.planned_starts.by_id[preemptor].event
         if claim.start_ms <= state.now_ms:
-            end_ms = claim.end_ms and claim.end_ms + deadline_ms - claim.start_ms
+            delay_ms = deadline_ms - claim.start_ms
+            end_ms = claim.end_ms + delay_ms if claim.end_ms else 0
             yield replace(claim, start_ms=deadline_ms, end_ms=end_ms)
         else:  # Another of its victims has postponed it.
             deadline_ms = claim.start_ms
@@ -53,4 +56,5 @@ def _event_ids(state: State, row: int) -> tuple[str, str, str]:
     node = state.allocations.get(row, "node")
     agent = allocations.get(row, "agent")
     workflow = allocations.get(row, "workflow")
-    return names.text(agent), names.text(workflow), state.fleet.ids[node] if node >= 0 else ""
+    node_id = state.fleet.ids[node] if node >= 0 else ""
+    return names.text(agent), names.text(workflow), node_id

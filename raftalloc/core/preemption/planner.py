@@ -1,4 +1,16 @@
-"""Plan a preemption for one request: its option, its number of members and their victims."""
+"""Plan a preemption for one request: its option, its number of members and their victims.
+
+The search has four nested levels:
+
+1. Options (`find_plan`): the primary demand, then each alternative. The first with a plan wins.
+2. End times (`_plan_option`): a request without a duration runs forever, or until a reservation.
+   The plan with the most members wins, and then the one with the fewest victims.
+3. Members (`_plan_target`): a gang's minimum, or as many of a job array as a bisection finds.
+4. Grounds (`_attempt`): the modes of `policy`, mildest first. Each runs one `Selection`.
+
+A plan is complete: once its victims have ended, its placements fit and the quota rules allow them. So
+nothing is preempted for a request that would still be blocked. Planning does not change the state.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +46,11 @@ from raftalloc.core.state.root import State
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Placements and their `Trial.victims`. It has none if other requests' victims free enough."""
+    """The placements of a target, and the victims that make room for them.
+
+    Attributes:
+        victims: As `Trial.victims`. It is empty if the victims of other requests free enough.
+    """
 
     target: Target
     placements: list[Placement]
@@ -49,7 +65,9 @@ class Plan:
 
 def min_members(queued: Queued) -> int:
     """Return the fewest members that can start. An elastic gang preempts only for these."""
-    return (queued.terms.gang_min or queued.count) if queued.gang else 1
+    if not queued.gang:
+        return 1
+    return queued.terms.gang_min or queued.count
 
 
 def find_plan(state: State, queued: Queued, remaining: int, eligible: Mask) -> Plan | None:
@@ -69,20 +87,21 @@ def find_plan(state: State, queued: Queued, remaining: int, eligible: Mask) -> P
 def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | None:
     """Plan a claim again with only these notified victims, or return None if they are too few."""
     queued = state.queue.requests[claim.request_id].queued
-    own = np.array(victims, np.int64)
+    victim_rows = np.array(victims, np.int64)
+    # Notified victims still belong to their gangs, because they may yet be spared.
     members_of_gangs = is_running(state)
-    members_of_gangs[own] = True
+    members_of_gangs[victim_rows] = True
     gangs = Gangs(state, members_of_gangs)
 
     def attempt(target: Target, members: int) -> Plan | None:
-        trial = Trial(state, target, members, _capacity(state, target, own), gangs)
+        trial = Trial(state, target, members, _capacity(state, target, victim_rows), gangs)
         trial.add(dict.fromkeys(victims, ""))
         placements = trial.finish()
         return None if placements is None else Plan(target, placements, trial.victims)
 
     for option, demand in known_options(state, queued):
         if option.demand == claim.demand:
-            target = Target(option, demand, claim.start_ms, claim.end_ms, lambda _: False)
+            target = Target(option, demand, claim.start_ms, claim.end_ms, respects=lambda _: False)
             plan = _largest(partial(attempt, target), min_members(queued), claim.members)
             if plan is not None:
                 return plan
@@ -92,9 +111,11 @@ def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | Non
 def _plan_option(
     state: State, option: Queued, demand: Demand, remaining: int, rows: Column
 ) -> Plan | None:
-    policy = VictimPolicy(state, option, demand, min_members(option), modes(state, option)[-1])
+    """Return the best plan for one option over its end times. `rows` are the eligible allocations."""
+    strongest_mode = modes(state, option)[-1]
+    policy = VictimPolicy(state, option, demand, min_members(option), strongest_mode)
     candidates = policy.candidates(rows)
-    claims = [state.planned_starts.by_id[each] for each in state.planned_starts.claims]
+    claims = [state.planned_starts.by_id[request_id] for request_id in state.planned_starts.claims]
     shares_victims = policy.may_inherit(victims_of(state, claims))
     if not len(candidates) and not shares_victims:
         return None
@@ -109,26 +130,32 @@ def _plan_option(
     for end_ms in _end_times(state, option, start_ms):
         target = Target(option, demand, start_ms, end_ms, has_precedence)
         plan = _plan_target(state, target, remaining, candidates)
-        if plan and not plan.victims and len(claims) < len(state.planned_starts.by_id):
+        has_other_plans = len(claims) < len(state.planned_starts.by_id)
+        if plan and not plan.victims and has_other_plans:
             # Idle capacity stays with the requests it was planned for, or they could starve.
             plan = _plan_target(state, replace(target, respects=is_ahead), remaining, candidates)
         if plan and (plan.victims or shares_victims):
             plans.append(plan)
-    return min(plans, key=lambda each: (-len(each.placements), len(each.victims)), default=None)
+    return min(plans, key=lambda plan: (-len(plan.placements), len(plan.victims)), default=None)
 
 
 def _end_times(state: State, option: Queued, start_ms: int) -> Iterator[int]:
     """Yield the end of the run. One without a duration may also stop at a reservation."""
-    yield start_ms + option.duration_ms if option.duration_ms else 0
-    if not option.duration_ms and (cutoff_ms := state.reservations.earliest_cutoff_ms(start_ms)):
+    if option.duration_ms:
+        yield start_ms + option.duration_ms
+        return
+    yield 0
+    if cutoff_ms := state.reservations.earliest_cutoff_ms(start_ms):
         yield cutoff_ms
 
 
 def _capacity(state: State, target: Target, candidates: Column) -> CapacityTrial:
-    return (RolesCapacity if target.demand.roles else CapacityTrial)(state, target, candidates)
+    trial_class = RolesCapacity if target.demand.roles else CapacityTrial
+    return trial_class(state, target, candidates)
 
 
 def _plan_target(state: State, target: Target, remaining: int, candidates: Column) -> Plan | None:
+    """Plan for the fewest members that can start, and then for more of a job array."""
     capacity = _capacity(state, target, candidates)
     if capacity.members_max < min_members(target.option):
         return None
@@ -136,7 +163,8 @@ def _plan_target(state: State, target: Target, remaining: int, candidates: Colum
     plan = attempt(min_members(target.option))
     if plan is None or target.option.gang:
         return plan
-    return _largest(attempt, 2, min(remaining, capacity.members_max)) or plan
+    larger_plan = _largest(attempt, 2, min(remaining, capacity.members_max))
+    return larger_plan or plan
 
 
 def _largest(attempt: Callable[[int], Plan | None], low: int, high: int) -> Plan | None:
@@ -170,10 +198,10 @@ def _attempt(
                 return None
             candidates = policy.candidates(rows)
             allowances = _allowances(state, candidates) if is_capped else {}
-            selector = RolesSelection if target.demand.roles else Selection
-            selection = selector(trial, policy, candidates, allowances)
+            selection_class = RolesSelection if target.demand.roles else Selection
+            selection = selection_class(trial, policy, candidates, allowances)
             placements = trial.finish() if selection.run() else None
-            victims = trial.remove(trial.victims)
+            victims = trial.remove(trial.victims)  # This restores `capacity`.
             if placements is not None:
                 return Plan(target, placements, victims)
             reached_cap |= selection.reached_cap
@@ -183,10 +211,14 @@ def _attempt(
 
 
 def _allowances(state: State, rows: Column) -> dict[int, int]:
-    """Return how many more victims each candidate's agent type may lose this hour."""
+    """Return how many more victims each interned agent type among `rows` may lose this hour."""
     cap = state.queue.settings.per_hour
+    if not cap:
+        return {}
     counts = hourly_victim_counts(state)
-    names = (
-        np.flatnonzero(np.bincount(column(state, "agent_type").take(rows))).tolist() if cap else []
-    )
-    return {name: cap - counts.get(state.strings.text(name), 0) for name in names}
+    candidates_by_type = np.bincount(column(state, "agent_type").take(rows))
+    agent_types = np.flatnonzero(candidates_by_type).tolist()
+    return {
+        agent_type: cap - counts.get(state.strings.text(agent_type), 0)
+        for agent_type in agent_types
+    }

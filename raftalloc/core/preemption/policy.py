@@ -3,7 +3,8 @@
 Priority preemption needs a strictly lower priority. If reclaim is enabled, it must also leave other
 quotas their nominal amounts, which they would otherwise take back.
 
-Reclaim compares the two sides where their quota paths diverge, with the request already charged:
+Reclaim compares two *sides*: the branches of the quota tree in which the request and the victim lie,
+just below where their paths diverge. The request counts as already charged.
 
 - An owner, within its nominal quota, may preempt any priority. It takes a borrower below that
   side's own nominal quota only as a last resort.
@@ -12,6 +13,10 @@ Reclaim compares the two sides where their quota paths diverge, with the request
 
 An owner may also request kinds of which it has no nominal quota, unless such a kind is both scarce
 and owned by another quota. Two owners of different kinds would then preempt each other forever.
+
+For example, two teams each have a nominal quota of 4 of the 8 CPUs, and one uses all 8. The other
+team's request for 4 CPUs is an owner's, and reclaims them at any priority. A request for 6 would
+make it a borrower itself, and would take the first team below its nominal quota, so it must wait.
 """
 
 from __future__ import annotations
@@ -44,7 +49,12 @@ from raftalloc.core.state.root import State
 
 @dataclass(frozen=True, slots=True)
 class Mode:
-    """The grounds for preemption in one attempt, in addition to plain reclaim if that is on."""
+    """The grounds for preemption in one attempt, in addition to plain reclaim if that is on.
+
+    Attributes:
+        below_nominal: An owner may take a borrower below that borrower's own nominal quota.
+        by_priority: The request may preempt a lower grade.
+    """
 
     below_nominal: bool = False
     by_priority: bool = False
@@ -53,10 +63,12 @@ class Mode:
 def modes(state: State, queued: Queued) -> list[Mode]:
     """Return the modes to try, mildest first. Each includes those before it."""
     settings = state.queue.settings
-    found = [Mode(), Mode(below_nominal=True)] if settings.reclaim != NO_RECLAIM else []
+    enabled = []
+    if settings.reclaim != NO_RECLAIM:
+        enabled += [Mode(), Mode(below_nominal=True)]
     if settings.preemption == LOWER_PRIORITY and preemptor_grade(queued) > GRADE_MIN:
-        found.append(Mode(below_nominal=True, by_priority=True))
-    return found
+        enabled.append(Mode(below_nominal=True, by_priority=True))
+    return enabled
 
 
 class VictimPolicy:
@@ -73,6 +85,8 @@ class VictimPolicy:
         self._kinds = list(demand.totals(members))
         self.reclaims = state.queue.settings.reclaim != NO_RECLAIM
         self._is_fair = state.queue.settings.reclaim == RECLAIM_FAIR
+        # Quota usage with the request charged: `_initial` without any of its victims, and `_current`
+        # with those chosen so far.
         self._initial = BorrowingOverlay(state)
         if self.reclaims:
             self._initial.apply_pending_preemptions(queued.request_id)
@@ -81,37 +95,45 @@ class VictimPolicy:
 
     def candidates(self, rows: Column) -> Column:
         """Drop the allocations that `justify` would certainly refuse."""
-        priorities = grades(self._state, rows)
+        row_grades = grades(self._state, rows)
         if not self.reclaims:
-            is_lower = priorities < self._grade
+            is_lower = row_grades < self._grade
             return rows if is_lower.all() else rows[is_lower]
         quotas = column(self._state, "quota")[rows]
-        bounds = np.zeros(len(self._state.quotas.names), np.int64)
-        for quota in work.counted(np.flatnonzero(np.bincount(quotas)).tolist()):
-            bounds[quota] = self._priority_bound(quota)
-        return rows[priorities < bounds[quotas]]
+        safe_grades = np.zeros(len(self._state.quotas.names), np.int64)
+        distinct_quotas = np.flatnonzero(np.bincount(quotas)).tolist()
+        for quota in work.counted(distinct_quotas):
+            safe_grades[quota] = self._lowest_safe_grade(quota)
+        return rows[row_grades < safe_grades[quotas]]
 
-    def _priority_bound(self, quota: int) -> int:
+    def _lowest_safe_grade(self, quota: int) -> int:
         """Return the lowest grade that is safe from the request in a quota."""
         if quota != self._quota:
             side, path = self._sides(quota)
             borrowed = self._borrowed_kinds(path, self._kinds)
             if any(kind in borrowed for kind in self._owned_kinds(side, ())):
-                return np.iinfo(np.int64).max
-            shares = self._initial.share(side), self._initial.share(path[0])
-            if borrowed and self._is_fair and compare_share_paths(*shares) < 0:
-                return (self._priority + 1) * GRADES_PER_CLASS
+                return np.iinfo(np.int64).max  # An owner may preempt any priority.
+            own_share = self._initial.share(side)
+            other_share = self._initial.share(path[0])
+            if borrowed and self._is_fair and compare_share_paths(own_share, other_share) < 0:
+                return (self._priority + 1) * GRADES_PER_CLASS  # Up to the request's own priority.
             if not borrowed and all(self._initial.load(quota, kind) for kind in self._kinds):
-                return 0
+                return 0  # The quota uses every requested kind, and borrows none of them.
         return self._grade if self._mode.by_priority else 0
 
     def may_inherit(self, victims: Column) -> bool:
         """Return whether the request may claim what is left over from others' victims."""
         if len(self.candidates(victims)):
             return True
+        if not self.reclaims:
+            return False
         # Their quotas may have stopped borrowing, since they already count as ended.
-        quotas = np.unique(column(self._state, "quota")[victims]).tolist() if self.reclaims else []
-        return any(self._owned_kinds(self._sides(q)[0], ()) for q in quotas if q != self._quota)
+        for quota in np.unique(column(self._state, "quota")[victims]).tolist():
+            if quota != self._quota:
+                side, _ = self._sides(quota)
+                if self._owned_kinds(side, ()):
+                    return True
+        return False
 
     def outranks(self, other: Queued) -> bool:
         """Return whether the request has a stronger right to capacity than a pending one."""
@@ -121,7 +143,9 @@ class VictimPolicy:
         if not self.reclaims or quota == self._quota:
             return False
         side, path = self._sides(quota)
-        amounts = self._state.kinds.columns(other.total(other.count if other.gang else 1))
+        members = other.count if other.gang else 1
+        amounts = self._state.kinds.columns(other.total(members))
+        # An owner outranks a request that would have to borrow one of the owned kinds.
         return any(
             self._initial.borrowed(path[0], kind) + amounts.get(kind, 0) > 0
             for kind in self._owned_kinds(side, ())
@@ -143,35 +167,50 @@ class VictimPolicy:
         `scarce` all those that the preemptor lacks.
         """
         allocations = self._state.allocations
-        quota, priority = (allocations.get(victims[0], name) for name in ("quota", "priority"))
+        quota = allocations.get(victims[0], "quota")
+        priority = allocations.get(victims[0], "priority")
         by_priority = self._mode.by_priority and grade(self._state, victims[0]) < self._grade
         if not self.reclaims or quota == self._quota:
             return "" if by_priority else None
         side, path = self._sides(quota)
-        charged = [victim for victim in victims if not self._state.is_uncharged(victim)]
-        parts = [(kind, n) for victim in charged for kind, n, _ in allocations.parts(victim)]
+        victim_side = path[0]
+        parts = self._charged_parts(victims)
         held = [kind for kind in dict(parts) if kind in self._kinds]
         borrowed = self._borrowed_kinds(path, [kind for kind in held if kind in short])
-        before = self._current.share(path[0])
+
+        # Remove the victims' charge for a moment, to see where that would leave their side.
+        share_before = self._current.share(victim_side)
         self._current.charge(quota, parts, -1)
-        after = self._current.share(path[0])
-        overdrawn = [k for k in held if any(self._current.borrowed(each, k) < 0 for each in path)]
+        share_after = self._current.share(victim_side)
+        below_nominal = self._kinds_below_nominal(path, held)
         self._current.charge(quota, parts, +1)
 
-        keeps_nominal = not any(kind in overdrawn for kind in borrowed)
-        if any(kind in borrowed for kind in self._owned_kinds(side, scarce)):
+        is_owner = any(kind in borrowed for kind in self._owned_kinds(side, scarce))
+        if is_owner:
+            keeps_nominal = not any(kind in below_nominal for kind in borrowed)
             reclaimed = keeps_nominal or self._mode.below_nominal
         else:
             reclaimed = (
                 self._is_fair
                 and bool(borrowed)
-                and not overdrawn
+                and not below_nominal
                 and priority <= self._priority
-                and is_fair_preemption(self._initial.share(side), before, after)
+                and is_fair_preemption(self._initial.share(side), share_before, share_after)
             )
         if reclaimed:
-            return self._state.quotas.names[path[0][0]]
-        return "" if by_priority and not overdrawn else None
+            borrower_row, _ = victim_side
+            return self._state.quotas.names[borrower_row]
+        return "" if by_priority and not below_nominal else None
+
+    def _charged_parts(self, victims: list[int]) -> list[tuple[int, int]]:
+        """Return the `(kind, amount)` pairs for which victims are charged to their quota."""
+        parts = []
+        for victim in victims:
+            if not self._state.is_uncharged(victim):
+                parts += [
+                    (kind, amount) for kind, amount, _ in self._state.allocations.parts(victim)
+                ]
+        return parts
 
     def release(self, victim: int, parts: list[Part], sign: int) -> None:
         """Refund a victim's charge (`sign` +1) or undo that (-1)."""
@@ -187,15 +226,25 @@ class VictimPolicy:
         return own[split], other[split:]
 
     def _borrowed_kinds(self, path: TreePath, kinds: list[int]) -> list[int]:
-        return [k for k in kinds if all(self._current.borrowed(each, k) > 0 for each in path)]
+        """Select the kinds that are borrowed at every level of a path."""
+        borrowed = self._current.borrowed
+        return [kind for kind in kinds if all(borrowed(position, kind) > 0 for position in path)]
+
+    def _kinds_below_nominal(self, path: TreePath, kinds: list[int]) -> list[int]:
+        """Select the kinds whose usage is below the nominal quota at some level of a path."""
+        borrowed = self._current.borrowed
+        return [kind for kind in kinds if any(borrowed(position, kind) < 0 for position in path)]
 
     def _owned_kinds(self, side: TreePosition, scarce: Kinds) -> list[int]:
-        """Return the kinds that the request may reclaim as their owner."""
+        """Return the kinds that the request may reclaim as their owner. A borrower has none."""
         nominal = self._state.quotas.lending.quota
+        side_row, _ = side
         owned = []
         for kind in self._kinds:
             if self._initial.borrowed(side, kind) <= 0:
                 owned.append(kind)
-            elif nominal[side[0], kind] or (kind in scarce and nominal[:, kind].any()):
-                return []
+            elif nominal[side_row, kind]:
+                return []  # The request exceeds its side's nominal quota.
+            elif kind in scarce and nominal[:, kind].any():
+                return []  # It competes for a kind that only others own.
         return owned

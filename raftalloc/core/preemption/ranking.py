@@ -1,4 +1,14 @@
-"""Order all nodes by the estimated cost of making room on them, in a few array operations."""
+"""Order all nodes by the estimated cost of making room on them, in a few array operations.
+
+There is a *tier* for each grade among the candidates, lowest first. It lists the nodes on which a
+member would fit if every candidate up to that grade ended. Within a tier, nodes are ordered by the
+fewest victims that they could need, then by their youngest candidate, then by registration.
+
+The estimates ignore the policy and are optimistic. So a listed node can still fail, but a node that
+would work is never missing from the last tier.
+
+For example, a node lacks 6 CPUs and its largest candidate holds 4, so it needs at least two victims.
+"""
 
 from __future__ import annotations
 
@@ -15,71 +25,79 @@ from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 
 _CHUNK = 256
+"""Nodes filtered at a time. A search usually stops after the first few."""
 _TIERS_MAX = 16
+"""Maximum number of tiers. The last one covers all remaining grades."""
 _NO_VICTIMS = 1 << 62
 """Ranks a node without candidates last."""
 
 
 @dataclass(slots=True)
 class Tier:
-    """The nodes that victims up to the grade `priority` could free, cheapest first.
+    """The nodes that victims up to `grade` could free, cheapest first.
 
     Attributes:
         slots: An upper bound on the members that each node fits.
         victims: A lower bound on the victims of each node's first further member.
     """
 
-    priority: int
+    grade: int
     nodes: Column
     slots: Column
     victims: Column
 
     def open_nodes(self, allowed: Mask, taken: Column) -> Iterator[int]:
         """Yield the allowed nodes that may fit more than `taken` members, cheapest first."""
+        # Drop exhausted nodes from the front, so that later members need not skip them again.
         while len(self.nodes) and self.slots[self.nodes[0]] <= taken[self.nodes[0]]:
             self.nodes = self.nodes[1:]
         for start in range(0, len(self.nodes), _CHUNK):
             nodes = self.nodes[start : start + _CHUNK]
-            yield from nodes[allowed[nodes] & (self.slots[nodes] > taken[nodes])].tolist()
+            is_open = allowed[nodes] & (self.slots[nodes] > taken[nodes])
+            yield from nodes[is_open].tolist()
 
     def close(self, node: int) -> None:
+        """Exclude a node on which no victims were found."""
         self.slots[node] = 0
 
 
 def _tier_grades(remaining: Column) -> list[int]:
     """Return the lowest few distinct grades and the highest, without sorting them all."""
-    found: list[int] = []
+    tier_grades: list[int] = []
     while len(remaining):
-        found.append(int(remaining.min() if len(found) < _TIERS_MAX - 1 else remaining.max()))
-        remaining = remaining[remaining > found[-1]]
-    return found or [0]
+        is_last_tier = len(tier_grades) == _TIERS_MAX - 1
+        grade = int(remaining.max()) if is_last_tier else int(remaining.min())
+        tier_grades.append(grade)
+        remaining = remaining[remaining > grade]
+    return tier_grades or [0]
 
 
 class NodeRanking:
-    """One tier per candidate priority, lowest first. At most `members_max` members can fit."""
+    """The tiers of a trial's candidates, lowest first. At most `members_max` members can fit."""
 
     def __init__(self, trial: Trial, candidates: Column) -> None:
         self._trial = trial
-        priorities = grades(trial.state, candidates)
-        present = _tier_grades(priorities)
+        candidate_grades = grades(trial.state, candidates)
+        *lower_grades, highest_grade = _tier_grades(candidate_grades)
         self.tiers = [
-            self._build_tier(each, candidates[priorities <= each]) for each in present[:-1]
+            self._build_tier(grade, candidates[candidate_grades <= grade]) for grade in lower_grades
         ]
-        self.tiers.append(self._build_tier(present[-1], candidates))
+        self.tiers.append(self._build_tier(highest_grade, candidates))
         self.members_max = trial.capacity.members_on_nodes(self.tiers[-1].slots)
 
     def sufficient_domains(self) -> list[int]:
-        """Return the domains that could fit all members, by lowest tier, then most free room."""
+        """Return the domains that could fit all members, by lowest tier, then most slots now."""
         capacity = self._trial.capacity
-        found = []
+        ordered = []
         for tier in self.tiers:
             enough = capacity.sum_by_domain(tier.slots) >= self._trial.members
             domains = capacity.domains[tier.nodes]
             domains = domains[enough[domains]]
-            found += domains[np.argsort(-capacity.domain_slots[domains], kind="stable")].tolist()
-        return list(dict.fromkeys(found))
+            most_slots_first = np.argsort(-capacity.domain_slots[domains], kind="stable")
+            ordered += domains[most_slots_first].tolist()
+        return list(dict.fromkeys(ordered))
 
-    def _build_tier(self, priority: int, rows: Column) -> Tier:
+    def _build_tier(self, grade: int, rows: Column) -> Tier:
         state = self._trial.state
         capacity = self._trial.capacity
         held = capacity.holdings
@@ -95,8 +113,9 @@ class NodeRanking:
         for kind, amount in capacity.demand.node_parts:
             missing = amount * (capacity.slots + 1) - capacity.free.free[:, kind]
             if (missing > 0).any(where=slots > 0):
-                victims = np.maximum(victims, -(-missing // held.largest(kind)))
+                victims_for_kind = -(-missing // held.largest(kind))  # Rounded up.
+                victims = np.maximum(victims, victims_for_kind)
         nodes = np.flatnonzero(slots)
         work.spend(100 + len(nodes) // 5)
         order = np.lexsort((state.fleet.serial[nodes], -youngest_ms[nodes], victims[nodes]))
-        return Tier(priority, nodes[order], slots, victims)
+        return Tier(grade, nodes[order], slots, victims)

@@ -1,4 +1,12 @@
-"""Keep the victims of a claim necessary and sufficient during their grace period."""
+"""Keep the victims of a claim necessary and sufficient during their grace period.
+
+The fleet can change after victims are notified. So just before they end, their claim is planned again
+with only those victims. The unneeded ones are spared. If they no longer suffice, the claim is dropped,
+so that nothing is preempted in vain.
+
+A claim may count on what another claim's victims leave over. So when a claim ends, its victims are
+first offered to a few likely *heirs*, and only those that no heir adopts are spared.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +19,7 @@ from raftalloc.core.model.grades import preemptor_grade
 from raftalloc.core.preemption.eligibility import grade
 from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
 from raftalloc.core.preemption.planner import Plan, revise_plan
+from raftalloc.core.state.queue.planned_starts import PlannedStart
 from raftalloc.core.state.root import State
 
 HEIRS_MAX = 4
@@ -39,40 +48,55 @@ def release_victims(state: State, preemptor: int) -> Iterator[Event]:
         if not offered:
             continue
         plan = revise_plan(state, claim, _victim_rows(state, claim.request_id) + offered)
-        if plan is not None and (adopted := [row for row in offered if row in plan.victims]):
-            for row in adopted:
-                quota = state.quotas.names[state.allocations.get(row, "quota")]
-                quota = "" if _outranks(state, claim, row) else quota
-                yield build_preempting_event(state, row, claim.request_id, claim.start_ms, quota)
+        if plan is None:
+            continue
+        adopted = [row for row in offered if row in plan.victims]
+        for row in adopted:
+            quota = _reclaimed_quota(state, claim, row)
+            yield build_preempting_event(state, row, claim.request_id, claim.start_ms, quota)
+        if adopted:
             yield from replace_claim(state, plan)
     for allocation_id in state.allocations.victim_ids(preemptor):
         yield build_spared_event(state, allocation_id)
 
 
 def _heirs(state: State, victims: list[int]) -> list[Promised]:
-    """Return the claims most likely to need these victims: nearby, and with few of their own."""
+    """Return the claims most likely to need these victims: on their suppliers, with few of their own."""
     if not victims:
         return []
     allocations = state.allocations
-    plans = state.planned_starts
     suppliers = {
-        state.fleet.ids[part[2]]: None for row in victims for part in allocations.parts(row)
+        state.fleet.ids[supplier]: None
+        for row in victims
+        for _, _, supplier in allocations.parts(row)
     }
     deadline_ms = allocations.get(victims[0], "preempt_ms")
-    ranked = sorted(
-        (
-            suppliers.keys().isdisjoint(plans.by_id[each].amounts.keys()),
-            len(allocations.victims.get(each, ())),
-            plans.by_id[each].event.start_ms,
-            each,
-        )
-        for each in work.counted(plans.claims, 2)
-        if state.has_firm_claim(each) and plans.by_id[each].event.start_ms >= deadline_ms
-    )
-    return [plans.by_id[rank[-1]].event for rank in ranked[:HEIRS_MAX]]
+
+    def rank(claim: PlannedStart) -> tuple[bool, int, int, int]:
+        request_id = claim.event.request_id
+        is_elsewhere = suppliers.keys().isdisjoint(claim.amounts.keys())
+        victim_count = len(allocations.victims.get(request_id, ()))
+        return is_elsewhere, victim_count, claim.event.start_ms, request_id
+
+    claims = []
+    for request_id in work.counted(state.planned_starts.claims, 2):
+        claim = state.planned_starts.by_id[request_id]
+        # An earlier claim would cut the victims' grace period short.
+        if state.has_firm_claim(request_id) and claim.event.start_ms >= deadline_ms:
+            claims.append(claim)
+    claims.sort(key=rank)
+    return [claim.event for claim in claims[:HEIRS_MAX]]
+
+
+def _reclaimed_quota(state: State, claim: Promised, victim: int) -> str:
+    """Return the quota to name in an adopted victim's notice, or "" if it is preempted by priority."""
+    if _outranks(state, claim, victim):
+        return ""
+    return state.quotas.names[state.allocations.get(victim, "quota")]
 
 
 def _may_adopt(state: State, claim: Promised, victim: int) -> bool:
+    """Return whether a claim may take over a victim: by priority, or as a reclaim from another quota."""
     if _outranks(state, claim, victim):
         return True
     quota = state.quotas.charged_row(state.queue.requests[claim.request_id].queued.agent_type)
@@ -87,6 +111,7 @@ def _outranks(state: State, claim: Promised, victim: int) -> bool:
 
 
 def replace_claim(state: State, plan: Plan) -> Iterator[Event]:
+    """Store a plan as its request's claim, and spare the victims that it does not use."""
     yield plan.to_claim(state)
     for allocation_id in state.allocations.victim_ids(plan.target.option.request_id):
         if state.allocations.row(allocation_id) not in plan.victims:
@@ -95,4 +120,5 @@ def replace_claim(state: State, plan: Plan) -> Iterator[Event]:
 
 def _victim_rows(state: State, preemptor: int) -> list[int]:
     """Return a preemptor's victims, latest request first."""
-    return [state.allocations.row(each) for each in state.allocations.victim_ids(preemptor)[::-1]]
+    victim_ids = state.allocations.victim_ids(preemptor)
+    return [state.allocations.row(victim_id) for victim_id in reversed(victim_ids)]

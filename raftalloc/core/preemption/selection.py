@@ -1,14 +1,25 @@
 """Choose victims until a request fits: on nodes, then on providers, then in quotas.
 
-Nodes are tried in order of the highest priority that they would lose, then of the estimated number
-of victims. The first few that work are compared as in Kubernetes' pickOneNodeForPreemption, by
-`Selection._cost`. No node is left out: the search continues until one works.
+Nodes come first, because their victims may free providers and quota too. Room is made for one member
+at a time:
+
+1. `ranking` orders the nodes by the highest grade that they would lose, then by the estimated
+   number of victims. No node is left out: the search continues until one works.
+2. On each node, victims are added until the member fits, and the unneeded ones are spared.
+3. The first few nodes that work are compared by `victims.Cost`, and the cheapest keeps its victims.
+
+Every victim goes through `_try_add`, which applies `policy`, the hourly cap and gang minimums.
+
+For example, a HIGH request needs 4 CPUs, and two nodes of 4 are full. One runs two LOW allocations, and
+the other a single NORMAL one. The two LOW ones are preempted, because the grade counts before the
+number of victims. If all three were LOW, the single one would be.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
@@ -18,16 +29,24 @@ from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SP
 from raftalloc.core.placement.pipeline import choose_node
 from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import Gang, column, grades, holders_of, in_victim_order
-from raftalloc.core.preemption.headroom import Deficit
+from raftalloc.core.preemption.headroom import ALLOCATION_COUNT, Deficit
 from raftalloc.core.preemption.policy import VictimPolicy
 from raftalloc.core.preemption.ranking import NodeRanking
 from raftalloc.core.preemption.trial import Trial
-from raftalloc.core.preemption.victims import EXACT_MAX, VictimSearch, needs_all
+from raftalloc.core.preemption.victims import EXACT_MAX, Cost, VictimSearch, needs_all
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 
 COMPARED_MAX = 16
 """Maximum workable nodes compared, divided among the members and the claims already made."""
+
+
+class _NodeOption(NamedTuple):
+    """A node on which these victims make room for a member. Options sort cheapest first."""
+
+    cost: Cost
+    node: int
+    victims: dict[int, str]
 
 
 class Selection:
@@ -46,9 +65,9 @@ class Selection:
         self._is_candidate = np.zeros(trial.state.allocations.table.high_water, np.bool_)
         self._is_candidate[candidates] = True
         self._refused_gangs: dict[Gang, None] = {}
-        self._compared = max(
-            1, COMPARED_MAX // (trial.members + len(trial.state.planned_starts.claims))
-        )
+        claim_count = len(trial.state.planned_starts.claims)
+        self._nodes_to_compare = max(1, COMPARED_MAX // (trial.members + claim_count))
+        # The kinds that the request lacks on every node: those of providers and quotas.
         self._scarce = self._capacity.short_provider_kinds(trial.members)
         self._scarce += tuple(deficit.kind for deficit in trial.quota.deficits())
         # Under topology rules, the node of each member so far.
@@ -71,6 +90,7 @@ class Selection:
         fill = self._fill_by_member if trial.labels.has_rules else self._fill
         if capacity.demand.spec.gang_layout != GANG_STRICT_PACK:
             return ranking.members_max >= trial.members and fill(ranking, capacity.nodes)
+        # All members must share a domain, so a domain that fails gives its victims back.
         for domain in ranking.sufficient_domains():
             if fill(ranking, capacity.nodes & (capacity.domains == domain)):
                 return True
@@ -78,16 +98,21 @@ class Selection:
         return False
 
     def _fill(self, ranking: NodeRanking, nodes: Mask) -> bool:
+        """Add slots on `nodes` until all members fit, and return whether they do."""
         capacity = self._capacity
         while capacity.members_on_nodes() < self._trial.members:
             if capacity.demand.spec.gang_layout == GANG_STRICT_SPREAD:
-                nodes = nodes & (capacity.domain_slots[capacity.domains] == 0)
+                in_domain_without_slot = capacity.domain_slots[capacity.domains] == 0
+                nodes = nodes & in_domain_without_slot
             if self._free_best_node(ranking, nodes, capacity.slots) < 0:
                 return False
         return True
 
     def _fill_by_member(self, ranking: NodeRanking, nodes: Mask) -> bool:
-        """Under topology rules, each member's nodes depend on where the earlier ones went."""
+        """Like `_fill`, but choose each member's node in turn.
+
+        Under topology rules, the nodes allowed to a member depend on where the earlier ones went.
+        """
         capacity = self._capacity
         labels = self._trial.labels
         taken = np.zeros_like(capacity.slots)
@@ -95,6 +120,8 @@ class Selection:
         self._placed = []
         for _ in range(self._trial.members):
             allowed = nodes & labels.allowed_nodes(self._placed)
+            # Prefer a node that needs no victim, then one that the rules allow. The last resort is
+            # to preempt the allocations for which the rules forbid a node.
             spare = allowed & (capacity.slots > taken)
             node = choose_node(self._state, capacity.free, capacity.demand, spare)
             if node < 0:
@@ -112,131 +139,161 @@ class Selection:
     def _free_best_node(self, ranking: NodeRanking, nodes: Mask, taken: Column) -> int:
         """Make room for a member beyond `taken` on one of `nodes`. Return that node, or -1."""
         for tier in ranking.tiers:
-            found: list[tuple[tuple[int, ...], int, dict[int, str]]] = []
+            options: list[_NodeOption] = []
             for node in tier.open_nodes(nodes, taken):
                 if self._is_cap_used_up():
                     return -1
-                if found and self._is_unbeatable(min(found)[0], ranking, tier.victims.item(node)):
+                fewest_victims = tier.victims.item(node)
+                if options and self._is_unbeatable(min(options).cost, ranking, fewest_victims):
                     break
-                victims = self._free_node(node, taken.item(node) + 1, tier.priority)
+                victims = self._free_node(node, taken.item(node) + 1, tier.grade)
                 if not victims:
                     tier.close(node)
                     continue
-                if self._compared == 1:
+                if self._nodes_to_compare == 1:
                     return node
-                found.append((self._cost(node, victims), node, self._trial.remove(victims)))
-                if len(found) == self._compared:
+                cost = self._cost(node, victims)
+                # Take the victims back, so that the next node is tried on equal terms.
+                removed = self._trial.remove(victims)
+                options.append(_NodeOption(cost, node, removed))
+                if len(options) == self._nodes_to_compare:
                     break
-            if found:
-                _, node, best = min(found)
-                self._trial.add(best)
-                return node
+            if options:
+                best = min(options)
+                self._trial.add(best.victims)
+                return best.node
         return -1
 
-    def _is_unbeatable(self, cost: tuple[int, ...], ranking: NodeRanking, victims: int) -> bool:
-        """Return whether a cost is below that of every node with at least so many victims."""
-        return not self._trial.victims and cost[:2] < (ranking.tiers[0].priority, victims)
+    def _is_unbeatable(self, cost: Cost, ranking: NodeRanking, fewest_victims: int) -> bool:
+        """Return whether a cost is below that of every node with at least `fewest_victims`."""
+        if self._trial.victims:  # The ranking's lower bounds assume that there are none yet.
+            return False
+        lowest_grade = ranking.tiers[0].grade
+        return (cost.highest_grade, cost.victim_count) < (lowest_grade, fewest_victims)
 
-    def _free_node(self, node: int, members: int, priority: int) -> list[int]:
-        """Add and return minimal victims, up to `priority`, for `members` on a node, if any."""
+    def _free_node(self, node: int, members: int, max_grade: int) -> list[int]:
+        """Add and return minimal victims, up to `max_grade`, so that `members` fit on a node.
+
+        If that is impossible, add none.
+        """
         trial = self._trial
         labels = self._trial.labels
         chosen = []
-        short = partial(self._capacity.short_node_kinds, node, members)
+        short_kinds = partial(self._capacity.short_node_kinds, node, members)
         placed = self._placed
 
         def is_allowed() -> bool:
             return not labels.has_rules or bool(labels.allowed_nodes(placed)[node])
 
+        def can_spare(row: int) -> bool:
+            if short_kinds():
+                return False
+            return not labels.is_counted(row) or is_allowed()
+
         if not is_allowed():
-            for row in self._ordered(labels.obstacles(node, self._candidates), priority):
-                chosen += self._try_add(row, short(), short(), node)
+            for row in self._ordered(labels.obstacles(node, self._candidates), max_grade):
+                chosen += self._try_add(row, short_kinds(), short_kinds(), node)
                 if is_allowed():
                     break
-        chosen += self._add_until(self._node_candidates(node, members, priority), short, node)
-        if short() or not is_allowed():
+        chosen += self._add_until(
+            self._node_candidates(node, members, max_grade), short_kinds, node
+        )
+        if short_kinds() or not is_allowed():
             trial.remove(chosen)
         elif len(chosen) > 1:
-            trial.prune(
-                [row for row in chosen if not trial.is_needed(row, node, members)],
-                lambda row: not short() and (not labels.is_counted(row) or is_allowed()),
-            )
+            doubtful = [row for row in chosen if not trial.is_needed(row, node, members)]
+            trial.prune(doubtful, can_spare)
         return [row for row in chosen if row in trial.victims]
 
-    def _node_candidates(self, node: int, members: int, priority: int) -> list[int]:
+    def _node_candidates(self, node: int, members: int, max_grade: int) -> list[int]:
         """Order a node's candidates, with the cheapest sufficient set first if there are few."""
         state = self._state
         capacity = self._capacity
         on_node = np.array(state.allocations.supplier_index.rows(node), np.int64)
-        rows = self._ordered(on_node[self._is_candidate[on_node]], priority)
+        rows = self._ordered(on_node[self._is_candidate[on_node]], max_grade)
         is_small = self._trial.members <= COMPARED_MAX and 2 <= len(rows) <= EXACT_MAX
-        if (
-            members > 1
-            or not is_small
-            or needs_all(state, capacity.free.free[node], capacity.demand, rows)
-        ):
+        if members > 1 or not is_small:  # The exhaustive search makes room for only one member.
+            return rows
+        if needs_all(state, capacity.free.free[node], capacity.demand, rows):
             return rows
         work.spend(300)
-        alone = [row for row in rows if self._trial.gangs.of(row) is None]
-        best = VictimSearch(state, capacity.free, capacity.demand).best({node: alone})
-        return list(dict.fromkeys((*(best.victims if best else ()), *rows)))
+        without_gang = [row for row in rows if self._trial.gangs.of(row) is None]
+        best = VictimSearch(state, capacity.free, capacity.demand).best({node: without_gang})
+        if best is None:
+            return rows
+        # The other candidates follow, in case the policy refuses one of the best set.
+        return [*best.victims, *(row for row in rows if row not in best.victims)]
 
-    def _cost(self, node: int, victims: list[int]) -> tuple[int, ...]:
-        """Rank by maximum priority, count, priority sum, latest start, then node registration."""
-        priorities = grades(self._state, np.array(victims, np.int64))
-        highest = int(priorities.max())
-        started_ms = int(column(self._state, "granted_ms")[victims][priorities == highest].min())
+    def _cost(self, node: int, victims: list[int]) -> Cost:
+        victim_grades = grades(self._state, np.array(victims, np.int64))
+        highest = int(victim_grades.max())
+        granted_ms = column(self._state, "granted_ms")[victims]
+        started_ms = int(granted_ms[victim_grades == highest].min())
         serial = self._state.fleet.serials[node]
-        return highest, len(victims), int(priorities.sum()), -started_ms, serial
+        return Cost(highest, len(victims), int(victim_grades.sum()), -started_ms, serial)
 
     # Providers and quotas
 
     def _free_providers(self) -> bool:
-        short = partial(self._capacity.short_provider_kinds, self._trial.members)
-        for kind in short():
-            self._add_until(self._ordered(holders_of(self._state, self._candidates, kind)), short)
-        return not short()
+        short_kinds = partial(self._capacity.short_provider_kinds, self._trial.members)
+        for kind in short_kinds():
+            holders = holders_of(self._state, self._candidates, kind)
+            self._add_until(self._ordered(holders), short_kinds)
+        return not short_kinds()
 
     def _free_quota(self) -> bool:
         while deficits := self._trial.quota.deficits():
-            rows = self._ordered(deficits[0].holders(self._state, self._candidates))
-            if not self._add_until(rows, partial(self._short_quota_kinds, deficits[0])):
+            deficit = deficits[0]
+            rows = self._ordered(deficit.holders(self._state, self._candidates))
+            if not self._add_until(rows, partial(self._short_quota_kinds, deficit)):
                 return False
         return True
 
     def _short_quota_kinds(self, deficit: Deficit) -> Kinds:
+        """Return a deficit's kind for as long as that deficit remains."""
         return tuple(
-            each.kind
-            for each in self._trial.quota.deficits()
-            if (each.quota, each.kind, each.agent) == (deficit.quota, deficit.kind, deficit.agent)
+            other.kind
+            for other in self._trial.quota.deficits()
+            if (other.quota, other.kind, other.agent)
+            == (deficit.quota, deficit.kind, deficit.agent)
         )
 
     # Adding victims
 
-    def _ordered(self, rows: Column, priority: int = GRADE_MAX) -> list[int]:
-        """Sort the unchosen rows up to `priority`. Within one priority, whole gangs come last."""
+    def _ordered(self, rows: Column, max_grade: int = GRADE_MAX) -> list[int]:
+        """Sort the unchosen rows up to `max_grade`. Within one grade, whole gangs come last."""
         work.spend(50 + len(rows) // 2)
-        rows = in_victim_order(self._state, rows[grades(self._state, rows) <= priority])
+        rows = rows[grades(self._state, rows) <= max_grade]
+        rows = in_victim_order(self._state, rows)
         if self._trial.gangs.any():
             rows = rows[np.lexsort((self._trial.gangs.sizes[rows], grades(self._state, rows)))]
         return [row for row in rows.tolist() if row not in self._trial.victims]
 
-    def _add_until(self, rows: list[int], short: Callable[[], Kinds], node: int = -1) -> list[int]:
-        """Add and return holders of the `short` kinds until there are none. -1 means any kind."""
+    def _add_until(
+        self, rows: list[int], short_kinds: Callable[[], Kinds], node: int = -1
+    ) -> list[int]:
+        """Add and return victims from `rows` that hold a short kind, until no kind is short."""
         chosen: list[int] = []
-        kinds = scarce = short()
+        initially_short = short_kinds()
+        short = initially_short
         for row in work.counted(self._policy.in_order(rows), 20):
-            if not kinds or self._is_cap_used_up():
+            if not short or self._is_cap_used_up():
                 break
-            if -1 in kinds or any(
-                kind in kinds for kind, _, _ in self._state.allocations.parts(row)
-            ):
-                chosen += self._try_add(row, kinds, scarce, node)
-                kinds = short()
+            if self._holds_any(row, short):
+                chosen += self._try_add(row, short, initially_short, node)
+                short = short_kinds()
         return chosen
 
+    def _holds_any(self, row: int, kinds: Kinds) -> bool:
+        if ALLOCATION_COUNT in kinds:
+            return True
+        return any(kind in kinds for kind, _, _ in self._state.allocations.parts(row))
+
     def _try_add(self, row: int, short: Kinds, scarce: Kinds, node: int) -> list[int]:
-        """Add and return an allocation and those that end with it, if all the rules allow it."""
+        """Add and return an allocation and those that end with it, if all the rules allow it.
+
+        `short` and `scarce` are as in `VictimPolicy.justify`. `node` is the node being freed, or -1.
+        """
         trial = self._trial
         gang = self._trial.gangs.of(row)
         if row in trial.victims or gang in self._refused_gangs:
@@ -256,13 +313,16 @@ class Selection:
         return rows
 
     def _exceeds_cap(self, rows: list[int]) -> bool:
-        name = self._state.allocations.get(rows[0], "agent_type")
-        total = self._trial.counts[name] + len(rows)
-        exceeds = total > self._allowances.get(name, total)
+        """Return whether these victims of one request exceed the hourly cap, and record it if so."""
+        agent_type = self._state.allocations.get(rows[0], "agent_type")
+        if agent_type not in self._allowances:
+            return False
+        exceeds = self._trial.counts[agent_type] + len(rows) > self._allowances[agent_type]
         self.reached_cap |= exceeds
         return exceeds
 
     def _is_cap_used_up(self) -> bool:
+        """Return whether the victims use up the allowances of all agent types, and record it if so."""
         used_up = 0 < self._allowance_total <= len(self._trial.victims)
         self.reached_cap |= used_up
         return used_up

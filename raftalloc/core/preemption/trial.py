@@ -1,4 +1,12 @@
-"""A tentative set of victims, and whether a request could start once they have ended."""
+"""Hold a tentative set of victims, and tell whether a request could start once they have ended.
+
+`add` and `remove` are exact inverses. They keep the views of capacity, quota, labels and borrowing in
+step, so a search can try a victim and take it back. The replicated state never changes.
+
+Victims are added greedily, so a later one can make an earlier one unnecessary. `finish` therefore
+tries to spare each. For example, a node lacks 4 CPUs, and victims of 1 and then 4 CPUs are added. The
+first is spared. The result is minimal, but not always the smallest possible set.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +52,9 @@ class Trial:
         self.labels = LabelTrial(state, target, capacity.free)
         self.victims: dict[int, str] = {}
         self.counts: Counter[int] = Counter()
-        self._policy, self._parts = policy, cache(state.supplied_parts)
+        self._policy = policy
+        self._parts = cache(state.supplied_parts)
+        # The number of victims in each gang.
         self._losses: Counter[Gang | None] = Counter()
 
     def ending_with(self, row: int) -> list[int]:
@@ -82,8 +92,10 @@ class Trial:
 
         `can_spare` is called with the victim already removed from the trial.
         """
+        lowest_first = sorted(rows, key=lambda row: grade(self.state, row))
+        # A gang's members form one group, and every other victim is a group of its own.
         groups: dict[Gang | int, list[int]] = {}
-        for row in sorted(rows, key=lambda row: grade(self.state, row))[::-1]:
+        for row in reversed(lowest_first):
             groups.setdefault(self.gangs.of(row) or row, []).append(row)
         for group, members in groups.items():
             spared: dict[int, str] = {}
@@ -93,62 +105,73 @@ class Trial:
                     spared.update(removed)
                 else:
                     self.add(removed)
-            if (
-                isinstance(group, Gang)
-                and self._losses[group]
-                and self._survivors(group) < group.minimum
-            ):
-                self.add(spared)
+            if isinstance(group, Gang) and self._is_too_small(group):
+                self.add(spared)  # The spared members could not run without the others.
 
     def finish(self) -> list[Placement] | None:
         """Make the victims minimal and place the members, or return None if they do not fit."""
         if not self._fits():
             return None
-        if not self.labels.has_rules:
-            self.prune(self._doubtful_victims(), lambda _: self._fits())
-        elif (placements := self.capacity.place(self.members)) is None:
-            return None
-        elif self.members == 1 or self.members * len(self.victims) <= EXACT_PRUNING_MAX:
-            self.prune(
-                list(self.victims),
-                lambda _: self._fits() and self.capacity.place(self.members) is not None,
-            )
+        if self.labels.has_rules:
+            placements = self.capacity.place(self.members)
+            if placements is None:
+                return None
+            self._prune_under_topology_rules(placements)
         else:
-            placed = Counter(placement.node for placement in placements)
-            self.prune(list(self.victims), lambda row: self._keeps_placement(row, placed))
+            self.prune(self._doubtful_victims(), lambda _: self._fits())
         return self.capacity.place(self.members)
+
+    def _prune_under_topology_rules(self, placements: list[Placement]) -> None:
+        """Prune when only a placement, and not a count, shows whether the members fit."""
+
+        def can_place_again(_spared: int) -> bool:
+            return self._fits() and self.capacity.place(self.members) is not None
+
+        if self.members == 1 or self.members * len(self.victims) <= EXACT_PRUNING_MAX:
+            self.prune(list(self.victims), can_place_again)
+        else:
+            members_by_node = Counter(placement.node for placement in placements)
+            self.prune(list(self.victims), lambda row: self._keeps_placement(row, members_by_node))
 
     def _doubtful_victims(self) -> list[int]:
         """Return the victims, except those that are certainly needed for a member's node."""
         if self.capacity.has_spare_slots(self.members):
             return list(self.victims)
-        nodes = {row: self.state.allocations.get(row, "node") for row in self.victims}
-        slots = self.capacity.slots
-        return [
-            row
-            for row, node in work.counted(nodes.items(), 3)
-            if not (slots[node] and self.is_needed(row, node, slots.item(node)))
-        ]
+        # Every slot is needed, and so is every victim without which a node would lose one.
+        doubtful = []
+        for row in work.counted(self.victims, 3):
+            node = self.state.allocations.get(row, "node")
+            slots = self.capacity.slots.item(node)
+            if not (slots and self.is_needed(row, node, slots)):
+                doubtful.append(row)
+        return doubtful
 
-    def _keeps_placement(self, spared: int, placed: Counter[int]) -> bool:
+    def _keeps_placement(self, spared: int, members_by_node: Counter[int]) -> bool:
+        """Return whether a placement found earlier is certainly still valid with a victim spared."""
         node = self.state.allocations.get(spared, "node")
-        has_room = self.capacity.slots.item(node) >= placed[node]
+        has_room = self.capacity.slots.item(node) >= members_by_node[node]
         return has_room and not self.labels.is_counted(spared) and self._fits()
 
     def _fits(self) -> bool:
+        """Return whether capacity and quota allow the members, topology rules aside."""
         quota = self.quota
         return self.capacity.fits(self.members) and not (quota.exceeds_budget or quota.deficits())
 
     def _survivors(self, gang: Gang) -> int:
         return len(gang.rows) - self._losses[gang]
 
+    def _is_too_small(self, gang: Gang) -> bool:
+        """Return whether the victims leave a gang below its minimum."""
+        return bool(self._losses[gang]) and self._survivors(gang) < gang.minimum
+
     def _release(self, row: int, sign: int) -> None:
+        """Apply a victim's end to every view (`sign` +1), or undo that (-1)."""
         work.spend(30)
         parts = self._parts(row)
         self.capacity.release(row, parts, sign)
         self.labels.release(row, sign)
         self.counts[self.state.allocations.get(row, "agent_type")] += sign
-        if self.state.is_uncharged(row):
+        if self.state.is_uncharged(row):  # A migration counts once, through its original.
             return
         self.quota.release(row, parts, sign)
         if self._policy is not None:

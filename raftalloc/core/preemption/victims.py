@@ -1,4 +1,9 @@
-"""Vectorized victim selection. See `selection` for the ranking rules.
+"""Find the cheapest set of victims, by `Cost`, that makes room for one member on a node.
+
+With up to `EXACT_MAX` candidates, every subset is evaluated. With more, the search is greedy: it takes
+candidates in order until the member fits, and then spares the unneeded ones. That set is minimal, but
+may not be the cheapest. For example, a node lacks 4 CPUs, and candidates of one priority hold 1, 3
+and 4. The greedy search would take the first two, and the exhaustive one takes the third.
 
 Nodes with the same number of candidates are evaluated together in `(nodes, sets)` arrays. A node's
 result is cached until its candidates or capacity change, so each further gang member searches only
@@ -11,12 +16,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from itertools import combinations
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.devices import choose_devices, fits_devices
+from raftalloc.core.placement.devices import Devices, choose_devices, fits_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.preemption.eligibility import grades
 from raftalloc.core.state.fleet.matrix import Column
@@ -27,12 +33,33 @@ EXACT_MAX = 10
 _CELLS_MAX = 1 << 16
 """Maximum nodes * sets per batch, so that the arrays fit in the CPU cache."""
 
-Cost = tuple[int, int, int, int, int]
-"""The five ranking criteria, compared lexicographically. Lower is better."""
-Devices = tuple[tuple[int, int], ...]
 SubsetSum = Callable[[Column], Column]
 """Sums candidates by set: `(nodes, candidates, ...)` to `(nodes, sets, ...)`."""
 _INT64_MAX = np.iinfo(np.int64).max
+
+
+class Cost(NamedTuple):
+    """The rank of a victim set, as in Kubernetes' pickOneNodeForPreemption. Lower is better.
+
+    Attributes:
+        negated_start_ms: Minus the earliest start among the victims of the highest grade, so that
+            the set which loses less work wins.
+        node_serial: The node's order of registration.
+    """
+
+    highest_grade: int
+    victim_count: int
+    grade_sum: int
+    negated_start_ms: int
+    node_serial: int
+
+
+class _NodeResult(NamedTuple):
+    """A node's best set, as indexes into its candidates. The cost is None if no set suffices."""
+
+    candidates: list[int]
+    cost: Cost | None
+    indexes: list[int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,11 +75,14 @@ class VictimSet:
 def needs_all(state: State, free: Column, demand: Demand, rows: list[int]) -> bool:
     """Return whether no proper subset of a node's candidates frees enough. `free` is by kind."""
     held = [{kind: amount for kind, amount, _ in state.allocations.parts(row)} for row in rows]
-    return any(
-        free.item(kind) + sum(amounts) - min(amounts) < amount
-        for kind, amount in demand.node_parts
-        if (amounts := [each.get(kind, 0) for each in held])
-    )
+    if not held:
+        return False
+    for kind, requested in demand.node_parts:
+        amounts = [by_kind.get(kind, 0) for by_kind in held]
+        freed_without_smallest = sum(amounts) - min(amounts)
+        if free.item(kind) + freed_without_smallest < requested:
+            return True
+    return False
 
 
 class VictimSearch:
@@ -63,8 +93,7 @@ class VictimSearch:
         self._state = state
         self._capacity = capacity
         self._demand = demand
-        # Node -> (candidates, cost of the best set, indexes of its members).
-        self._cache: dict[int, tuple[list[int], Cost | None, list[int]]] = {}
+        self._cache: dict[int, _NodeResult] = {}
         self.searched = 0
 
     def invalidate(self, node: int) -> None:
@@ -76,19 +105,22 @@ class VictimSearch:
 
         Each node's candidates must be sorted lowest priority first, then youngest.
         """
-        by_count: dict[int, list[int]] = {}
+        stale_nodes_by_count: dict[int, list[int]] = {}
         for node, rows in candidates_by_node.items():
             cached = self._cache.get(node)
-            if rows and (cached is None or cached[0] != rows):
-                by_count.setdefault(len(rows), []).append(node)
-        for count, nodes in by_count.items():
+            if rows and (cached is None or cached.candidates != rows):
+                stale_nodes_by_count.setdefault(len(rows), []).append(node)
+        for count, nodes in stale_nodes_by_count.items():
             self.searched += len(nodes)
-            step = max(1, _CELLS_MAX >> min(count, EXACT_MAX))
-            for begin in range(0, len(nodes), step):
-                self._search(nodes[begin : begin + step], candidates_by_node)
-        costs = {node: self._cache[node][1] for node, rows in candidates_by_node.items() if rows}
+            batch_size = max(1, _CELLS_MAX >> min(count, EXACT_MAX))
+            for begin in range(0, len(nodes), batch_size):
+                self._search(nodes[begin : begin + batch_size], candidates_by_node)
+        costs = {node: self._cache[node].cost for node, rows in candidates_by_node.items() if rows}
         feasible = {node: cost for node, cost in costs.items() if cost is not None}
-        return self._build_result(min(feasible, key=feasible.__getitem__)) if feasible else None
+        if not feasible:
+            return None
+        cheapest_node = min(feasible, key=feasible.__getitem__)
+        return self._build_result(cheapest_node)
 
     def _search(self, nodes: list[int], candidates_by_node: Mapping[int, list[int]]) -> None:
         """Evaluate and cache nodes that have the same number of candidates."""
@@ -98,9 +130,8 @@ class VictimSearch:
         costs = batch.costs(chosen).tolist()
         for index, node in enumerate(nodes):
             indexes = np.flatnonzero(chosen[index]).tolist()
-            highest, count, total, latest, serial = costs[index]
-            cost = (highest, count, total, latest, serial) if indexes else None
-            self._cache[node] = list(candidates_by_node[node]), cost, indexes
+            cost = Cost(*costs[index]) if indexes else None
+            self._cache[node] = _NodeResult(list(candidates_by_node[node]), cost, indexes)
 
     def _build_result(self, node: int) -> VictimSet:
         rows, cost, indexes = self._cache[node]
@@ -121,7 +152,7 @@ class VictimSearch:
 class _Candidates:
     """The resources that candidates would free on a batch of nodes.
 
-    `rows`, `priority`, `started` and each array in `_gains` are `(nodes, candidates)`. `_units` is
+    `rows`, `grades`, `started` and each array in `_gains` are `(nodes, candidates)`. `_units` is
     `(nodes, candidates, devices)`.
     """
 
@@ -130,8 +161,10 @@ class _Candidates:
     ) -> None:
         columns = state.allocations.table.columns
         node_rows = np.array(nodes, np.int64)
-        self.rows, self._serials = rows, state.fleet.serial[node_rows]
-        self.priority, self.started = grades(state, rows), columns["granted_ms"][rows]
+        self.rows = rows
+        self.grades = grades(state, rows)
+        self.started = columns["granted_ms"][rows]
+        self._serials = state.fleet.serial[node_rows]
         on_node = columns["suppliers"][rows] == node_rows[:, None, None]
         kinds = columns["kinds"][rows]
         amounts = columns["amounts"][rows]
@@ -146,7 +179,8 @@ class _Candidates:
             column: np.where(on_node & (kinds == column), amounts, 0).sum(axis=2)
             for column in self._shortfall
         }
-        self._gpu, self._units = demand.gpu, np.zeros((*rows.shape, 0), np.int64)
+        self._gpu = demand.gpu
+        self._units = np.zeros((*rows.shape, 0), np.int64)
         if demand.gpu:
             self._models = state.fleet.model_mask(demand.models)[node_rows]
             self._device_free = capacity.device_free[node_rows]
@@ -156,7 +190,7 @@ class _Candidates:
 
     def fits(self, total: SubsetSum) -> NDArray[np.bool_]:
         """Return a `(nodes, sets)` mask of the sets that free enough for one member."""
-        fits = np.ones(total(self.priority).shape, np.bool_)
+        fits = np.ones(total(self.grades).shape, np.bool_)
         for column, shortfall in self._shortfall.items():
             fits &= total(self._gains[column]) >= shortfall[:, None]
         if self._gpu:
@@ -172,46 +206,60 @@ class _Candidates:
 
         The first set wins a tie. A node without a sufficient set is all false.
         """
-        fits = self.fits(reduce_subsets)
-        fits[:, 0] = False
-        highest = reduce_subsets(self.priority, np.maximum)
-        for values in (
-            highest,
-            reduce_subsets(np.ones_like(self.rows)),
-            reduce_subsets(self.priority),
-        ):
-            fits &= values == np.where(fits, values, _INT64_MAX).min(axis=1)[:, None]
-        if (fits.sum(axis=1) > 1).any():
-            # A node's remaining sets all have the same maximum priority.
-            is_highest = self.priority == np.where(fits, highest, 0).max(axis=1)[:, None]
-            latest = reduce_subsets(
-                np.where(is_highest, self.started, _INT64_MAX), np.minimum, _INT64_MAX
-            )
-            fits &= latest == np.where(fits, latest, -1).max(axis=1)[:, None]
-        ranks = _subset_ranks(self.rows.shape[1])
-        numbers = np.where(fits.any(axis=1), np.where(fits, ranks, _INT64_MAX).argmin(axis=1), 0)
-        chosen: NDArray[np.bool_] = (numbers[:, None] >> np.arange(self.rows.shape[1])) & 1 == 1
+        candidate_count = self.rows.shape[1]
+        # Start with all sufficient sets, and keep the best by each criterion of `Cost` in turn.
+        is_best = self.fits(reduce_subsets)
+        is_best[:, 0] = False  # The empty set.
+        highest_grades = reduce_subsets(self.grades, np.maximum)
+        sizes = reduce_subsets(np.ones_like(self.rows))
+        grade_sums = reduce_subsets(self.grades)
+        for criterion in (highest_grades, sizes, grade_sums):
+            lowest = np.where(is_best, criterion, _INT64_MAX).min(axis=1)
+            is_best &= criterion == lowest[:, None]
+        if (is_best.sum(axis=1) > 1).any():
+            # A node's remaining sets all have the same highest grade.
+            highest_grade = np.where(is_best, highest_grades, 0).max(axis=1)
+            is_highest = self.grades == highest_grade[:, None]
+            starts = np.where(is_highest, self.started, _INT64_MAX)
+            set_starts = reduce_subsets(starts, np.minimum, _INT64_MAX)
+            latest_start = np.where(is_best, set_starts, -1).max(axis=1)
+            is_best &= set_starts == latest_start[:, None]
+        ranks = np.where(is_best, _subset_ranks(candidate_count), _INT64_MAX)
+        best_sets = np.where(is_best.any(axis=1), ranks.argmin(axis=1), 0)
+        # Bit n of a set's index selects candidate n.
+        bits = (best_sets[:, None] >> np.arange(candidate_count)) & 1
+        chosen: NDArray[np.bool_] = bits == 1
         return chosen
 
     def select_greedy(self) -> NDArray[np.bool_]:
         """Return minimal sets as a `(nodes, candidates)` mask, all false if none suffices."""
-        fits = self.fits(partial(np.cumsum, axis=1))
-        last = np.where(fits.any(axis=1), fits.argmax(axis=1), -1)
+        # Take the shortest sufficient prefix of each node's candidates.
+        prefix_fits = self.fits(partial(np.cumsum, axis=1))
+        last = np.where(prefix_fits.any(axis=1), prefix_fits.argmax(axis=1), -1)
         chosen = np.arange(self.rows.shape[1]) <= last[:, None]
-        for index in range(int(last.max()) - 1, -1, -1):
+        # Its last candidate is certainly needed. Try to spare the others, latest first.
+        for index in reversed(range(int(last.max()))):
             without = chosen.copy()
             without[:, index] = False
-            spared = self.fits(partial(_sum_chosen, chosen=without))[:, 0] & (index < last)
+            still_fits = self.fits(partial(_sum_chosen, chosen=without))[:, 0]
+            spared = still_fits & (index < last)
             chosen[spared, index] = False
         return chosen
 
     def costs(self, chosen: NDArray[np.bool_]) -> Column:
-        """Return the cost of each node's chosen set, shape `(nodes, 5)`."""
-        highest = np.where(chosen, self.priority, 0).max(axis=1)
-        is_highest = chosen & (self.priority == highest[:, None])
-        latest = np.where(is_highest, self.started, _INT64_MAX).min(axis=1)
-        total = np.where(chosen, self.priority, 0).sum(axis=1)
-        return np.stack([highest, chosen.sum(axis=1), total, -latest, self._serials], axis=1)
+        """Return the fields of `Cost` for each node's chosen set, shape `(nodes, 5)`."""
+        chosen_grades = np.where(chosen, self.grades, 0)
+        highest = chosen_grades.max(axis=1)
+        is_highest = chosen & (self.grades == highest[:, None])
+        started_ms = np.where(is_highest, self.started, _INT64_MAX).min(axis=1)
+        fields = [
+            highest,
+            chosen.sum(axis=1),
+            chosen_grades.sum(axis=1),
+            -started_ms,
+            self._serials,
+        ]
+        return np.stack(fields, axis=1)
 
 
 def reduce_subsets(values: Column, ufunc: np.ufunc = np.add, identity: int = 0) -> Column:
@@ -222,6 +270,7 @@ def reduce_subsets(values: Column, ufunc: np.ufunc = np.add, identity: int = 0) 
     nodes, count, *trailing = values.shape
     reduced = np.full((nodes, 1 << count, *trailing), identity, np.int64)
     for index in range(count):
+        # The subsets with this candidate are the subsets so far, each combined with it.
         half = 1 << index
         reduced[:, half : 2 * half] = ufunc(reduced[:, :half], values[:, index : index + 1])
     return reduced

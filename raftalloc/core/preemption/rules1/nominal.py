@@ -1,4 +1,9 @@
-"""Keep priority preemption from taking another quota's nominal amount."""
+"""Keep priority preemption from taking another quota's nominal amount.
+
+A victim's quota may lose only what it borrows, at every level of the tree that it does not share with
+the request. For example, a quota with a nominal amount of 4 CPUs uses 6. An allocation of 2 CPUs may
+be preempted, but not one of 3, nor two of 2 together.
+"""
 
 from __future__ import annotations
 
@@ -50,9 +55,8 @@ def preserves_nominal_quotas(
     quota = state.quotas.charged_row(queued.agent_type)
     borrowing.apply_pending_preemptions(queued.request_id)
     for row in victims:
-        borrowing.charge(
-            state.allocations.get(row, "quota"), _requested_parts(state, row, demand), -1
-        )
+        victim_quota = state.allocations.get(row, "quota")
+        borrowing.charge(victim_quota, _requested_parts(state, row, demand), -1)
     return all(
         borrowing.borrowed(position, kind) >= 0
         for row in victims

@@ -1,9 +1,8 @@
 """Preempt allocations for a pending request of strictly higher priority.
 
 A request blocked only by capacity searches when it reaches the head of its bucket, and every
-`SEARCH_INTERVAL_MS` afterwards. Victims get a `Preempting` event and `grace_ms` to release. Their
-capacity is held exclusively for the request. They are spared if the request leaves or its placement
-becomes infeasible.
+`SEARCH_INTERVAL_MS` afterwards. Victims get a `Preempting` event and `grace_ms` to release. The
+request claims their capacity. They are spared if it leaves or its placement becomes infeasible.
 
 A candidate must have run for `min_run_ms` and must not be protected, drawn from a reservation,
 migrating or already a victim. Each agent type loses at most `per_hour` allocations per hour.
@@ -28,6 +27,7 @@ starts. Provider resources must already be free.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 import numpy as np
 
@@ -89,26 +89,28 @@ def find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
     if not allowed or not isinstance(try_start(state, queued, demand), Blocked):
         return None
     candidates = _candidates(state, queued)
-    reclaim_enabled = state.queue.settings.reclaim != NO_RECLAIM
-    for option, option_demand in allowed if len(candidates) else ():
-        eligible = (
-            filter_borrowed(state, queued, option_demand, candidates)
-            if reclaim_enabled
-            else candidates
-        )
-        plan = _plan_option(state, option, option_demand, members, eligible)
-        if (
-            plan is not None
-            and reclaim_enabled
-            and not preserves_nominal_quotas(state, queued, option_demand, plan.victims)
-        ):
-            safe_candidates = filter_borrowed(
-                state, queued, option_demand, candidates, cumulative=True
-            )
-            plan = _plan_option(state, option, option_demand, members, safe_candidates)
+    if not len(candidates):
+        return None
+    for option, option_demand in allowed:
+        if state.queue.settings.reclaim == NO_RECLAIM:
+            plan = _plan_option(state, option, option_demand, members, candidates)
+        else:
+            plan = _plan_above_nominal(state, queued, option, option_demand, members, candidates)
         if plan is not None:
             return plan
     return None
+
+
+def _plan_above_nominal(
+    state: State, queued: Queued, option: Queued, demand: Demand, members: int, candidates: Column
+) -> PreemptionPlan | None:
+    """Plan an option without taking another quota below its nominal amount."""
+    safe_alone = filter_borrowed(state, queued, demand, candidates)
+    plan = _plan_option(state, option, demand, members, safe_alone)
+    if plan is None or preserves_nominal_quotas(state, queued, demand, plan.victims):
+        return plan
+    safe_together = filter_borrowed(state, queued, demand, candidates, cumulative=True)
+    return _plan_option(state, option, demand, members, safe_together)
 
 
 def _candidates(state: State, queued: Queued) -> Column:
@@ -153,15 +155,16 @@ def _group_by_node(state: State, candidates: Column) -> dict[int, list[int]]:
     """Group candidates on uncommitted nodes by node, lowest priority and youngest first."""
     columns = state.allocations.table.columns
     fleet = state.fleet
-    candidates = candidates[uncommitted_rows(state)[columns["node"][candidates]]]
+    is_uncommitted = uncommitted_rows(state)[columns["node"][candidates]]
+    candidates = candidates[is_uncommitted]
     nodes = columns["node"][candidates]
-    keys = (-columns["id"][candidates], -columns["granted_ms"][candidates])
-    order = np.lexsort((*keys, columns["priority"][candidates], fleet.serial[nodes]))
+    # `np.lexsort` sorts by its last key first, so each node's candidates end up adjacent.
+    youngest_first = (-columns["id"][candidates], -columns["granted_ms"][candidates])
+    order = np.lexsort((*youngest_first, columns["priority"][candidates], fleet.serial[nodes]))
     rows = candidates[order].tolist()
     nodes = nodes[order]
     starts = np.flatnonzero(np.diff(nodes, prepend=-1)).tolist()
-    ends = [*starts, len(rows)][1:]
-    return {nodes.item(begin): rows[begin:end] for begin, end in zip(starts, ends, strict=True)}
+    return {nodes.item(begin): rows[begin:end] for begin, end in pairwise([*starts, len(rows)])}
 
 
 def uncommitted_rows(state: State) -> Mask:
@@ -190,11 +193,12 @@ def _place_with_victims(
     suppliers = _choose_providers(state, capacity, demand)
     if suppliers is None:
         return None
-    constrained = accepting_nodes(state, demand)
-    nodes = [node for node in candidates_by_node if constrained[node]][:ROWS_MAX]
-    best = search.best(
-        {node: _within_hourly_cap(state, candidates_by_node[node], victim_counts) for node in nodes}
-    )
+    is_accepting = accepting_nodes(state, demand)
+    nodes = [node for node in candidates_by_node if is_accepting[node]][:ROWS_MAX]
+    within_cap = {
+        node: _within_hourly_cap(state, candidates_by_node[node], victim_counts) for node in nodes
+    }
+    best = search.best(within_cap)
     if best is None:
         return None
     for row in best.victims:
@@ -214,7 +218,15 @@ def _choose_providers(
     if not demand.provider_parts:
         return {}
     kinds = tuple((state.kinds.names[column], amount) for column, amount in demand.provider_parts)
-    provider_demand = Demand(kinds, (), demand.provider_parts, 0, (), (), demand.policy)
+    provider_demand = Demand(
+        resources=kinds,
+        node_parts=(),
+        provider_parts=demand.provider_parts,
+        gpu=0,
+        models=(),
+        constraints=(),
+        policy=demand.policy,
+    )
     placement = place(state, capacity, provider_demand, 0)
     return placement.suppliers if placement else None
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
@@ -46,6 +47,7 @@ from raftalloc.core.preemption.rules1.priority import (
     release_victim,
     uncommitted_rows,
 )
+from raftalloc.core.preemption.victims import Cost
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
@@ -80,17 +82,18 @@ def find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
     if not isinstance(try_start(state, queued, demand), Blocked):
         return None
     candidates = _candidates(state, queued)
-    for option, option_demand in known_options(state, queued) if len(candidates) else ():
+    if not len(candidates):
+        return None
+    for option, option_demand in known_options(state, queued):
         charge = build_charge(option, option_demand, members, end_time_ms(state, option))
-        if any(
-            violation.rule != checks.BORROWING
-            for violation in checks.find_shortfalls(state, charge)
-        ):
+        shortfalls = checks.find_shortfalls(state, charge)
+        if any(shortfall.rule != checks.BORROWING for shortfall in shortfalls):
             continue
         for keep_nominal in (True, False):
-            plan = _ReclaimSearch(
+            search = _ReclaimSearch(
                 state, option, option_demand, members, candidates, keep_nominal=keep_nominal
-            ).plan()
+            )
+            plan = search.plan()
             if plan is not None:
                 return plan
     return None
@@ -101,9 +104,8 @@ def _candidates(state: State, queued: Queued) -> Column:
     table = state.allocations.table
     settings = state.queue.settings
     columns = {name: column[: table.high_water] for name, column in table.columns.items()}
-    eligible = (columns["id"] > 0) & (
-        columns["quota"] != state.quotas.charged_row(queued.agent_type)
-    )
+    own_quota = state.quotas.charged_row(queued.agent_type)
+    eligible = (columns["id"] > 0) & (columns["quota"] != own_quota)
     eligible &= (columns["protected"] == 0) & (columns["reservation_id"] == 0)
     eligible &= (columns["preempt_ms"] == 0) & (columns["preemptor"] == 0)
     eligible &= columns["replacement"] == 0
@@ -124,6 +126,14 @@ class _Selection:
 
     def fork(self) -> _Selection:
         return _Selection(self.borrowing.fork(), dict(self.victim_counts), dict(self.victim_quotas))
+
+
+class _RowOption(NamedTuple):
+    """The victims that make room on one row, and the selection that includes them."""
+
+    cost: Cost
+    selection: _Selection
+    victims: list[int]
 
 
 class _ReclaimSearch:
@@ -167,12 +177,10 @@ class _ReclaimSearch:
             return None
         names = self._state.quotas.names
         victim_quotas = self._selection.victim_quotas
-        reasons = {row: names[quota] for row, quota in victim_quotas.items()}
-        return (
-            PreemptionPlan(self._queued, placements, list(victim_quotas), reasons)
-            if victim_quotas
-            else None
-        )
+        if not victim_quotas:
+            return None
+        quota_names = {row: names[quota] for row, quota in victim_quotas.items()}
+        return PreemptionPlan(self._queued, placements, list(victim_quotas), quota_names)
 
     # Freeing capacity
 
@@ -198,22 +206,20 @@ class _ReclaimSearch:
 
     def _free_row(self, eligible: Mask, parts: Parts) -> bool:
         """Free `parts` on the cheapest row and return whether that was possible."""
-        best: tuple[tuple[int, ...], _Selection, list[int]] | None = None
+        best: _RowOption | None = None
         for row in self._candidate_rows(eligible, parts):
-            found = self._select_on_row(row, parts)
-            if found is not None:
-                cost = self._cost(row, found[1])
-                if best is None or cost < best[0]:
-                    best = (cost, *found)
+            option = self._select_on_row(row, parts)
+            if option is not None and (best is None or option.cost < best.cost):
+                best = option
         if best is None:
             return False
-        _, self._selection, victims = best
-        for victim in victims:
+        self._selection = best.selection
+        for victim in best.victims:
             release_victim(self._state, self._capacity, victim)
         return True
 
     def _candidate_rows(self, eligible: Mask, parts: Parts) -> list[int]:
-        """Return rows that would fit without their candidates, smallest shortfall first."""
+        """Return rows that would fit if their candidates ended, smallest shortfall first."""
         columns = self._state.allocations.table.columns
         candidates = self._candidates
         kinds = columns["kinds"][candidates]
@@ -229,10 +235,10 @@ class _ReclaimSearch:
             shortfall = np.maximum(shortfall, amount - free)
         rows = np.flatnonzero(eligible)
         order = np.lexsort((self._state.fleet.serial[rows], shortfall[rows]))
-        found: list[int] = rows[order][:ROWS_MAX].tolist()
-        return found
+        closest: list[int] = rows[order][:ROWS_MAX].tolist()
+        return closest
 
-    def _select_on_row(self, row: int, parts: Parts) -> tuple[_Selection, list[int]] | None:
+    def _select_on_row(self, row: int, parts: Parts) -> _RowOption | None:
         """Select a minimal set of victims that frees `parts` on one row."""
         on_row = self._state.allocations.supplier_index.rows(row)
         rows = [
@@ -247,31 +253,29 @@ class _ReclaimSearch:
         for victim in self._select_victims(selection, rows, shortfall.missing_kinds):
             victims.append(victim)
             shortfall.change(victim, +1)
-        if (
-            shortfall.missing_kinds() or not victims
-        ):  # No victims means that capacity is not the blocker.
+        # No victims means that capacity is not the blocker.
+        if shortfall.missing_kinds() or not victims:
             return None
-        for victim in victims[-2::-1]:
+        # The last victim is certainly needed. Try to spare the others, latest first.
+        for victim in reversed(victims[:-1]):
             shortfall.change(victim, -1)
             if shortfall.missing_kinds():
                 shortfall.change(victim, +1)
             else:
                 victims.remove(victim)
                 self._deselect(selection, victim)
-        return selection, victims
+        return _RowOption(self._cost(row, victims), selection, victims)
 
-    def _cost(self, row: int, victims: Sequence[int]) -> tuple[int, ...]:
+    def _cost(self, row: int, victims: Sequence[int]) -> Cost:
         """Rank a victim set by the rules in `priority`. Lower is better."""
         get = self._state.allocations.get
-        highest = max(get(candidate, "priority") for candidate in victims)
+        highest = max(get(victim, "priority") for victim in victims)
         started = [
-            get(candidate, "granted_ms")
-            for candidate in victims
-            if get(candidate, "priority") == highest
+            get(victim, "granted_ms") for victim in victims if get(victim, "priority") == highest
         ]
-        total = sum(get(candidate, "priority") for candidate in victims)
+        total = sum(get(victim, "priority") for victim in victims)
         serial = int(self._state.fleet.serial[row])
-        return highest, len(victims), total, -min(started), serial
+        return Cost(highest, len(victims), total, -min(started), serial)
 
     # Freeing quota
 
@@ -285,15 +289,13 @@ class _ReclaimSearch:
                 for candidate in self._ranks
                 if self._is_unselected_under(candidate, limiting_row)
             ]
-            found = list(
-                self._select_victims(
-                    self._selection, rows, partial(self._kinds_blocked_at, kind, limiting_row)
-                )
-            )
-            if not found:
+            missing_kinds = partial(self._kinds_blocked_at, kind, limiting_row)
+            selected = list(self._select_victims(self._selection, rows, missing_kinds))
+            if not selected:
                 return False
-            victims += found
-        for victim in victims[-2::-1]:
+            victims += selected
+        # Try to spare all but the last victim, latest first.
+        for victim in reversed(victims[:-1]):
             borrower_row = self._selection.victim_quotas[victim]
             self._deselect(self._selection, victim)
             if self._borrowing_blocker() is not None:
@@ -301,10 +303,10 @@ class _ReclaimSearch:
         return True
 
     def _is_unselected_under(self, victim: int, limiting_row: int) -> bool:
+        if victim in self._selection.victim_quotas:
+            return False
         quota = self._state.allocations.get(victim, "quota")
-        return victim not in self._selection.victim_quotas and self._state.quotas.in_subtree(
-            quota, limiting_row
-        )
+        return self._state.quotas.in_subtree(quota, limiting_row)
 
     def _kinds_blocked_at(self, kind: int, limiting_row: int) -> Kinds:
         return (kind,) if self._borrowing_blocker() == (kind, limiting_row) else ()
@@ -313,19 +315,19 @@ class _ReclaimSearch:
         """Return `(kind, limiting quota row)` for the first kind without enough headroom."""
         borrowing = self._selection.borrowing
         until_ms = end_time_ms(self._state, self._queued)
+        # Undo two changes for the check: the headroom is compared with the request, and `headroom`
+        # counts pending preemptions itself.
         borrowing.charge(self._quota, self._request, -1)
-        borrowing.apply_pending_preemptions(
-            self._queued.request_id, -1
-        )  # `headroom` counts these itself.
-        found = None
+        borrowing.apply_pending_preemptions(self._queued.request_id, -1)
+        blocker = None
         for kind, amount in self._request:
             headroom = borrowing.headroom(self._quota, kind, until_ms, self._queued.request_id)
             if headroom.amount < amount:
-                found = kind, headroom.row
+                blocker = kind, headroom.row
                 break
         borrowing.apply_pending_preemptions(self._queued.request_id)
         borrowing.charge(self._quota, self._request, +1)
-        return found
+        return blocker
 
     # Victim selection
 
@@ -356,33 +358,36 @@ class _ReclaimSearch:
         requester_path = borrowing.path(self._quota)
         victim_path = borrowing.path(quota)
         split = common_prefix_length(requester_path, victim_path)
+        victim_branch = victim_path[split:]
         held = [kind for kind, _, _ in state.allocations.parts(victim) if kind in missing_kinds]
         borrowed_kinds = [
-            k
-            for k in held
-            if all(borrowing.borrowed(position, k) > 0 for position in victim_path[split:])
+            kind
+            for kind in held
+            if all(borrowing.borrowed(position, kind) > 0 for position in victim_branch)
         ]
         if not borrowed_kinds or not self._within_hourly_cap(selection, victim):
             return False
+        requester_side = requester_path[split]
+        victim_side = victim_path[split]
         within_nominal = all(
-            borrowing.borrowed(requester_path[split], kind) <= 0 for kind, _ in self._request
+            borrowing.borrowed(requester_side, kind) <= 0 for kind, _ in self._request
         )
         if not within_nominal and not self._may_preempt_as_borrower(victim):
             return False
-        before = borrowing.share(victim_path[split])
-        self._select(selection, victim, victim_path[split][0])
+        share_before = borrowing.share(victim_side)
+        borrower_row, _ = victim_side
+        self._select(selection, victim, borrower_row)
         below_nominal = any(
             borrowing.borrowed(position, kind) < 0
-            for position in victim_path[split:]
+            for position in victim_branch
             for kind in borrowed_kinds
         )
         if within_nominal:
             allowed = not (below_nominal and self._keep_nominal)
         else:
-            share = borrowing.share(requester_path[split])
-            allowed = not below_nominal and is_fair_preemption(
-                share, before, borrowing.share(victim_path[split])
-            )
+            own_share = borrowing.share(requester_side)
+            share_after = borrowing.share(victim_side)
+            allowed = not below_nominal and is_fair_preemption(own_share, share_before, share_after)
         if not allowed:
             self._deselect(selection, victim)
         return allowed
@@ -394,9 +399,9 @@ class _ReclaimSearch:
 
     def _within_hourly_cap(self, selection: _Selection, victim: int) -> bool:
         hourly_cap = self._state.queue.settings.per_hour
-        return (
-            not hourly_cap or selection.victim_counts.get(self._agent_type(victim), 0) < hourly_cap
-        )
+        if not hourly_cap:
+            return True
+        return selection.victim_counts.get(self._agent_type(victim), 0) < hourly_cap
 
     def _agent_type(self, victim: int) -> str:
         return self._state.strings.text(self._state.allocations.get(victim, "agent_type"))
@@ -410,6 +415,7 @@ class _ReclaimSearch:
         self._update_usage(selection, victim, +1)
 
     def _update_usage(self, selection: _Selection, victim: int, sign: int) -> None:
+        """Remove a victim's charge and count it against the hourly cap (`sign` -1), or undo that (+1)."""
         allocations = self._state.allocations
         parts = [(kind, amount) for kind, amount, _ in allocations.parts(victim)]
         selection.borrowing.charge(allocations.get(victim, "quota"), parts, sign)

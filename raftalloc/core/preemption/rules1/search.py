@@ -16,12 +16,13 @@ from raftalloc.core.state.root import State
 
 
 def try_preempt(state: State, pending: PendingRequest) -> Iterator[Event]:
-    """Notify any victims found, hold their capacity, and schedule the next search."""
+    """Notify any victims found, claim their capacity, and schedule the next search."""
     queued = pending.queued
     settings = state.queue.settings
     deadline_ms = state.now_ms + settings.grace_ms
     plan = None
-    if deadline_ms < queued.deadline_ms and len(state.planned_starts.by_id) < PLANNED_STARTS_MAX:
+    outlasts_grace = deadline_ms < queued.deadline_ms
+    if outlasts_grace and len(state.planned_starts.by_id) < PLANNED_STARTS_MAX:
         plan = _find_plan(state, queued)
     if plan is None:
         yield Sought(queued.request_id, state.now_ms + SEARCH_INTERVAL_MS)
