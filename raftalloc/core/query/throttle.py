@@ -23,11 +23,11 @@ from raftalloc.core.state.quotas.tenancy import tenant_filter
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import HEALTHY, Health, Limit, Provider
 from raftalloc.core.throttle import health
-from raftalloc.core.throttle.billing import Order
+from raftalloc.core.throttle.billing import FundedCalls
 from raftalloc.core.throttle.buckets import current_limit
 from raftalloc.core.throttle.callers import check_cost, find_route, provider_name
 from raftalloc.core.throttle.circuits import Membership, quota_chain
-from raftalloc.core.throttle.fair_queue import Line
+from raftalloc.core.throttle.fair_queue import FairQueue
 from raftalloc.core.throttle.grants import reserved_rate
 from raftalloc.core.throttle.tallies import is_succeeding
 
@@ -191,14 +191,14 @@ def explain(
     if isinstance(route, Rejection):
         return route
     limits = route.limits(state, now_ms)
-    order = Order(state, route, AcquirePermit(caller, "", cost), principal)
-    if rejection := check_cost(name, limits, cost) or order.rejection:
+    funded = FundedCalls(state, route, AcquirePermit(caller, "", cost), principal)
+    if rejection := check_cost(name, limits, cost) or funded.rejection:
         return rejection
     in_tenant = tenant_filter(state, principal, route.agent_type)
     throttled = (
         health.check(Membership(state, route, principal), "", now_ms, may_probe=True)
-        or order.blocked
-        or Line(route, limits, "", now_ms, in_tenant=in_tenant)
+        or funded.blocked
+        or FairQueue(route, limits, "", now_ms, in_tenant=in_tenant)
         .take(cost, cost, wait=False)
         .throttled
     )

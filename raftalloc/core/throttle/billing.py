@@ -1,7 +1,17 @@
 """Record the bills of draws and permits, and hold their estimates against budgets.
 
-A draw is billed in three steps: `read_meter` charges its usage and returns unused holds, `Order`
-cuts the request down to what the budgets can pay, and `Order.hold` covers what the limits granted.
+A call's *cost* counts against rate limits, and its *bill* against budgets. A holder's *meter* is its
+latest `CallsBilled` event. It has cumulative totals, so a repeated report counts only once, and a
+*budget hold*: the estimates of the calls that were granted but not yet billed. An *itemized* holder
+sends its own totals. For any other, the bill is estimated from the cost.
+
+A draw is billed in three steps:
+
+1. `read_meter` charges its usage, and releases the part of the budget hold that it does not keep.
+2. `FundedCalls` cuts the request down to what the budgets can pay for.
+3. `FundedCalls.hold` adds what the rate limits then granted to the budget hold.
+
+So spending plus budget holds covers the estimate of every admitted call.
 """
 
 from __future__ import annotations
@@ -37,7 +47,7 @@ def new_meter(route: Route, holder: str = "", principal: str = "") -> CallsBille
         route.agent_id,
         route.agent_type,
         route.workflow,
-        route.rank == ALLOCATION_RANK,
+        allocated=route.rank == ALLOCATION_RANK,
     )
 
 
@@ -52,32 +62,31 @@ def is_budgeted(state: State, route: Route) -> bool:
 def read_meter(
     state: State, route: Route | Rejection, command: DrawRate, renewed: RateDrawn
 ) -> Iterator[CallsBilled]:
-    """Charge a draw's usage to the payer of its earlier grants, and keep only the holds that it renews."""
+    """Charge a draw's usage to the payer of its earlier grants, and keep only the hold that it renews."""
     meter = _find_meter(state, route, command, renewed)
     reading = command.billing
     if meter is None or command.sequence <= meter.sequence:
         return
     if isinstance(route, Rejection) and renewed.fresh:  # There will be no holder to keep a hold.
-        totals: tuple[Vector, Vector, Vector] = (
-            reading.reported,
-            add_costs(reading.estimated, reading.keep),
-            (),
-        )
+        reported = reading.reported
+        estimated = add_costs(reading.estimated, reading.keep)
+        held: Vector = ()
     elif reading.itemized:
-        totals = reading.reported, reading.estimated, reading.keep
+        reported = reading.reported
+        estimated = reading.estimated
+        held = reading.keep
     else:
-        totals = (
-            (),
-            add_costs(meter.estimated_total, cost_to_bill(renewed.charged)),
-            cost_to_bill(renewed.held),
-        )
-    if totals != (meter.reported_total, meter.estimated_total, meter.held):
-        yield advance_meter(meter, *totals, state.now_ms, command.sequence)
+        reported = ()
+        estimated = add_costs(meter.estimated_total, cost_to_bill(renewed.charged))
+        held = cost_to_bill(renewed.held)
+    if (reported, estimated, held) != (meter.reported_total, meter.estimated_total, meter.held):
+        yield advance_meter(meter, reported, estimated, held, state.now_ms, command.sequence)
 
 
 def _find_meter(
     state: State, route: Route | Rejection, command: DrawRate, record: RateDrawn
 ) -> CallsBilled | None:
+    """Return a holder's meter or a new one, or None if its calls are not billed."""
     if not state.rules.billed_calls:
         return None
     meter = state.meters.find(record.name, record.holder)
@@ -88,6 +97,7 @@ def _find_meter(
         meter = new_meter(route, record.holder, record.principal)
     if meter.itemized == reading.itemized:
         return meter
+    # The meter is new or changes its mode, so it continues from the client's confirmed totals.
     return replace(
         meter,
         itemized=reading.itemized,
@@ -97,12 +107,12 @@ def _find_meter(
     )
 
 
-class Order:
+class FundedCalls:
     """The calls that a draw or permit requests, as far as the budgets can pay for them.
 
     Attributes:
         rejection: Set if the first call cannot be paid for.
-        blocked: Set if it must wait for other calls' holds.
+        blocked: Set if it must wait for other calls' budget holds.
         want: The largest grant to request from the rate limits.
     """
 
@@ -114,38 +124,46 @@ class Order:
         if isinstance(command, DrawRate):
             need = command.need
             self.want = max_costs(command.need, command.want)
-            needed = command.billing.need
-            wanted = command.billing.want
+            need_bill = command.billing.need
+            want_bill = command.billing.want
         else:
             need = command.cost
             self.want = command.cost
-            needed = command.usage
-            wanted = command.usage
+            need_bill = command.usage
+            want_bill = command.usage
         self.rejection = None
         self.blocked = None
         if not (state.rules.billed_calls and self.want):
             return
         extra = subtract_costs(self.want, need)
-        self._need = needed or cost_to_bill(need)
-        self._extra = subtract_costs(wanted or cost_to_bill(self.want), self._need)
-        self._first_calls, self._calls = _calls(need), max(1, _calls(extra))
+        # `need` is paid for entirely or not at all. The extra calls are assumed to cost the same each.
+        self._need_bill = need_bill or cost_to_bill(need)
+        want_bill = want_bill or cost_to_bill(self.want)
+        self._extra_bill = subtract_costs(want_bill, self._need_bill)
+        self._needed_calls = _calls(need)
+        self._extra_calls = max(1, _calls(extra))
         self._payer = new_meter(route, principal=principal)
-        funding = budgets.fund(state, self._payer, self._need, self._extra, self._calls)
+        funding = budgets.fund(
+            state, self._payer, self._need_bill, self._extra_bill, self._extra_calls
+        )
         if isinstance(funding, Rejection):
             self.rejection = funding
             return
         self.blocked = funding.blocked
         self._margin = funding.margin
-        self.want = add_costs(need, _scale(extra, funding.calls, self._calls))
+        self.want = add_costs(need, _scale(extra, funding.calls, self._extra_calls))
 
     def hold(self, command: DrawRate, record: RateDrawn) -> Iterator[CallsBilled]:
         """Hold the estimates of the calls that a draw was granted."""
-        meter = _find_meter(self._state, self._route, command, record) if record.granted else None
+        if not record.granted:
+            return
+        meter = _find_meter(self._state, self._route, command, record)
         if meter is None:
             return
         if meter.itemized:
-            calls = _calls(record.granted) - self._first_calls
-            granted = add_costs(self._need, _scale(self._extra, calls, self._calls))
+            granted_extra_calls = _calls(record.granted) - self._needed_calls
+            extra_bill = _scale(self._extra_bill, granted_extra_calls, self._extra_calls)
+            granted = add_costs(self._need_bill, extra_bill)
         else:
             granted = cost_to_bill(record.granted)
         payer = self._payer
@@ -168,12 +186,20 @@ class Order:
 
     def admit(self, command: AcquirePermit, principal: str) -> Iterator[CallsBilled]:
         """Hold a granted permit's token estimate, or charge it if it has no `hold_ms`."""
-        if self._state.rules.billed_calls:
-            held = tuple(each for each in self._need if command.hold_ms and each[0] != REQUESTS)
-            meter = new_meter(self._route, command.permit_id, principal)
-            yield advance_meter(
-                meter, (), subtract_costs(self._need, held), held, self._state.now_ms, 0
+        if not self._state.rules.billed_calls:
+            return
+        held: Vector = ()
+        if command.hold_ms:
+            held = tuple(
+                (dimension, amount)
+                for dimension, amount in self._need_bill
+                if dimension != REQUESTS
             )
+        charged = subtract_costs(self._need_bill, held)
+        meter = new_meter(self._route, command.permit_id, principal)
+        yield advance_meter(
+            meter, reported=(), estimated=charged, held=held, now_ms=self._state.now_ms, sequence=0
+        )
 
 
 def settle_permit(state: State, command: SettlePermit) -> Iterator[CallsBilled]:
@@ -183,11 +209,11 @@ def settle_permit(state: State, command: SettlePermit) -> Iterator[CallsBilled]:
     if meter is None:
         return
     estimate = add_costs(meter.estimated_total, meter.held)
-    requests = tuple(each for each in estimate if each[0] == REQUESTS)
+    requests = tuple((dimension, amount) for dimension, amount in estimate if dimension == REQUESTS)
     if command.has_usage:
         bill = max_costs(command.usage, requests) if command.usage else ()
         is_estimated = command.usage_estimated
-    elif feedback.rate_limited or feedback.billing_error:
+    elif feedback.rate_limited or feedback.billing_error:  # The provider rejected the call.
         bill = ()
         is_estimated = False
     elif command.measured:
@@ -195,9 +221,10 @@ def settle_permit(state: State, command: SettlePermit) -> Iterator[CallsBilled]:
         is_estimated = False
     else:
         bill = estimate
-        is_estimated = estimate != requests
-    reported, estimated = ((), bill) if is_estimated else (bill, ())
-    yield advance_meter(meter, reported, estimated, (), state.now_ms, 0)
+        is_estimated = estimate != requests  # The number of requests alone is exact.
+    reported = () if is_estimated else bill
+    estimated = bill if is_estimated else ()
+    yield advance_meter(meter, reported, estimated, held=(), now_ms=state.now_ms, sequence=0)
 
 
 def _payer_of(meter: CallsBilled) -> tuple[object, ...]:
@@ -209,6 +236,6 @@ def _calls(cost: Vector) -> int:
 
 
 def _scale(amounts: Vector, numerator: int, denominator: int) -> Vector:
-    return tuple(
-        (name, part) for name, amount in amounts if (part := amount * numerator // denominator)
-    )
+    """Multiply by a fraction, rounding down and dropping zeros."""
+    scaled = ((dimension, amount * numerator // denominator) for dimension, amount in amounts)
+    return tuple((dimension, amount) for dimension, amount in scaled if amount)

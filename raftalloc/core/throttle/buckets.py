@@ -1,8 +1,22 @@
-"""Compute a limit's buckets at a given time. Refill is lazy, so an idle limit writes nothing."""
+"""Compute a limit's token buckets at a given time.
+
+Refill is lazy, so an idle limit writes nothing. A bucket's rate and burst are not fixed: they depend on
+the configuration, the fallback set-aside, an AIMD cut and the allocations. So each read builds the
+buckets afresh, and gives each its stored level plus the refill since then. There are three kinds:
+
+    configured  the operator's rates for a provider, quota or agent
+    allocation  the request rate granted to one allocation
+    unreserved  the provider's request rate less that of all allocations, for the other callers
+
+Changing a configuration never adds tokens to an existing bucket. For example, a limit of 100 per minute
+has 20 tokens left when it is raised to 1,000. It still has 20, but refills ten times as fast. A removed
+bucket is *retired*: it is kept until it is full, so that restoring it gains nothing.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from raftalloc.core.model.quantities import DURATION_MS_MAX, Vector
 from raftalloc.core.model.throttle import (
@@ -24,15 +38,20 @@ from raftalloc.core.state.throttle.limits import MILLI, Bucket, Limit, Provider
 from raftalloc.core.throttle import fallback
 from raftalloc.core.throttle.grants import MINUTE_MS, granted_rates, reserved_rate
 
+_RETIRED_MAX: Final = 2 * RATES_MAX
+"""Retired buckets per limit. The oldest are dropped first."""
+
 
 def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> Limit:
     """Return a scope's state, refilled up to `now_ms`."""
-    limit = provider.limits.get(scope) or reconfigure(
-        provider, Limit(scope, updated_ms=now_ms), provider.spec(scope)
-    )
+    limit = provider.limits.get(scope)
+    if limit is None:
+        limit = reconfigure(provider, Limit(scope, updated_ms=now_ms), provider.spec(scope))
     if _is_as_configured(provider, limit):
-        buckets = [_carry_over(each, limit, now_ms) for each in limit.buckets]
-        return Limit(scope, limit.spec, now_ms, tuple(buckets), *limit[4:])
+        buckets = [_carry_over(bucket, limit, now_ms) for bucket in limit.buckets]
+        # Every draw gets here, and the constructor is faster than `_replace`.
+        fields_after_buckets = limit[4:]
+        return Limit(scope, limit.spec, now_ms, tuple(buckets), *fields_after_buckets)
     if limit.leased_spec.rates and limit.leased_spec != limit.spec:
         # An earlier set-aside returns to the buckets when its last lease ends.
         end_ms = max((until_ms for _, until_ms in limit.leases), default=limit.updated_ms)
@@ -57,6 +76,7 @@ def _is_as_configured(provider: Provider, limit: Limit) -> bool:
 
 
 def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limit:
+    """Rebuild a limit's buckets as of `now_ms`, and drop its full retired buckets and ended leases."""
     scope = limit.scope
     elapsed_ms = now_ms - limit.updated_ms
     if scope == UNRESERVED_SCOPE:
@@ -67,8 +87,10 @@ def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limi
     else:
         initial = _configured_buckets(provider, limit)
     buckets = tuple(_carry_over(bucket, limit, now_ms) for bucket in initial)
-    retired = [each.with_level(each.level + each.rate * elapsed_ms) for each in limit.retired]
-    leases = tuple(lease for lease in limit.leases if lease[1] > now_ms)
+    retired = [
+        bucket.with_level(bucket.level + bucket.rate * elapsed_ms) for bucket in limit.retired
+    ]
+    leases = tuple((lessee, until_ms) for lessee, until_ms in limit.leases if until_ms > now_ms)
     return limit._replace(
         updated_ms=now_ms,
         buckets=buckets,
@@ -80,7 +102,7 @@ def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limi
 
 def _carry_over(bucket: Bucket, limit: Limit, now_ms: int) -> Bucket:
     """Give a rebuilt bucket its stored level plus the refill since then, unless it is new."""
-    if bucket.dimension == SLOTS:
+    if bucket.dimension == SLOTS:  # A concurrency bucket is never charged, so it is always full.
         return bucket
     for stored in limit.buckets:
         if stored.period_ms == bucket.period_ms and stored.dimension == bucket.dimension:
@@ -97,22 +119,25 @@ def reconfigure(provider: Provider, limit: Limit, spec: LimitSpec) -> Limit:
     limit = limit._replace(spec=spec)
     old = {_key(bucket): bucket for bucket in (*limit.retired, *limit.buckets)}
     pairs = [(new, old.pop(_key(new), None)) for new in _configured_buckets(provider, limit)]
+    # What remains in `old` has no successor. It matters only while it is partly used or held.
     removed = [bucket for bucket in old.values() if not bucket.is_full or limit.held_in(bucket)]
     buckets = []
-    for new, same in pairs:
-        replaced = [each.tokens for each in removed if each.dimension == new.dimension]
-        inherited = min(replaced, default=new.burst)
-        buckets.append(new.with_level(same.level) if same else new.with_tokens(inherited))
+    for new, predecessor in pairs:
+        if predecessor:
+            buckets.append(new.with_level(predecessor.level))
+        else:
+            replaced = [bucket.tokens for bucket in removed if bucket.dimension == new.dimension]
+            buckets.append(new.with_tokens(min(replaced, default=new.burst)))
     # A retired bucket sees no settlements, so it is charged for the current holds now.
     retired = tuple(
         bucket.charge(limit.held_in(bucket)) if bucket in limit.buckets else bucket
         for bucket in removed
     )
-    return limit._replace(buckets=tuple(buckets), retired=retired[-2 * RATES_MAX :])
+    return limit._replace(buckets=tuple(buckets), retired=retired[-_RETIRED_MAX:])
 
 
 def occupied(record: RateDrawn | None) -> Vector:
-    """Return a holder's part of `Limit.held`."""
+    """Return a holder's part of `Limit.held`: its token hold less the prepaid part, and its running calls."""
     if record is None:
         return ()
     if not (record.prepaid or record.running):
@@ -124,19 +149,22 @@ def occupied(record: RateDrawn | None) -> Vector:
 def settle_hold(
     limit: Limit, old: RateDrawn | None, new: RateDrawn | None, charged: Vector
 ) -> Limit:
-    """Replace the hold of `old` with that of `new`, and subtract `charged` from the levels."""
+    """Replace the token hold of `old` with that of `new`, and subtract `charged` from the levels.
+
+    A prepaid part has already left the levels, so the old one is refunded and the new one is taken.
+    """
     held = add_costs(subtract_costs(limit.held, occupied(old)), occupied(new))
-    paid = old.prepaid if old else ()
-    paying = new.prepaid if new else ()
-    if not charged and paid == paying:
+    old_prepaid = old.prepaid if old else ()
+    new_prepaid = new.prepaid if new else ()
+    if not charged and old_prepaid == new_prepaid:
         return limit._replace(held=held)
-    debit = dict(add_costs(charged, paying))
-    credit = dict(paid)
+    debit = dict(add_costs(charged, new_prepaid))
+    credit = dict(old_prepaid)
     buckets = tuple(
         bucket.charge(debit.get(bucket.dimension, 0) - credit.get(bucket.dimension, 0))
         for bucket in limit.buckets
     )
-    prepaid = add_costs(subtract_costs(limit.prepaid, paid), paying)
+    prepaid = add_costs(subtract_costs(limit.prepaid, old_prepaid), new_prepaid)
     return limit._replace(held=held, buckets=buckets, prepaid=prepaid)
 
 
@@ -147,8 +175,10 @@ def lower_levels(limit: Limit, remaining: Vector, age_ms: int) -> Limit:
     def lower(bucket: Bucket) -> Bucket:
         if bucket.period_ms > MINUTE_MS or bucket.dimension not in left:
             return bucket
+        # Held tokens are part of the level but not available, so they come on top.
         tokens = left[bucket.dimension] + limit.held_in(bucket)
-        return bucket.with_level(min(bucket.level, tokens * bucket.scale + bucket.rate * age_ms))
+        reported_level = tokens * bucket.scale + bucket.rate * age_ms
+        return bucket.with_level(min(bucket.level, reported_level))
 
     return limit._replace(buckets=tuple(map(lower, limit.buckets)))
 
@@ -161,11 +191,14 @@ def earliest_ms(limits: Iterable[Limit], cost: Vector) -> int:
         if limit.scope == UNRESERVED_SCOPE:
             continue  # It grows whenever an allocation ends.
         prepaid = dict(limit.prepaid)
-        full = {(rate.dimension, rate.period_ms): rate.amount * MILLI for rate in limit.spec.rates}
+        full_rates = {
+            (rate.dimension, rate.period_ms): rate.amount * MILLI for rate in limit.spec.rates
+        }
         for bucket in limit.buckets:
             if amount := amounts.get(bucket.dimension):
-                fastest = bucket._replace(rate=full.get(_key(bucket), bucket.rate))
-                longest = max(longest, fastest.wait_ms(amount - prepaid.get(bucket.dimension, 0)))
+                fastest = bucket._replace(rate=full_rates.get(_key(bucket), bucket.rate))
+                needed = amount - prepaid.get(bucket.dimension, 0)
+                longest = max(longest, fastest.wait_ms(needed))
     return min(longest, DURATION_MS_MAX)
 
 
@@ -175,7 +208,7 @@ def max_cost(limit: Limit) -> dict[str, int]:
         return {bucket.dimension: bucket.burst for bucket in limit.buckets}
     largest: dict[str, int] = {}
     for rate in limit.spec.rates:
-        burst = rate.burst - fallback.set_aside(limit.spec, rate)[1]
+        burst = rate.burst - fallback.set_aside(limit.spec, rate).burst
         dimension = cost_dimension(rate.dimension)
         largest[dimension] = min(burst, largest.get(dimension, burst))
     return largest
@@ -183,14 +216,16 @@ def max_cost(limit: Limit) -> dict[str, int]:
 
 def refill_ms(limits: Iterable[Limit]) -> int:
     """Return the shortest time in which a bucket refills its burst, up to a minute."""
-    # Rounding can leave a derived burst just short of the provider's span, so a token is added.
-    times = (
-        -(-(bucket.burst + (not limit.spec.rates)) * bucket.scale // max(bucket.rate, 1))
-        for limit in limits
-        for bucket in limit.buckets
-        if bucket.burst and bucket.dimension != SLOTS
-    )
-    return min([MINUTE_MS, *times])
+    shortest_ms = MINUTE_MS
+    for limit in limits:
+        # Rounding can leave a derived burst just short of the provider's span, so a token is added.
+        extra_tokens = 0 if limit.spec.rates else 1
+        for bucket in limit.buckets:
+            if bucket.burst and bucket.dimension != SLOTS:
+                full_level = (bucket.burst + extra_tokens) * bucket.scale
+                fill_ms = -(-full_level // max(bucket.rate, 1))  # Rounded up.
+                shortest_ms = min(shortest_ms, fill_ms)
+    return shortest_ms
 
 
 def _key(bucket: Bucket) -> tuple[str, int]:
@@ -202,9 +237,11 @@ def _configured_buckets(provider: Provider, limit: Limit) -> list[Bucket]:
     percent = provider.health.percent if limit.scope == PROVIDER_SCOPE else 100
     buckets = []
     for rate in limit.spec.rates:
-        aside_refill, aside_burst = map(
-            max, fallback.set_aside(limit.spec, rate), fallback.set_aside(limit.leased_spec, rate)
-        )
+        # Shares that were leased under an earlier configuration may still be in use.
+        configured = fallback.set_aside(limit.spec, rate)
+        leased = fallback.set_aside(limit.leased_spec, rate)
+        aside_refill = max(configured.refill, leased.refill)
+        aside_burst = max(configured.burst, leased.burst)
         refill = max(1, (rate.amount * MILLI - aside_refill) * percent // 100)
         burst = max(0, rate.burst - aside_burst)
         buckets.append(Bucket(rate.dimension, rate.period_ms, refill, burst).with_tokens(burst))
@@ -219,9 +256,12 @@ def _unreserved_buckets(
     buckets = []
     for whole in current_limit(state, provider, PROVIDER_SCOPE, now_ms).buckets:
         if whole.dimension == REQUESTS:
+            # `reserved` is per minute, and a bucket's rate is per period.
             rate = max(0, (whole.rate * MINUTE_MS - reserved * whole.period_ms) // MINUTE_MS)
             burst = max(1, whole.burst * rate // whole.rate) if rate else 0
-            tokens = max(0, whole.tokens - (whole.burst - burst))
+            # A new bucket starts with what remains once the allocations have their full burst.
+            reserved_burst = whole.burst - burst
+            tokens = max(0, whole.tokens - reserved_burst)
             part = Bucket(REQUESTS, whole.period_ms, rate, burst).with_tokens(tokens)
             part = _carry_over(part, limit, now_ms)
             # Credit above the provider's level would be paid out of the allocations' refill.
@@ -238,6 +278,7 @@ def _allocation_buckets(state: State, provider: Provider, allocation_id: int) ->
     granted = granted_rates(state, allocation_id).get(provider.name, 0)
     if not granted:
         return []
+    # A span is the time in which one of the provider's request buckets refills its burst.
     spans_ms = [
         min(MINUTE_MS, rate.burst * rate.period_ms // rate.amount)
         for rate in provider.spec().rates
@@ -245,5 +286,6 @@ def _allocation_buckets(state: State, provider: Provider, allocation_id: int) ->
     ]
     # A bucket of one cannot refill while its token is held, which only very low rates can afford.
     smallest = 2 if granted >= 10 * MILLI else 1
-    burst = max(smallest, granted * min(spans_ms, default=1_000) // (MINUTE_MS * MILLI))
+    span_ms = min(spans_ms, default=1_000)
+    burst = max(smallest, granted * span_ms // (MINUTE_MS * MILLI))
     return [Bucket(REQUESTS, MINUTE_MS, granted, burst).with_tokens(burst)]

@@ -1,4 +1,14 @@
-"""Decide how much of a draw or permit the caller's budgets can pay for."""
+"""Decide how much of a draw or permit the caller's budgets can pay for.
+
+Every hard budget that the calls spend is checked, and the strictest decides:
+
+- If the first call's estimate exceeds the balance, it is rejected.
+- If it exceeds only what the budget holds of other calls leave, it waits: those may be released.
+- Further calls get at most a quarter of what then remains, so the last of a budget goes call by call.
+
+For example, a balance is 1,000 tokens, of which 200 are held, and each call is estimated at 100. The
+first leaves 700. A quarter of that is 175, which pays for one more call.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +34,7 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.meters import Weights
 
 AHEAD_SHARE: Final = 4
-"""Beyond its first call, a draw takes at most this fraction of a budget's free balance."""
+"""Beyond its first call, a draw takes at most one part in this many of a budget's free balance."""
 HELD_POLL_MS: Final = 250
 _token_weights: Final = itemgetter(*TOKEN_DIMENSIONS)
 
@@ -35,7 +45,7 @@ class Funding(NamedTuple):
     Attributes:
         calls: The calls that they can pay for beyond the first.
         margin: See `CallsBilled`.
-        blocked: Set if the first call must wait for other calls' holds.
+        blocked: Set if the first call must wait for other calls' budget holds.
     """
 
     calls: int
@@ -45,7 +55,9 @@ class Funding(NamedTuple):
 
 def is_budgeted(state: State, meter: CallsBilled) -> bool:
     """Return whether any budget can refuse a holder's calls."""
-    return any(each.quota not in state.quotas.soft for each in spending.call_tariffs(state, meter))
+    return any(
+        tariff.quota not in state.quotas.soft for tariff in spending.call_tariffs(state, meter)
+    )
 
 
 def fund(
@@ -78,61 +90,76 @@ def fund(
             scope = QUOTA_PREFIX + state.quotas.names[quota]
             blocked = blocked or Throttled(BUDGET_HELD, HELD_POLL_MS, scope, kind)
         share = max(0, free) // AHEAD_SHARE
-        funded = min(funded, calls * share // max(1, spending.weigh(weights, extra)))
-        if dearest := INPUT in weights and max(_token_weights(weights)):
-            margin = min(margin, share // dearest)
+        extra_spending = max(1, spending.weigh(weights, extra))
+        funded = min(funded, calls * share // extra_spending)
+        # Calls may exceed their estimates by as many tokens as the share buys at the highest price.
+        highest_weight = max(_token_weights(weights)) if INPUT in weights else 0
+        if highest_weight:
+            margin = min(margin, share // highest_weight)
     return Funding(funded, margin, blocked)
 
 
 def _hard_accounts(state: State, meter: CallsBilled) -> Iterator[tuple[int, str, Account, Weights]]:
+    """Yield `(quota row, workflow, account, weights)` for each budget that can reject the calls."""
     for quota, workflow, by_kind in spending.call_tariffs(state, meter):
         work.spend(10)
-        for account in (
-            () if quota in state.quotas.soft else state.budgets.accounts(quota, workflow)
-        ):
-            if (weights := by_kind.get(account.budget.kind)) is not None:
+        if quota in state.quotas.soft:
+            continue
+        for account in state.budgets.accounts(quota, workflow):
+            weights = by_kind.get(account.budget.kind)
+            if weights is not None:
                 yield quota, workflow, account, weights
 
 
 def _check_zero_limit(state: State, meter: CallsBilled) -> Rejection | None:
     """Reject the calls of a quota that may have none of the provider's rate."""
     quotas = state.quotas
-    for kind in () if meter.allocated else spending.request_kinds(state, meter.name):
+    if meter.allocated:  # The allocation was checked against the quota when it was granted.
+        return None
+    for kind in spending.request_kinds(state, meter.name):
         column = state.kinds.column(kind)
-        for row in quotas.chain(quotas.charged_row(meter.agent_type)) if column >= 0 else ():
+        if column < 0:
+            continue
+        for row in quotas.chain(quotas.charged_row(meter.agent_type)):
             if quotas.limit.item(row, column) == 0 and row not in quotas.soft:
-                return Rejection(
-                    rejections.QUOTA_EXCEEDED, "caller", quotas.names[row], ((f"limit.{kind}", 0),)
-                )
+                numbers = ((f"limit.{kind}", 0),)
+                return Rejection(rejections.QUOTA_EXCEEDED, "caller", quotas.names[row], numbers)
     return None
 
 
 def _check_priced(state: State, meter: CallsBilled, estimate: Vector) -> Rejection | None:
+    """Reject a call that a cost budget would count as free for lack of a price."""
     table = state.budgets.prices
     counts = dict(estimate)
     prices = table.of_model(meter.name, meter.model)
-    missing = [each for each in (INPUT, OUTPUT) if each not in prices]
+    missing = [dimension for dimension in (INPUT, OUTPUT) if dimension not in prices]
     if not missing:
         return None
-    if any(each in counts for each in TOKEN_DIMENSIONS):
-        is_priced = len(missing) < 2 and not any(
-            each in counts or TOKENS in counts for each in missing
-        )
-    else:  # A call without a model, such as an upload, uses none.
-        is_priced = bool(prices) if meter.model else table.has_provider(meter.name)
+    if any(dimension in counts for dimension in TOKEN_DIMENSIONS):
+        # One price suffices if the call has no tokens that could be of the other dimension.
+        may_use_missing = TOKENS in counts or any(dimension in counts for dimension in missing)
+        is_priced = len(missing) == 1 and not may_use_missing
+    elif meter.model:
+        is_priced = bool(prices)
+    else:  # A call without a model, such as an upload, uses no tokens.
+        is_priced = table.has_provider(meter.name)
     if is_priced:
         return None
-    words = [f"{meter.name}:{each}=PRICE" for each in missing]
-    words += ["--model", meter.model] if meter.model else []
-    return Rejection(rejections.UNPRICED_MODEL, "caller.model", shlex.join(words))
+    # The subject lists the missing prices as command-line arguments, for the remedy.
+    arguments = [f"{meter.name}:{dimension}=PRICE" for dimension in missing]
+    if meter.model:
+        arguments += ["--model", meter.model]
+    return Rejection(rejections.UNPRICED_MODEL, "caller.model", shlex.join(arguments))
 
 
 def _exceeded(
     state: State, quota: int, workflow: str, account: Account, needed: int, balance: int
 ) -> Rejection:
+    """Build the rejection for an exhausted budget. Its amounts are in unit-seconds, not unit-ms."""
     kind = account.budget.kind
+    requested = -(-needed // SECOND_MS)  # Rounded up.
     numbers = (
-        (f"asked_time.{kind}", min(-(-needed // SECOND_MS), NUMBER_MAX)),
+        (f"asked_time.{kind}", min(requested, NUMBER_MAX)),
         (f"left_time.{kind}", max(0, balance // SECOND_MS)),
         (f"budget_time.{kind}", account.budget.amount),
         (RENEWS_AT, account.renews_ms(state.now_ms)),

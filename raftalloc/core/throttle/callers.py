@@ -1,4 +1,13 @@
-"""Find the limits that apply to a caller."""
+"""Find the limits that apply to a caller, as a `Route`.
+
+A call must pass every limit on its route. From narrowest to widest, those that exist of:
+
+1. its allocation's rate, if it calls under one
+2. its agent's limit
+3. the limits of its quota and of each quota above
+4. the rate that allocations leave unreserved, if it has no allocation
+5. the provider's limit
+"""
 
 from __future__ import annotations
 
@@ -25,7 +34,7 @@ ALLOCATION_RANK: Final = CRITICAL + 1
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A caller's provider, applicable scopes (narrowest first) and class in the line."""
+    """A caller's provider, applicable scopes (narrowest first) and rank in the fair queue."""
 
     provider: Provider
     scopes: tuple[str, ...]
@@ -44,13 +53,18 @@ def provider_name(state: State, caller: Caller, holder: str = "") -> str:
     if not caller.allocation_id or caller.name not in ("", *PLAIN_KINDS):
         return caller.name
     grants = list_grants(state, caller.allocation_id)
-    names = dict.fromkeys(each.name for each in grants if caller.name in ("", each.kind, each.name))
+    names = dict.fromkeys(
+        grant.name for grant in grants if caller.name in ("", grant.kind, grant.name)
+    )
     if len(names) == 1:
         return next(iter(names))
     # The allocation has ended or changed, but its holder must still be able to settle.
     providers = state.throttle.providers.values()
-    records = (each.holders[holder] for each in providers if holder in each.holders)
-    return max(((each.sequence, each.name) for each in records), default=(0, ""))[1]
+    records = [provider.holders[holder] for provider in providers if holder in provider.holders]
+    if not records:
+        return ""
+    latest = max(records, key=lambda record: (record.sequence, record.name))
+    return latest.name
 
 
 def find_route(state: State, name: str, caller: Caller, principal: str) -> Route | Rejection:
@@ -63,7 +77,7 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
     if not scopes:
         return Rejection(rejections.UNKNOWN_RATE_LIMIT, "caller.name", name)
     if provider.spec().rates and reserved_rate(state, name):
-        scopes.insert(-1, throttle.UNRESERVED_SCOPE)
+        scopes.insert(-1, throttle.UNRESERVED_SCOPE)  # Just before the provider's scope.
     return Route(
         provider,
         tuple(scopes),
@@ -90,10 +104,9 @@ def recorded_route(provider: Provider, record: RateDrawn) -> Route:
 
 def current_route(state: State, record: RateDrawn) -> Route | Rejection:
     """Return the route that a holder would get if it drew again."""
-    is_allocation = record.rank == ALLOCATION_RANK
-    allocation_id = (
-        int(record.scopes[0].removeprefix(throttle.ALLOCATION_PREFIX)) if is_allocation else 0
-    )
+    allocation_id = 0
+    if record.rank == ALLOCATION_RANK:
+        allocation_id = int(record.scopes[0].removeprefix(throttle.ALLOCATION_PREFIX))
     caller = Caller(
         record.name, record.agent, record.agent_type, record.rank, allocation_id, record.model
     )
@@ -115,6 +128,7 @@ def check_cost(name: str, limits: Sequence[Limit], cost: Vector) -> Rejection | 
 def _allocation_route(
     state: State, provider: Provider, caller: Caller, principal: str
 ) -> Route | Rejection:
+    """Resolve a caller that names an allocation, which supplies its agent, quota and rate."""
     table = state.allocations
     allocation_id = caller.allocation_id
     row = table.row(allocation_id)
@@ -140,6 +154,7 @@ def _allocation_route(
 def _agent_scopes(
     state: State, provider: Provider, principal: str, agent_id: str, agent_type: str
 ) -> list[str]:
+    """Return the scope of the agent's limit, or of its tenant's copy, if one is configured."""
     scope = throttle.AGENT_PREFIX + agent_id
     if not provider.spec(scope).rates:
         return []
@@ -147,7 +162,9 @@ def _agent_scopes(
 
 
 def _shared_scopes(state: State, provider: Provider, quota: str) -> list[str]:
-    chain = (state.quotas.names[row] for row in state.quotas.chain(state.quotas.charged_row(quota)))
+    """Return the configured scopes of a quota, its ancestors and the provider."""
+    rows = state.quotas.chain(state.quotas.charged_row(quota))
+    chain = (state.quotas.names[row] for row in rows)
     # A deleted quota is not in the chain, but its limit still covers that agent type.
     quotas = (throttle.QUOTA_PREFIX + name for name in dict.fromkeys((quota, *chain)))
     scopes = (*quotas, throttle.PROVIDER_SCOPE)

@@ -1,4 +1,13 @@
-"""Find the circuits that a caller belongs to."""
+"""Find the circuits that a caller belongs to.
+
+A *circuit* is a set of calls that can be stopped together: a quota, an agent and a model, where an empty
+field matches all. A caller is in several at once. For example, agent `a` of the quota `risk` calls the
+model `large`. It is stopped by (risk, a, large), by (risk, any agent, any model), by the same for each
+quota above `risk`, by (any quota, any agent, large) and by the whole provider, among others.
+
+A limit with `own_account` stands for a separate account with the provider. Circuits wider than that
+account do not stop its callers.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +25,16 @@ class Membership:
     """One caller's circuits. `own` is the narrowest: its calls to its model."""
 
     def __init__(self, state: State, route: Route, default_agent: str) -> None:
-        self.state, self.route, self.provider = state, route, route.provider
+        self.state = state
+        self.route = route
+        self.provider = route.provider
         self.own = Circuit(route.agent_type, route.agent_id or default_agent, route.model)
 
     @classmethod
     def of(cls, state: State, route: Route, record: RateDrawn) -> Membership:
         """Identify a caller without an agent ID by its limiter, or else by its principal."""
-        return cls(state, route, record.holder if record.sequence else record.principal)
+        is_limiter = record.sequence != 0
+        return cls(state, route, record.holder if is_limiter else record.principal)
 
     @property
     def team(self) -> str:
@@ -32,7 +44,7 @@ class Membership:
 
     @property
     def account_scope(self) -> str:
-        """The limit that stands for the caller's account with the provider."""
+        """The scope of the caller's account: its first limit with `own_account`, or else its widest."""
         widest = throttle.PROVIDER_SCOPE
         for scope in self.route.scopes:
             spec = self.provider.spec(scope)
@@ -44,12 +56,14 @@ class Membership:
 
     @property
     def account(self) -> Circuit:
+        """The circuit of all calls on the caller's account."""
         if self.account_scope.startswith((throttle.AGENT_PREFIX, throttle.TENANT_PREFIX)):
             return self.own._replace(model="")
         return Circuit(self.account_scope.removeprefix(throttle.QUOTA_PREFIX))
 
     @property
     def path(self) -> list[Circuit]:
+        """The circuits whose breakers count the caller's outcomes, narrowest first."""
         return breaker_path(self.own, self.team)
 
     def healths(self) -> list[tuple[Circuit, Health]]:
@@ -62,23 +76,23 @@ class Membership:
             return shared
         quotas = quota_chain(self.state, own.quota)
         if not is_separate:
-            quotas.append("")
+            quotas.append("")  # Any quota.
         elif self.account.quota in quotas:
-            del quotas[quotas.index(self.account.quota) + 1 :]
+            quotas = quotas[: quotas.index(self.account.quota) + 1]
+        callers = [(own.quota, own.agent)]
+        callers += [(quota, "") for quota in quotas]
         path = self.path
-        found = []
-        for quota, agent in (own[:2], *((name, "") for name in quotas)):
+        recorded = []
+        for quota, agent in callers:
             for model in dict.fromkeys((own.model, "")):
                 circuit = Circuit(quota, agent, model)
-                if health := provider.circuits.get(circuit):
-                    # A breaker binds only the calls that it counts.
-                    found.append(
-                        (
-                            circuit,
-                            health if circuit in path else health._replace(breaker=throttle.CLOSED),
-                        )
-                    )
-        return found + shared
+                health = provider.circuits.get(circuit)
+                if health is None:
+                    continue
+                if circuit not in path:  # A breaker binds only the calls that it counts.
+                    health = health._replace(breaker=throttle.CLOSED)
+                recorded.append((circuit, health))
+        return recorded + shared
 
     def is_prober(self, holder: str) -> bool:
         return any(holder in health.probers for _, health in self.healths())
@@ -96,7 +110,7 @@ class Membership:
 
 def breaker_path(own: Circuit, team: str) -> list[Circuit]:
     """Return the circuits that count a caller's outcomes: its own, its team's and its model's."""
-    return [own, Circuit(team, "", own.model), Circuit(model=own.model)]
+    return [own, Circuit(quota=team, model=own.model), Circuit(model=own.model)]
 
 
 def quota_chain(state: State, agent_type: str) -> list[str]:
@@ -110,5 +124,5 @@ def circuits_within(state: State, name: str, quotas: tuple[str, ...]) -> list[Ci
     return [
         circuit
         for circuit in work.counted(state.throttle.provider(name).circuits, 3)
-        if circuit.quota and any(each in quotas for each in quota_chain(state, circuit.quota))
+        if circuit.quota and any(quota in quotas for quota in quota_chain(state, circuit.quota))
     ]

@@ -1,7 +1,18 @@
 """Apply a caller's feedback to the circuits at fault, under the rule `contained_errors`.
 
-One caller's word can stop a wider circuit once. If the same caller then fails again, the stop is
-confined to it, and the others may probe.
+Feedback can *stop* a circuit in three ways:
+
+    block    after a billing error, until a probe succeeds or an operator resumes it
+    pause    after a 429 or Retry-After, for the time given
+    breaker  after too many failures; `tallies` chooses the circuit
+
+A block, or a pause of over `PROBE_MS`, is a *long* stop. It lets a single call through from time to time,
+as a *probe*.
+
+One caller's report can stop a wider circuit for long only once. The stop records a *suspect*: the next
+narrower circuit that contains the caller. If that suspect reports the error again, the stop is confined
+to it. For example, an agent reports a billing error, and the whole provider is blocked. Another agent's
+probe succeeds and lifts the block. When the first agent reports the error again, it alone is blocked.
 """
 
 from __future__ import annotations
@@ -30,7 +41,7 @@ from raftalloc.core.model.throttle_events import (
 )
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle.limits import Provider
+from raftalloc.core.state.throttle.limits import Health, Provider
 from raftalloc.core.throttle import health, tallies
 from raftalloc.core.throttle.buckets import current_limit, lower_levels
 from raftalloc.core.throttle.circuits import Membership
@@ -40,7 +51,12 @@ CIRCUITS_MAX: Final = 8_192
 
 
 class Report(NamedTuple):
-    """One caller's feedback. `probed` lists the circuits of its probe, if that has ended."""
+    """One caller's feedback.
+
+    Attributes:
+        probe: The state of its probe, such as `PROBE_SUCCEEDED`.
+        probed: The circuits that its probe was testing, if that has ended.
+    """
 
     member: Membership
     principal: str
@@ -55,6 +71,7 @@ class Report(NamedTuple):
 
 
 def apply_report(state: State, report: Report) -> Iterator[HealthEvent | LevelsLowered]:
+    """Yield the events that a report causes. Each must be applied before the next is computed."""
     feedback = report.feedback
     is_long = feedback.billing_error or feedback.retry_after_ms > PROBE_MS
     # An ordinary 429 also shows that the account works again.
@@ -71,35 +88,37 @@ def apply_report(state: State, report: Report) -> Iterator[HealthEvent | LevelsL
 
 
 def _lift(report: Report) -> Iterator[HealthEvent]:
+    """End the blocks and long pauses that a successful probe was testing."""
     provider = report.provider
     for circuit in report.probed:
         if provider.health_of(circuit).is_probe_due(report.now_ms):
             yield ProviderResumed(provider.name, *circuit, cause="PROBES_SUCCEEDED")
-            if (percent := provider.health_of(circuit).percent) < 100:
-                # Recovery was due only after the whole pause.
+            percent = provider.health_of(circuit).percent
+            if percent < 100:
+                # The next increase was scheduled for after the whole pause, so bring it forward.
                 yield health.adapt(provider, percent, "RECOVERY", report.now_ms)
 
 
 def _block(report: Report) -> Iterator[HealthEvent]:
+    """Block the caller's account, or the circuit that the feedback names, after a billing error."""
     provider = report.provider
     circuit = _scoped_circuit(report)
     if report.feedback.scope == throttle.STOPS_LIMIT:
         # A quota with a limit of its own may well pay its own bill.
-        limited = (
-            each for each in report.member.route.scopes if each.startswith(throttle.QUOTA_PREFIX)
-        )
-        circuit = next(
-            (Circuit(each.removeprefix(throttle.QUOTA_PREFIX)) for each in limited), circuit
-        )
+        for scope in report.member.route.scopes:
+            if scope.startswith(throttle.QUOTA_PREFIX):
+                circuit = Circuit(quota=scope.removeprefix(throttle.QUOTA_PREFIX))
+                break
     circuit, suspect = _confine(report, circuit, circuit.model)
     is_new = circuit in report.probed or not provider.health_of(circuit).billing_error
-    if is_new and _has_room(provider, circuit):
+    if is_new and _can_record(provider, circuit):
         error = report.feedback.billing_error
         probe_ms = report.now_ms + PROBE_MS
         yield ProviderBlocked(provider.name, error, report.principal, *circuit, probe_ms, suspect)
 
 
 def _pause(report: Report) -> Iterator[HealthEvent]:
+    """Pause a circuit. A long pause is confined and probed, and a provider-wide 429 also cuts the rate."""
     provider = report.provider
     circuit = _scoped_circuit(report)
     now_ms = report.now_ms
@@ -111,13 +130,14 @@ def _pause(report: Report) -> Iterator[HealthEvent]:
         if not _is_in_force(report, circuit):
             probe_ms = now_ms + PROBE_MS
     is_longer = until_ms > provider.health_of(circuit).paused_until_ms
-    if (probe_ms or is_longer) and _has_room(provider, circuit):
+    if (probe_ms or is_longer) and _can_record(provider, circuit):
         yield ProviderPaused(provider.name, until_ms, report.principal, *circuit, probe_ms, suspect)
     if circuit == WHOLE_PROVIDER and report.feedback.rate_limited:
         yield from health.cut_rate(provider, until_ms, now_ms)
 
 
 def _scoped_circuit(report: Report) -> Circuit:
+    """Return the circuit that the feedback asks to stop."""
     own = report.member.own
     scope = report.feedback.scope
     if scope == throttle.STOPS_LIMIT:
@@ -130,50 +150,56 @@ def _scoped_circuit(report: Report) -> Circuit:
 
 
 def _confine(report: Report, circuit: Circuit, model: str) -> tuple[Circuit, tuple[str, ...]]:
-    """Narrow a long stop to the part that has caused one before. Also return the next suspect."""
+    """Narrow a long stop for as long as the next narrower circuit has caused one before.
+
+    Return the circuit to stop, and the suspect to record, if anything is narrower still.
+    """
     member = report.member
-    parts = [circuit._replace(model=model), member.own._replace(model=model)]
+    # These contain the caller, widest first: its model, its team and its agent.
+    narrower = [circuit._replace(model=model)]
     if member.team != DEFAULT and not circuit.agent:
-        parts.insert(1, Circuit(member.team, "", model))
-    for part in parts:
-        if part == circuit:
+        narrower.append(Circuit(quota=member.team, model=model))
+    narrower.append(member.own._replace(model=model))
+    for suspect in narrower:
+        if suspect == circuit:
             continue
-        is_repeat = part in report.provider.health_of(circuit).stopped_by or part in report.probed
+        earlier_suspects = report.provider.health_of(circuit).stopped_by
+        is_repeat = suspect in earlier_suspects or suspect in report.probed
         if not is_repeat or _is_in_force(report, circuit):
-            return circuit, tuple(part)
-        circuit = part
+            return circuit, tuple(suspect)
+        circuit = suspect
     return circuit, ()
 
 
 def _is_in_force(report: Report, circuit: Circuit) -> bool:
     """Return whether a long stop is in force, and the report is from a call that began before it."""
-    found = report.provider.health_of(circuit)
-    return found.probe_ms > 0 and found.is_halted(report.now_ms) and circuit not in report.probed
+    circuit_health = report.provider.health_of(circuit)
+    has_long_stop = circuit_health.probe_ms > 0 and circuit_health.is_halted(report.now_ms)
+    return has_long_stop and circuit not in report.probed
 
 
 def _update_breakers(report: Report) -> Iterator[HealthEvent]:
+    """Apply outcomes to the caller's tripped breakers, count them, and open a breaker if one is due."""
     member = report.member
     provider = report.provider
-    successes = report.feedback.successes + (report.probe == throttle.PROBE_SUCCEEDED)
-    failures = report.feedback.failures + (report.probe == throttle.PROBE_FAILED)
+    successes = report.feedback.successes
+    failures = report.feedback.failures
+    if report.probe == throttle.PROBE_SUCCEEDED:
+        successes += 1
+    elif report.probe == throttle.PROBE_FAILED:
+        failures += 1
     if not (successes or failures):
         return
     healths = () if provider.is_healthy(report.now_ms) else member.healths()
-    tripped = [(circuit, each) for circuit, each in healths if each.breaker != CLOSED]
-    for circuit, found in tripped:
-        if found.breaker == HALF_OPEN and circuit in report.probed:
-            if report.probe == throttle.PROBE_FAILED:
-                yield from _open(
-                    report, member.own if found.opened_by == member.own else circuit, "PROBE_FAILED"
-                )
-                break
-            if report.probe == throttle.PROBE_SUCCEEDED:
-                yield from health.count_probe_success(provider, circuit)
-        elif found.breaker == OPEN and not failures and found.opened_by not in ((), member.own):
-            yield BreakerChanged(provider.name, CLOSED, "OTHERS_SUCCEED", 0, *circuit)
-            yield from _open(report, Circuit(*found.opened_by), "FAILURES")
-    if tripped and failures:
-        return
+    tripped = [
+        (circuit, circuit_health)
+        for circuit, circuit_health in healths
+        if circuit_health.breaker != CLOSED
+    ]
+    if tripped:
+        yield from _review_tripped(report, tripped, has_failures=failures > 0)
+        if failures:
+            return  # A breaker already covers them, so they must not open another.
     yield CallsReported(provider.name, successes, failures, *member.own, member.team)
     if not tripped and (failing := tallies.find_failing(member, report.now_ms)):
         circuit, is_alone = failing
@@ -181,15 +207,36 @@ def _update_breakers(report: Report) -> Iterator[HealthEvent]:
         yield from _open(report, circuit, "FAILURES", suspect)
 
 
+def _review_tripped(
+    report: Report, tripped: list[tuple[Circuit, Health]], *, has_failures: bool
+) -> Iterator[HealthEvent]:
+    """Apply a report to open and half-open breakers. One that a single caller opened moves to it."""
+    own = report.member.own
+    provider = report.provider
+    for circuit, circuit_health in tripped:
+        opened_by = circuit_health.opened_by
+        if circuit_health.breaker == HALF_OPEN and circuit in report.probed:
+            if report.probe == throttle.PROBE_FAILED:
+                at_fault = own if opened_by == own else circuit
+                yield from _open(report, at_fault, "PROBE_FAILED")
+                return
+            if report.probe == throttle.PROBE_SUCCEEDED:
+                yield from health.count_probe_success(provider, circuit)
+        elif circuit_health.breaker == OPEN and not has_failures and opened_by and opened_by != own:
+            yield BreakerChanged(provider.name, CLOSED, "OTHERS_SUCCEED", 0, *circuit)
+            yield from _open(report, Circuit(*opened_by), "FAILURES")
+
+
 def _open(
     report: Report, circuit: Circuit, cause: str, suspect: tuple[str, ...] = ()
 ) -> Iterator[HealthEvent]:
-    if _has_room(report.provider, circuit):
+    if _can_record(report.provider, circuit):
         until_ms = report.now_ms + report.provider.spec().breaker.open_ms
         yield BreakerChanged(report.provider.name, OPEN, cause, until_ms, *circuit, suspect)
 
 
 def _lower_levels(state: State, report: Report) -> Iterator[LevelsLowered]:
+    """Lower the buckets of the caller's account to what the provider says is left."""
     provider = report.provider
     feedback = report.feedback
     # Providers count each model apart, so one model's figures do not describe a shared limit.
@@ -202,6 +249,7 @@ def _lower_levels(state: State, report: Report) -> Iterator[LevelsLowered]:
         )
 
 
-def _has_room(provider: Provider, circuit: Circuit) -> bool:
+def _can_record(provider: Provider, circuit: Circuit) -> bool:
+    """Return whether a circuit's health can be stored without exceeding `CIRCUITS_MAX`."""
     is_known = circuit == WHOLE_PROVIDER or circuit in provider.circuits
     return is_known or len(provider.circuits) < CIRCUITS_MAX

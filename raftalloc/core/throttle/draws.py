@@ -1,4 +1,19 @@
-"""Decide draws by limiters, and the one-call permits that are built on the same holds."""
+"""Decide draws by limiters, and the one-call permits that are built on the same token holds.
+
+A grant does not lower a bucket's level. It adds to the holder's *token hold*, and only the part of the
+level that no one holds can be drawn. The client spends its hold locally. Each draw then has three steps:
+
+1. Settle: charge the use that the client reports, which lowers the level.
+2. Renew: keep the part of the hold that the client still needs, and release the rest.
+3. Extend: grant between `need` and `want` more, if health, budgets and the fair queue allow it.
+
+So every admitted call is either charged or covered by a hold, and a hold that expires is charged in full.
+
+For example, a bucket has 10 tokens, and a holder draws 6. The level stays at 10, of which 4 can be
+drawn. Its next draw reports 4 as used and keeps nothing. The level is then 6, and all 6 can be drawn.
+
+A holder's state is its latest `RateDrawn` event, called its *record*.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +44,14 @@ from raftalloc.core.state.throttle.limits import Limit, Provider
 from raftalloc.core.throttle import billing, fallback, health, reports
 from raftalloc.core.throttle.buckets import earliest_ms, settle_hold
 from raftalloc.core.throttle.callers import (
+    Route,
     check_cost,
     find_route,
     provider_name,
     recorded_route,
 )
 from raftalloc.core.throttle.circuits import Membership
-from raftalloc.core.throttle.fair_queue import SLEEP_MS_MIN, Line, Turn, refund_tag
+from raftalloc.core.throttle.fair_queue import SLEEP_MS_MIN, FairQueue, Turn, refund_tag
 
 
 def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decision:
@@ -47,20 +63,14 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
         return rejection
     route = find_route(state, name, command.caller, principal)
     if previous and previous.sequence == command.sequence:
-        if isinstance(route, Rejection):
-            return route
-        unpaid = (
-            None if previous.granted else billing.Order(state, route, command, principal).rejection
-        )
-        return (
-            check_cost(name, route.limits(state, now_ms), command.need) or unpaid or Outcome(DONE)
-        )
+        return _answer_retry(state, route, previous, command, now_ms)
     if isinstance(route, Rejection) and not previous:
-        yield from billing.read_meter(
-            state, route, command, _renew(state, provider, command, principal, now_ms)
-        )
+        # No record is stored, but the calls that were already made must still be billed.
+        record = _renew(state, provider, command, principal, now_ms)
+        yield from billing.read_meter(state, route, command, record)
         return route
 
+    # Settle and renew, even if the draw is then rejected.
     if name in state.throttle.providers:
         yield from reports.report_draw(state, provider, route, command, principal)
     record = _renew(state, provider, command, principal, now_ms)
@@ -71,28 +81,49 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
     if command.running and provider.counts_running(route.scopes):
         record = replace(record, running=command.running)
     limits = [_after_renewal(limit, previous, record) for limit in route.limits(state, now_ms)]
-    order = billing.Order(state, route, command, principal)
-    if rejection := check_cost(name, limits, command.need) or order.rejection:
+    funded = billing.FundedCalls(state, route, command, principal)
+    if rejection := check_cost(name, limits, command.need) or funded.rejection:
         yield record
         return rejection
 
+    # Extend.
     tag = refund_tag(limits, previous, record) if previous else record.tag
     member = Membership.of(state, route, record)
-    record = _extend(record, tag, member, limits, command.need, order, command)
-    wants_share = command.fallback and not command.caller.allocation_id
-    can_lease = (
-        wants_share and fallback.can_lease(limits, record) and not billing.is_budgeted(state, route)
-    )
-    if can_lease and not health.check(member, command.holder, now_ms, may_probe=False):
+    record = _extend(record, tag, member, limits, command.need, funded, command)
+    if command.fallback and _may_lease_fallback(member, limits, record, command, now_ms):
         record = replace(record, fallback_until_ms=now_ms + throttle.FALLBACK_MS + HOLD_MS)
     if record.sleeps_for and not (needs_renewal(record) or command.billing.keep):
         record = replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
     yield record
-    yield from order.hold(command, record)
+    yield from funded.hold(command, record)
     yield from _count_sleep(previous, now_ms)
     if command.need and record.reason:
         yield _throttled_event(record, _expected_wait_ms(record, command))
     return Outcome(DONE)
+
+
+def _answer_retry(
+    state: State, route: Route | Rejection, previous: RateDrawn, command: DrawRate, now_ms: int
+) -> Outcome | Rejection:
+    """Answer a repeated draw without an event. The record has its grant, but not its rejection."""
+    if isinstance(route, Rejection):
+        return route
+    unpaid = None
+    if not previous.granted:
+        unpaid = billing.FundedCalls(state, route, command, previous.principal).rejection
+    too_large = check_cost(previous.name, route.limits(state, now_ms), command.need)
+    return too_large or unpaid or Outcome(DONE)
+
+
+def _may_lease_fallback(
+    member: Membership, limits: Sequence[Limit], record: RateDrawn, command: DrawRate, now_ms: int
+) -> bool:
+    """Return whether a holder may have a share of the fallback rate."""
+    if command.caller.allocation_id or not fallback.can_lease(limits, record):
+        return False
+    if billing.is_budgeted(member.state, member.route):
+        return False  # No budget can be checked during an outage.
+    return not health.check(member, command.holder, now_ms, may_probe=False)
 
 
 def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -> Decision:
@@ -110,29 +141,36 @@ def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -
     if isinstance(route, Rejection):
         return route
     limits = route.limits(state, now_ms)
-    order = billing.Order(state, route, command, principal)
-    if order.rejection and previous:
+    funded = billing.FundedCalls(state, route, command, principal)
+    if funded.rejection and previous:  # The call gives up its place in the queue.
         yield HoldExpired(name, command.permit_id)
-    if rejection := check_cost(name, limits, cost) or order.rejection:
+    if rejection := check_cost(name, limits, cost) or funded.rejection:
         return rejection
 
     expires_ms = now_ms + (command.hold_ms or HOLD_MS)
     tag = previous.tag if previous else 0
     record = RateDrawn(
-        name, command.permit_id, principal, 0, expires_ms, metered=state.rules.billed_calls
+        name,
+        command.permit_id,
+        principal,
+        sequence=0,
+        expires_ms=expires_ms,
+        metered=state.rules.billed_calls,
     )
-    record = _extend(record, tag, Membership.of(state, route, record), limits, cost, order, command)
+    member = Membership.of(state, route, record)
+    record = _extend(record, tag, member, limits, cost, funded, command)
     if record.granted:
+        # The request is charged at once. With `hold_ms`, its tokens stay held until it is settled.
         held = _without_requests(cost) if command.hold_ms else ()
         charged = subtract_costs(cost, held)
-        running = (
-            dict(cost).get(throttle.REQUESTS, 0) if provider.counts_running(route.scopes) else 0
-        )
+        running = 0
+        if provider.counts_running(route.scopes):
+            running = dict(cost).get(throttle.REQUESTS, 0)
         yield replace(record, held=held, charged=charged, used_total=charged, running=running)
-        yield from order.admit(command, principal)
+        yield from funded.admit(command, principal)
         yield from _count_sleep(previous, now_ms)
         return Outcome(DONE)
-    # Only a place in line needs state, so refused calls cannot fill the table of holders.
+    # Only a place in the queue needs state, so refused calls cannot fill the table of holders.
     if record.sleeps_for:
         yield replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
     elif record.claim:
@@ -141,6 +179,11 @@ def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -
         yield HoldExpired(name, command.permit_id)
     yield from _count_sleep(previous, now_ms)
     yield _throttled_event(record, _expected_wait_ms(record, command))
+    return _throttled_outcome(record)
+
+
+def _throttled_outcome(record: RateDrawn) -> Outcome:
+    """Encode the reason that a permit was not granted. `throttled_by` decodes it."""
     numbers: Vector = (("retry_after_ms", record.retry_after_ms),)
     if record.earliest_ms:
         numbers += (("earliest_ms", record.earliest_ms),)
@@ -154,16 +197,14 @@ def needs_renewal(record: RateDrawn) -> bool:
 
 
 def _expected_wait_ms(record: RateDrawn, command: DrawRate | AcquirePermit) -> int:
-    """Return the time to count for a refusal now. A poller asks again within `POLL_MS`."""
-    if (
-        not command.wait
-        or record.reason == throttle.BILLING
-        or 0 < command.timeout_ms < record.earliest_ms
-    ):
+    """Return the waiting time to record for a caller that was just throttled."""
+    would_time_out = 0 < command.timeout_ms < record.earliest_ms
+    if not command.wait or record.reason == throttle.BILLING or would_time_out:
         return 0
-    return (
-        1 if record.sleeps_for else min(record.retry_after_ms or throttle.POLL_MS, throttle.POLL_MS)
-    )
+    if record.sleeps_for:
+        return 1  # `_count_sleep` adds the rest when the holder draws again.
+    # A holder that polls draws again within `POLL_MS`.
+    return min(record.retry_after_ms or throttle.POLL_MS, throttle.POLL_MS)
 
 
 def _count_sleep(previous: RateDrawn | None, now_ms: int) -> Iterator[CallThrottled]:
@@ -173,19 +214,18 @@ def _count_sleep(previous: RateDrawn | None, now_ms: int) -> Iterator[CallThrott
 
 
 def _throttled_event(record: RateDrawn, wait_ms: int) -> CallThrottled:
-    """Attribute a refusal or a wait to its cause."""
+    """Build the event that attributes a throttled call, or its wait, to a blocker."""
     _, scope = throttle.split_tenant(record.limiting_scope)
     if scope.startswith(throttle.ALLOCATION_PREFIX):
         scope = throttle.ALLOCATION_PREFIX  # One blocker for all allocations keeps rollups small.
-    name = blockers.SCOPE_SEPARATOR.join(filter(None, (record.name, scope)))
-    blocker = (
-        blockers.Blocker(blockers.RATE_LIMIT, record.limiting_dimension, name)
-        if record.limiting_dimension
-        else blockers.Blocker(blockers.PROVIDER_HEALTH, record.reason, record.name)
-    )
     if record.reason == BUDGET_HELD:
         quota = scope.removeprefix(throttle.QUOTA_PREFIX)
         blocker = blockers.Blocker(blockers.BUDGET, record.limiting_dimension, quota)
+    elif record.limiting_dimension:
+        limit_name = blockers.SCOPE_SEPARATOR.join(filter(None, (record.name, scope)))
+        blocker = blockers.Blocker(blockers.RATE_LIMIT, record.limiting_dimension, limit_name)
+    else:
+        blocker = blockers.Blocker(blockers.PROVIDER_HEALTH, record.reason, record.name)
     return CallThrottled(record.name, blocker.encode(), record.agent_type, wait_ms)
 
 
@@ -218,7 +258,9 @@ def settle(state: State, command: SettlePermit, principal: str) -> Decision:
         return Outcome(DONE)
     yield from reports.report_settlement(state, provider, command, principal)
     # The record stays for a while, so that a retry does not repeat the feedback.
-    record = RateDrawn(name, permit_id, principal, 0, now_ms + HOLD_MS, settled=True)
+    record = RateDrawn(
+        name, permit_id, principal, sequence=0, expires_ms=now_ms + HOLD_MS, settled=True
+    )
     if not permit or not permit.granted:
         yield record
         return Outcome(DONE)
@@ -248,8 +290,10 @@ def _check_holder(
         return Rejection(rejections.THROTTLE_FULL, rejections.HOLDER, provider.name, numbers)
     if previous.principal != principal:
         return Rejection(rejections.WRONG_OWNER, rejections.HOLDER, holder)
-    if bool(previous.sequence) != bool(sequence):
-        return Rejection(rejections.KEY_REUSED, rejections.HOLDER if sequence else "permit_id")
+    was_permit = previous.sequence == 0
+    is_permit = sequence == 0
+    if was_permit != is_permit:
+        return Rejection(rejections.KEY_REUSED, "permit_id" if is_permit else rejections.HOLDER)
     if sequence < previous.sequence:
         sequences = (("given", sequence), ("latest", previous.sequence))
         return Rejection(rejections.STALE_DRAW, "sequence", holder, sequences)
@@ -265,15 +309,14 @@ def _renew(
     baseline = previous.used_total if previous else command.used_total
     held = min_costs(previous.held, command.keep) if previous else ()
     expires_ms = now_ms + HOLD_MS
-    if command.sleep and not (held or command.need or command.want or command.running):
-        expires_ms += -expires_ms % 1_000  # Idle holders share the entry that removes them.
-    is_probing = (
-        command.probe == throttle.PROBE_RUNNING
-        and previous is not None
-        and Membership.of(state, recorded_route(provider, previous), previous).is_prober(
-            command.holder
-        )
-    )
+    is_idle = not (held or command.need or command.want or command.running)
+    if command.sleep and is_idle:
+        # Round up to a second, so that idle holders share the log entry that removes them.
+        expires_ms += -expires_ms % 1_000
+    is_probing = False
+    if command.probe == throttle.PROBE_RUNNING and previous is not None:
+        member = Membership.of(state, recorded_route(provider, previous), previous)
+        is_probing = member.is_prober(command.holder)
     return RateDrawn(
         provider.name,
         command.holder,
@@ -298,6 +341,7 @@ def _renew(
 
 
 def _after_renewal(limit: Limit, previous: RateDrawn | None, record: RateDrawn) -> Limit:
+    """Return a limit as it will be once `record` has replaced `previous`."""
     old = previous if previous and limit.scope in previous.scopes else None
     return settle_hold(limit, old, record, record.charged)
 
@@ -308,30 +352,33 @@ def _extend(
     member: Membership,
     limits: Sequence[Limit],
     need: Vector,
-    order: billing.Order,
+    funded: billing.FundedCalls,
     command: DrawRate | AcquirePermit,
 ) -> RateDrawn:
     """Add a grant to a record, or the reason for none."""
     route = member.route
-    now_ms = limits[0].updated_ms
+    now_ms = limits[0].updated_ms  # The limits have just been refilled.
     probing = bool(member.awaiting_probe(now_ms))
-    blocked = health.check(member, record.holder, now_ms, may_probe=bool(need) and not record.probe)
-    blocked = blocked or order.blocked
-    want = order.want
+    may_probe = bool(need) and not record.probe
+    blocked = health.check(member, record.holder, now_ms, may_probe=may_probe)
+    blocked = blocked or funded.blocked
+    want = funded.want
     paused_ms = blocked.retry_after_ms if blocked and blocked.reason == throttle.PAUSED else 0
     may_sleep = command.sleep and command.wait and bool(need)
     if blocked or not want:
         turn = Turn(tag, throttled=blocked, sleeps=may_sleep and paused_ms > SLEEP_MS_MIN)
     else:
         in_tenant = tenant_filter(member.state, record.principal, route.agent_type)
-        line = Line(route, limits, record.holder, now_ms, tag, in_tenant=in_tenant)
-        turn = line.take(need, need if probing else want, wait=command.wait, may_sleep=may_sleep)
+        queue = FairQueue(route, limits, record.holder, now_ms, tag, in_tenant=in_tenant)
+        largest_grant = need if probing else want  # A probe is a single call.
+        turn = queue.take(need, largest_grant, wait=command.wait, may_sleep=may_sleep)
     soonest_ms = 0
     if turn.throttled and (may_sleep or command.timeout_ms):
         soonest_ms = max(paused_ms, earliest_ms(limits, need))
-        if 0 < command.timeout_ms < soonest_ms:
+        if 0 < command.timeout_ms < soonest_ms:  # It would time out, so it takes no place.
             turn = Turn(turn.tag, throttled=turn.throttled)
-    throttled = turn.throttled or Throttled("")
+    throttled = turn.throttled or Throttled(reason="")
+    deadline_ms = now_ms + command.timeout_ms if command.timeout_ms else 0
     return replace(
         record,
         scopes=route.scopes,
@@ -354,10 +401,12 @@ def _extend(
         model=route.model,
         sleeps_for=need if turn.sleeps else (),
         asleep_since_ms=now_ms if turn.sleeps else 0,
-        deadline_ms=now_ms + command.timeout_ms if turn.sleeps and command.timeout_ms else 0,
+        deadline_ms=deadline_ms if turn.sleeps else 0,
         earliest_ms=soonest_ms,
     )
 
 
 def _without_requests(cost: Vector) -> Vector:
-    return tuple(pair for pair in cost if pair[0] != throttle.REQUESTS)
+    return tuple(
+        (dimension, amount) for dimension, amount in cost if dimension != throttle.REQUESTS
+    )

@@ -1,12 +1,19 @@
 """Divide scarce tokens by priority, and max-min fairly within a priority.
 
-This adapts start-time fair queuing to callers that draw. A holder's tag advances with the tokens
-that it receives, and the line is ordered by rank and then by tag. A waiter leaves a claim, and a
-caller gets only the tokens that those ahead of it have not claimed. A waiter's tag stands still, so
-it reaches the front, where the refill accumulates for it however large its call is.
+This adapts start-time fair queuing to callers that draw. The queue is ordered by *rank* (priority)
+and then by *tag*: a virtual time that advances with the tokens that a holder receives. The provider's
+*clock* is the tag that a newcomer gets.
 
-A claim covers only the limits up to the narrowest one that is short. A caller that waits for its
-own limit therefore holds up no one outside that limit.
+A waiter leaves a *claim* on some tokens, and a caller gets only those that are neither held nor claimed
+by anyone ahead of it. A waiter's tag stands still, so it reaches the front, where the refill accumulates
+for it however large its call is.
+
+For example, a bucket that gains 10 tokens a second is empty, and a caller waits for 8. Half a second
+later it has 5, but a newcomer of the same rank gets none of them. At 0.8 s the waiter gets its 8.
+
+A caller's limits are listed narrowest first, and a claim's *depth* is the number of them that it covers:
+those up to the first one that is short. A caller that waits for its own limit therefore holds up no one
+outside that limit.
 """
 
 from __future__ import annotations
@@ -53,7 +60,12 @@ class Turn(NamedTuple):
 
 
 class _Supply(NamedTuple):
-    """One bucket as the caller sees it. `taken` counts holds and the claims ahead."""
+    """One bucket as the caller sees it.
+
+    Attributes:
+        depth: The position of its limit among the caller's, from 1.
+        taken: The `held` tokens, plus those claimed by holders ahead of the caller.
+    """
 
     depth: int
     bucket: Bucket
@@ -69,8 +81,8 @@ class _Supply(NamedTuple):
         return self.bucket.tokens - self.taken
 
 
-class Line:
-    """One holder's view of the line for its limits."""
+class FairQueue:
+    """One holder's view of the queue for its limits. Its *rivals* wait for one of those limits."""
 
     def __init__(
         self,
@@ -86,45 +98,47 @@ class Line:
         self._route = route
         self._limits = limits
         self._now_ms = now_ms
-        others = [each for each in route.provider.claimants.values() if each.holder != holder]
-        self._has_place = sum(each.rank == route.rank for each in others) < CLAIMS_MAX
+        self._holder = holder
+        self._sleepers = route.provider.sleepers
+        # Waiters that poll are scanned here. Those that sleep are looked up in their own index.
+        others = [other for other in route.provider.claimants.values() if other.holder != holder]
+        self._has_place = sum(other.rank == route.rank for other in others) < CLAIMS_MAX
         self._rivals = [
-            each
-            for each in others
-            if each.claim_until_ms > now_ms and each.scopes[each.claim_depth - 1] in route.scopes
+            other
+            for other in others
+            if other.claim_until_ms > now_ms and other.scopes[other.claim_depth - 1] in route.scopes
         ]
-        self._holder, self._sleepers = holder, route.provider.sleepers
         self._sharers = 1 + len(self._rivals) + self._sleepers.count_rivals(route.scopes, holder)
         previous = route.provider.holders.get(holder)
         self._tag = tag if previous else self._first_tag(in_tenant)
-        # A holder without a place loses ties.
-        self._supplies = self._find_supplies(holder if previous and previous.claim else None)
+        # Holders with a claim break ties by their IDs. One without a claim loses all ties.
+        tie_breaker = holder if previous and previous.claim else None
+        self._supplies = self._find_supplies(tie_breaker)
 
     def take(self, need: Vector, want: Vector, *, wait: bool, may_sleep: bool = False) -> Turn:
-        """Grant between `need` and `want`, or explain why not."""
+        """Grant between `need` and `want`, or explain why not and, with `wait`, leave a claim."""
+        # A holder that draws ahead needs nothing, but is granted at least one of each dimension.
         least = need or tuple((dimension, 1) for dimension, _ in want)
         amounts = dict(least)
-        short = [
-            (supply, amount)
-            for supply in self._supplies
-            if (amount := amounts.get(supply.dimension, 0)) > max(0, supply.available)
-        ]
-        if not short:
+        shortages: list[tuple[_Supply, int]] = []
+        for supply in self._supplies:
+            amount = amounts.get(supply.dimension, 0)
+            if amount > max(0, supply.available):
+                shortages.append((supply, amount))
+        if not shortages:
             return self._grant(least, want, wait=wait)
-        throttled = max(
-            (self._explain(supply, amount) for supply, amount in short),
-            key=lambda each: each.retry_after_ms,
-        )
-        # A call that cannot fit until allocations end would hold up the line indefinitely.
-        if not wait or any(amount > supply.bucket.burst for supply, amount in short):
+        reasons = [self._explain(supply, amount) for supply, amount in shortages]
+        throttled = max(reasons, key=lambda reason: reason.retry_after_ms)
+        # A call that cannot fit until allocations end would hold up the queue indefinitely.
+        if not wait or any(amount > supply.bucket.burst for supply, amount in shortages):
             return Turn(self._tag, throttled=throttled)
+        narrowest_short, _ = shortages[0]
+        depth = narrowest_short.depth
         if may_sleep and need and self._should_sleep(throttled):
-            claim = Claim(
-                self._share(need, want), short[0][0].depth, self._now_ms + throttle.SLEEP_MS
-            )
+            claim = Claim(self._share(need, want), depth, self._now_ms + throttle.SLEEP_MS)
             return Turn(self._tag, claim=claim, throttled=throttled, sleeps=True)
         lasts_ms = min(throttled.retry_after_ms, throttle.POLL_MS) + GRACE_MS
-        claim = self._claim(least, want, short[0][0].depth, lasts_ms)
+        claim = self._claim(least, want, depth, lasts_ms)
         return Turn(self._tag, claim=claim, throttled=throttled)
 
     def _should_sleep(self, throttled: Throttled) -> bool:
@@ -132,66 +146,87 @@ class Line:
         return is_asleep or throttled.retry_after_ms > SLEEP_MS_MIN or not self._has_place
 
     def _grant(self, need: Vector, want: Vector, *, wait: bool) -> Turn:
+        """Grant `need`, and as much of `want` as an equal share of each burst allows."""
         sharers = self._sharers
         caps = (
-            (each.dimension, min(each.available, each.bucket.burst // sharers))
-            for each in self._supplies
+            (supply.dimension, min(supply.available, supply.bucket.burst // sharers))
+            for supply in self._supplies
         )
         granted = need if want == need else _fit(need, want, caps)
         service = _service_time(self._limits, granted)
-        clock = min(_TAG_MAX, max(self._route.provider.clock + service // sharers, self._tag))
+        # The clock advances by the service per sharer, and at least to the tag being served.
+        clock = max(self._route.provider.clock + service // sharers, self._tag)
+        clock = min(_TAG_MAX, clock)
         # Catching up with the clock keeps an idle holder from saving up credit.
         tag = min(_TAG_MAX, max(self._tag + service, clock))
-        if want == need or not (sharers > 1 or (wait and granted != want)):
+        is_contended = sharers > 1 or (wait and granted != want)
+        if want == need or not is_contended:
             return Turn(tag, granted, clock)
         # A busy holder will be back. Without a claim, faster pollers would take its share.
         wanted = dict(want)
-        short = (s.depth for s in self._supplies if s.available < wanted.get(s.dimension, 0))
-        claim = self._claim((), want, next(short, len(self._limits)), ROUND_MS)
+        short_depths = (
+            supply.depth
+            for supply in self._supplies
+            if supply.available < wanted.get(supply.dimension, 0)
+        )
+        depth = next(short_depths, len(self._limits))
+        claim = self._claim((), want, depth, ROUND_MS)
         return Turn(tag, granted, clock, claim)
 
     def _claim(self, need: Vector, want: Vector, depth: int, lasts_ms: int) -> Claim:
+        """Return a polling holder's claim, which is empty if the queue has no place for it."""
         cost = self._share(need, want)
-        return Claim(cost, depth, self._now_ms + lasts_ms) if cost and self._has_place else Claim()
+        if not (cost and self._has_place):
+            return Claim()
+        return Claim(cost, depth, self._now_ms + lasts_ms)
 
     def _share(self, need: Vector, want: Vector) -> Vector:
         """Return `need`, or the holder's part of one round of refill if that is more."""
-        sharers = self._sharers
-        caps = (
-            (
-                cost_dimension(bucket.dimension),
-                min(bucket.rate * ROUND_MS // bucket.scale, bucket.burst) // sharers,
-            )
-            for _, bucket, _, _ in self._supplies
-        )
+        caps = []
+        for supply in self._supplies:
+            bucket = supply.bucket
+            round_refill = min(bucket.rate * ROUND_MS // bucket.scale, bucket.burst)
+            caps.append((supply.dimension, round_refill // self._sharers))
         return _fit(need, want, caps)
 
     def _first_tag(self, in_tenant: Callable[[str], bool]) -> int:
         """Start behind the agent's other waiters, so that parallel calls gain no extra share."""
         route = self._route
-        own = [
-            (each.tag, each.claim)
-            for each in self._rivals
-            if each.agent == route.agent_id
-            and each.rank == route.rank
-            and in_tenant(each.agent_type)
+        own_claims = [
+            (rival.tag, rival.claim)
+            for rival in self._rivals
+            if rival.agent == route.agent_id
+            and rival.rank == route.rank
+            and in_tenant(rival.agent_type)
         ]
-        places = self._sleepers.by_agent.get((route.agent_id, route.rank), ())
-        asleep = (self._sleepers.records[place[2]] for place in reversed(places))
-        last = next((each for each in asleep if in_tenant(each.agent_type)), None)
-        if last and awaited_scope(last) in route.scopes:
-            own.append((last.tag, last.claim))
-        tag, claim = max(own, default=(0, ()))
-        return min(_TAG_MAX, max(route.provider.clock, tag + _service_time(self._limits, claim)))
+        sleeper = self._last_own_sleeper(in_tenant)
+        if sleeper and awaited_scope(sleeper) in route.scopes:
+            own_claims.append((sleeper.tag, sleeper.claim))
+        last_tag, last_claim = max(own_claims, default=(0, ()))
+        after_last = last_tag + _service_time(self._limits, last_claim)
+        return min(_TAG_MAX, max(route.provider.clock, after_last))
+
+    def _last_own_sleeper(self, in_tenant: Callable[[str], bool]) -> RateDrawn | None:
+        """Return the agent's sleeping holder of this rank that is furthest back in the queue."""
+        places = self._sleepers.by_agent.get((self._route.agent_id, self._route.rank), ())
+        for _, _, holder in reversed(places):
+            record = self._sleepers.records[holder]
+            if in_tenant(record.agent_type):
+                return record
+        return None
 
     def _find_supplies(self, tie_breaker: str | None) -> list[_Supply]:
+        """List the buckets of all limits, narrowest first, with what is held or claimed of each."""
         claimed: dict[tuple[str, str], int] = {}
         for rival in self._rivals:
             if self._is_ahead(rival, tie_breaker):
                 for scope in rival.scopes[: rival.claim_depth]:
                     for dimension, amount in rival.claim:
                         claimed[scope, dimension] = claimed.get((scope, dimension), 0) + amount
-        place = (-self._route.rank, self._tag + (tie_breaker is None), tie_breaker or "")
+        if tie_breaker is None:
+            place = (-self._route.rank, self._tag + 1, "")  # Behind every sleeper with this tag.
+        else:
+            place = (-self._route.rank, self._tag, tie_breaker)
         supplies = []
         for depth, limit in enumerate(self._limits, 1):
             for bucket in limit.buckets:
@@ -210,33 +245,38 @@ class Line:
         return tie_breaker is None or rival.holder < tie_breaker
 
     def _explain(self, supply: _Supply, amount: int) -> Throttled:
+        """Return why a bucket cannot supply `amount` now, and when to retry."""
         bucket = supply.bucket
         scope = self._limits[supply.depth - 1].scope
         if bucket.dimension == throttle.SLOTS:  # No one knows when a call will end.
             return Throttled(throttle.CONCURRENCY, ROUND_MS, scope, bucket.dimension)
-        if amount > bucket.burst:
+        if amount > bucket.burst:  # Allocations or fallback leases have shrunk the burst.
             return Throttled(throttle.RESERVED, throttle.POLL_MS, scope, bucket.dimension)
         if bucket.tokens - supply.held >= amount:
-            reason = throttle.QUEUED
+            reason = throttle.QUEUED  # The tokens exist, but others have claimed them.
+        elif scope == throttle.UNRESERVED_SCOPE:
+            reason = throttle.RESERVED
         else:
-            reason = throttle.RESERVED if scope == throttle.UNRESERVED_SCOPE else throttle.RATE
+            reason = throttle.RATE
         wait_ms = min(bucket.wait_ms(supply.taken + amount), DURATION_MS_MAX)
         return Throttled(reason, wait_ms, scope, bucket.dimension)
 
 
 def refund_tag(limits: Sequence[Limit], previous: RateDrawn, renewed: RateDrawn) -> int:
-    """Return a holder's tag, less the service that it drew but gave back unused."""
-    ended = _service_time(limits, subtract_costs(previous.held, renewed.held))
-    return max(0, previous.tag - max(0, ended - _service_time(limits, renewed.charged)))
+    """Return a holder's tag, less the service that it drew but released unused."""
+    no_longer_held = _service_time(limits, subtract_costs(previous.held, renewed.held))
+    used = _service_time(limits, renewed.charged)
+    unused = max(0, no_longer_held - used)
+    return max(0, previous.tag - unused)
 
 
 def _service_time(limits: Sequence[Limit], cost: Vector) -> int:
     """Return the microseconds that the widest limit takes to refill the dominant dimension."""
     amounts = dict(cost)
-    times = (
-        -(-amounts.get(cost_dimension(bucket.dimension), 0) * bucket.scale * 1_000 // bucket.rate)
-        for bucket in limits[-1].buckets
-    )
+    times = []
+    for bucket in limits[-1].buckets:
+        level = amounts.get(cost_dimension(bucket.dimension), 0) * bucket.scale
+        times.append(-(-level * 1_000 // bucket.rate))  # Rounded up.
     return min(max(times), throttle.DAY_MS * 1_000)
 
 
@@ -247,15 +287,17 @@ def _fit(need: Vector, want: Vector, caps: Iterable[tuple[str, int]]) -> Vector:
     """
     base = dict(need)
     extra = dict(subtract_costs(want, need))
-    numerator = denominator = 1
+    numerator = 1
+    denominator = 1
     for dimension, cap in caps:
-        room = max(0, cap - base.get(dimension, 0))
-        if room * denominator < extra.get(dimension, 0) * numerator:
-            numerator = room
+        allowed = max(0, cap - base.get(dimension, 0))
+        # This is `allowed / extra < numerator / denominator`, in integers.
+        if allowed * denominator < extra.get(dimension, 0) * numerator:
+            numerator = allowed
             denominator = extra[dimension]
     if calls := extra.get(throttle.REQUESTS):
         # Part of a call cannot be spent, but would advance the clock and so skew the shares.
         numerator = calls * numerator // denominator
         denominator = calls
-    scaled = ((name, amount * numerator // denominator) for name, amount in extra.items())
-    return add_costs(need, tuple(pair for pair in scaled if pair[1]))
+    scaled = ((dimension, amount * numerator // denominator) for dimension, amount in extra.items())
+    return add_costs(need, tuple((dimension, amount) for dimension, amount in scaled if amount))

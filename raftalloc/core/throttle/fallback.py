@@ -1,16 +1,31 @@
-"""The rate set aside for clients that cannot reach a quorum.
+"""Compute the rate set aside for clients that cannot reach a quorum.
 
 It is split into a fixed number of shares, each leased to one holder. A lease outlasts the time for
-which its holder may use it, so a partitioned client never shares it with a successor.
+which its holder may use it, so a partitioned client never shares it with a successor. The set-aside is
+taken out of the replicated buckets, so both together stay within the limit.
+
+For example, a limit of 1,000 per minute sets aside 10% for four clients. Each share is 25 per minute,
+and the replicated bucket refills at 900.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from raftalloc.core.model.throttle import LimitSpec, Rate
 from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.state.throttle.limits import MILLI, Limit, join_subject
+
+
+class SetAside(NamedTuple):
+    """What all shares can take from a bucket. `refill` is in the unit of `Bucket.rate`."""
+
+    refill: int
+    burst: int
+
+
+_NOTHING: Final = SetAside(0, 0)
 
 
 def share(spec: LimitSpec) -> tuple[Rate, ...]:
@@ -30,20 +45,22 @@ def share(spec: LimitSpec) -> tuple[Rate, ...]:
     )
 
 
-def set_aside(spec: LimitSpec, rate: Rate) -> tuple[int, int]:
-    """Return the refill and burst that all shares under `spec` can take from the bucket `rate`."""
+def set_aside(spec: LimitSpec, rate: Rate) -> SetAside:
+    """Return what all shares under `spec` can take from the bucket `rate`.
+
+    `spec` may be an earlier configuration, whose buckets have other periods.
+    """
     if not spec.fallback_percent:
-        return 0, 0
-    candidates = [each for each in spec.rates if each.dimension == rate.dimension]
+        return _NOTHING
+    candidates = [other for other in spec.rates if other.dimension == rate.dimension]
     if not candidates:
-        return 0, 0
+        return _NOTHING
     # A client obeys all of its buckets, so any one of them bounds it.
-    source = min(candidates, key=lambda each: abs(each.period_ms - rate.period_ms))
-    refill = source.amount * MILLI * spec.fallback_percent // 100
-    return (
-        -(-refill * rate.period_ms // source.period_ms),
-        source.burst * spec.fallback_percent // 100,
-    )
+    source = min(candidates, key=lambda other: abs(other.period_ms - rate.period_ms))
+    refill_per_source_period = source.amount * MILLI * spec.fallback_percent // 100
+    refill = -(-refill_per_source_period * rate.period_ms // source.period_ms)  # Rounded up.
+    burst = source.burst * spec.fallback_percent // 100
+    return SetAside(refill, burst)
 
 
 def lessee(record: RateDrawn) -> str:

@@ -1,6 +1,10 @@
-"""The rates granted to allocations, in thousandths of a request per minute.
+"""Find the request rates granted to allocations, in thousandths of a request per minute.
 
-They are read from the allocation table and the usage totals on demand. Granting, resizing and
+Two resource kinds grant a rate: `api_quota` is per minute, and `query_capacity` is per second. The rate
+applies to the limit named by the kind's subtype (`api_quota.llm` applies to `llm`), or else to the limit
+named after the allocation's supplier.
+
+Rates are read from the allocation table and the usage totals on demand. Granting, resizing and
 ending an allocation therefore need no hook, on either the slow path or the fast path.
 """
 
@@ -32,9 +36,12 @@ class Grant(NamedTuple):
 def list_grants(state: State, allocation_id: int) -> Iterator[Grant]:
     """Yield an allocation's rates, or nothing if it has ended."""
     row = state.allocations.row(allocation_id)
-    for column, amount, supplier in state.allocations.parts(row) if row >= 0 else ():
+    if row < 0:
+        return
+    for column, amount, supplier in state.allocations.parts(row):
         kind = state.kinds.names[column]
-        if rate := amount * _PERIODS_PER_MINUTE.get(base_kind(kind), 0):
+        rate = amount * _PERIODS_PER_MINUTE.get(base_kind(kind), 0)
+        if rate:
             yield Grant(kind, _limit_name(state, kind, supplier), rate)
 
 
@@ -47,14 +54,16 @@ def granted_rates(state: State, allocation_id: int) -> dict[str, int]:
 
 
 def reserved_rate(state: State, name: str) -> int:
-    """Return the total rate that allocations hold on a limit."""
+    """Return the total rate that allocations have been granted on a limit."""
     total = 0
     fleet = state.fleet
     quotas = state.quotas
+    # The limit can be named after a supplier, with or without the suffix that `_limit_name` adds.
     suppliers = dict.fromkeys(map(fleet.row, (name, name.removesuffix(_QUERIES_SUFFIX))))
     for kind, periods in _PERIODS_PER_MINUTE.items():
-        if (subtype := state.kinds.column(f"{kind}.{name}")) >= 0:
-            total += periods * quotas.used.item(quotas.row(ROOT), subtype)
+        subtype_column = state.kinds.column(f"{kind}.{name}")
+        if subtype_column >= 0:
+            total += periods * quotas.used.item(quotas.row(ROOT), subtype_column)
         for row in suppliers:
             if row >= 0 and _limit_name(state, kind, row) == name:
                 total += periods * fleet.matrix.used.item(row, state.kinds.column(kind))
@@ -63,10 +72,11 @@ def reserved_rate(state: State, name: str) -> int:
 
 def _limit_name(state: State, kind: str, supplier: int) -> str:
     """Return a kind's subtype or, without one, the name of its supplier."""
-    if subtype := kind.partition(".")[2]:
+    _, _, subtype = kind.partition(".")
+    if subtype:
         return subtype
     fleet = state.fleet
-    # In one bucket, a grant of queries could be spent on API calls.
+    # A supplier of both kinds gets two limits. In one, a grant of queries could be spent on API calls.
     if kind == _QUERIES and fleet.matrix.capacity.item(supplier, state.kinds.column(_CALLS)):
         return fleet.ids[supplier] + _QUERIES_SUFFIX
     return fleet.ids[supplier]

@@ -1,4 +1,14 @@
-"""React to a provider's responses: circuit breaker, pause, AIMD and billing block."""
+"""React to a provider's responses: circuit breaker, pause, billing block and AIMD.
+
+`check` tells whether a call may go. `containment` decides which circuit an error stops.
+
+A breaker opens when too many calls fail. After `open_ms` it is half-open, and admits a few calls as
+*probes*. It closes once enough of them have succeeded, and opens again if one fails.
+
+AIMD (additive increase, multiplicative decrease) adapts the provider's rate to 429s. All the 429s of one
+*episode* cause a single cut, and the rate never falls below `min_percent`. For example, with the defaults
+a 429 halves the rate. Once its pause is over, the rate regains 10 percentage points every 5 seconds.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +43,7 @@ PAUSE_MS_DEFAULT: Final = 1_000
 PAUSE_MS_MAX: Final = 3_600_000
 PROBE_POLL_MS: Final = 500
 _SEVERITY: Final = (throttle.PAUSED, throttle.BREAKER_OPEN, throttle.BILLING)
+"""Mildest first. A caller that several circuits stop is given the most severe reason."""
 
 
 def check(member: Membership, holder: str, now_ms: int, *, may_probe: bool) -> Throttled | None:
@@ -40,31 +51,34 @@ def check(member: Membership, holder: str, now_ms: int, *, may_probe: bool) -> T
     if member.provider.is_healthy(now_ms):
         return None
     probes = member.provider.spec().breaker.probes if may_probe else 0
-    reasons = [
-        replace(reason, scope=circuit.label)
-        for circuit, health in member.healths()
-        if (reason := _check_circuit(health, holder, probes, now_ms))
-    ]
+    stops = []
+    for circuit, health in member.healths():
+        if stop := _check_circuit(health, holder, probes, now_ms):
+            stops.append(replace(stop, scope=circuit.label))
     return max(
-        reasons, key=lambda each: (_SEVERITY.index(each.reason), each.retry_after_ms), default=None
+        stops, key=lambda stop: (_SEVERITY.index(stop.reason), stop.retry_after_ms), default=None
     )
 
 
 def _check_circuit(health: Health, holder: str, probes: int, now_ms: int) -> Throttled | None:
+    """Return why one circuit stops a call. `probes` is the breaker's number, or 0 if it may not probe."""
     if not health.is_stopped(now_ms):
         return None
-    running = sum(other != holder for other in health.probers)
-    is_probe = probes and not running and health.is_probe_due(now_ms)
+    other_probes = sum(other != holder for other in health.probers)
+    # A block or a long pause admits one probe at a time.
+    is_probe = probes > 0 and not other_probes and health.is_probe_due(now_ms)
     if health.billing_error and not is_probe:
         return Throttled(throttle.BILLING)
     paused_ms = health.paused_until_ms - now_ms
     if health.probe_ms:
-        paused_ms = min(paused_ms, max(health.probe_ms - now_ms, 0) or PROBE_POLL_MS)
+        # The next probe may end the pause early. Once that is due, poll for its result.
+        until_probe_ms = health.probe_ms - now_ms
+        paused_ms = min(paused_ms, until_probe_ms if until_probe_ms > 0 else PROBE_POLL_MS)
     if health.breaker == OPEN:
         return Throttled(throttle.BREAKER_OPEN, max(1, health.open_until_ms - now_ms, paused_ms))
     if paused_ms > 0 and not is_probe:
         return Throttled(throttle.PAUSED, paused_ms)
-    if health.breaker == HALF_OPEN and health.counts.calls + running >= probes:
+    if health.breaker == HALF_OPEN and health.counts.calls + other_probes >= probes:
         return Throttled(throttle.BREAKER_OPEN, PROBE_POLL_MS)
     return None
 
@@ -103,6 +117,7 @@ def report_probe(provider: Provider, holder: str, probe: int, now_ms: int) -> It
 def count_probe_success(
     provider: Provider, circuit: Circuit = WHOLE_PROVIDER
 ) -> Iterator[HealthEvent]:
+    """Count a successful probe of a half-open breaker, and close it after enough of them."""
     if provider.health_of(circuit).breaker == HALF_OPEN:
         yield CallsReported(provider.name, 1, 0, *circuit)
         if provider.health_of(circuit).counts.calls >= provider.spec().breaker.probes:
@@ -133,6 +148,7 @@ def on_policy_changed(provider: Provider, now_ms: int) -> Iterator[HealthEvent]:
 
 
 def resume(provider: Provider, circuit: Circuit) -> Iterator[HealthEvent]:
+    """Clear a circuit's block, pause, breaker and rate cut, at an operator's request."""
     yield ProviderResumed(provider.name, *circuit)
     if provider.health_of(circuit).breaker != CLOSED:
         yield BreakerChanged(provider.name, CLOSED, "OPERATOR", 0, *circuit)
@@ -159,7 +175,9 @@ def cut_rate(provider: Provider, until_ms: int, now_ms: int) -> Iterator[HealthE
 def adapt(
     provider: Provider, percent: int, cause: str, now_ms: int, episode_until_ms: int = 0
 ) -> RateAdapted:
-    next_ms = max(now_ms, provider.health.paused_until_ms) + provider.spec().adaptive.interval_ms
-    return RateAdapted(
-        provider.name, percent, cause, next_ms if percent < 100 else 0, episode_until_ms
-    )
+    """Build the event that sets the rate and, below 100%, schedules an increase for after any pause."""
+    next_ms = 0
+    if percent < 100:
+        resumes_ms = max(now_ms, provider.health.paused_until_ms)
+        next_ms = resumes_ms + provider.spec().adaptive.interval_ms
+    return RateAdapted(provider.name, percent, cause, next_ms, episode_until_ms)

@@ -1,4 +1,4 @@
-"""Consistency checks for the throttling state."""
+"""Check the throttling state against itself: totals, indexes and timers."""
 
 from __future__ import annotations
 
@@ -20,31 +20,38 @@ def check_throttle(throttle: Throttle) -> Iterator[str]:
             yield from (f"rate limit {name}: {problem}" for problem in check(provider))
     if configured != throttle.limit_count:
         yield f"{configured} rate limits are configured, but {throttle.limit_count} are counted"
-    first = min((timer for timer in throttle.timers() if timer[0]), default=None)
+    set_timers = ((at_ms, kind, subject) for at_ms, kind, subject in throttle.timers() if at_ms)
+    first = min(set_timers, default=None)
     if throttle.deadlines.first() != first:
         yield f"the rate limit timer {first} is not scheduled"
 
 
 def _check_holds(provider: Provider) -> Iterator[str]:
+    """Recompute each scope's held and prepaid totals, and the indexes of waiters, from the holders."""
     sums: dict[str, tuple[Vector, Vector]] = {}
     sleepers = Sleepers()
     for record in provider.holders.values():
-        for scope in record.scopes if record.held or record.running else ():
-            held, prepaid = sums.get(scope, ((), ()))
-            sums[scope] = add_costs(held, occupied(record)), add_costs(prepaid, record.prepaid)
+        if record.held or record.running:
+            for scope in record.scopes:
+                held, prepaid = sums.get(scope, ((), ()))
+                held = add_costs(held, occupied(record))
+                prepaid = add_costs(prepaid, record.prepaid)
+                sums[scope] = held, prepaid
         if record.sleeps_for:
             sleepers.add(record)
     totals = {
-        key: (each.held, each.prepaid)
-        for key, each in provider.limits.items()
-        if each.held or each.prepaid
+        scope: (limit.held, limit.prepaid)
+        for scope, limit in provider.limits.items()
+        if limit.held or limit.prepaid
     }
     if sums != totals:
         yield f"the holds sum to {sums}, but the limits record {totals}"
     if provider.sleepers != sleepers:
         yield "the index of sleepers is out of date"
-    polling = (each for each in provider.holders.values() if each.claim and not each.sleeps_for)
-    if provider.claimants != {each.holder: each for each in polling}:
+    polling = (
+        record for record in provider.holders.values() if record.claim and not record.sleeps_for
+    )
+    if provider.claimants != {record.holder: record for record in polling}:
         yield "the index of claimants is out of date"
 
 
@@ -54,7 +61,8 @@ def _check_limits(provider: Provider) -> Iterator[str]:
             yield f"scope {scope!r} is above its burst"
         if len(limit.leases) > limit.leased_spec.fallback_clients:
             yield f"scope {scope!r} has more fallback leases than shares"
-        if limit.spec != provider.spec(split_tenant(scope)[1]):
+        _, configured_scope = split_tenant(scope)
+        if limit.spec != provider.spec(configured_scope):
             yield f"scope {scope!r} differs from the limit that it copies"
         if limit.is_configured == bool(limit.sweep_ms):
             yield f"scope {scope!r} must be either configured or due for a sweep"
@@ -66,9 +74,11 @@ def _check_health(provider: Provider) -> Iterator[str]:
         yield f"the rate of {health.percent}% is out of bounds"
     if (health.percent < 100) != bool(health.increase_ms):
         yield "the recovery timer does not match the rate"
-    for each in (health, *provider.circuits.values()):
-        if (each.breaker == OPEN) != bool(each.open_until_ms):
+    for circuit_health in (health, *provider.circuits.values()):
+        if (circuit_health.breaker == OPEN) != bool(circuit_health.open_until_ms):
             yield "the breaker's timer does not match its state"
-        is_probed = each.breaker == HALF_OPEN or each.probe_ms
-        if any(not is_probed or holder not in provider.holders for holder in each.probers):
+        is_probed = circuit_health.breaker == HALF_OPEN or circuit_health.probe_ms
+        probers = circuit_health.probers
+        has_lost_holder = any(holder not in provider.holders for holder in probers)
+        if has_lost_holder or (probers and not is_probed):
             yield "a probe has outlived its holder or the state that it probes"

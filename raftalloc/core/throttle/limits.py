@@ -47,8 +47,11 @@ def resume_provider(state: State, command: ResumeProvider) -> Decision:
     if command.name not in state.throttle.providers:
         return unknown_limit(command.name)
     provider = state.throttle.providers[command.name]
-    within = circuits_within(state, command.name, command.quotas) if command.quotas else None
-    for circuit in [WHOLE_PROVIDER, *provider.circuits] if within is None else within:
+    if command.quotas:
+        circuits = circuits_within(state, command.name, command.quotas)
+    else:
+        circuits = [WHOLE_PROVIDER, *provider.circuits]
+    for circuit in circuits:
         yield from health.resume(provider, circuit)
     return Outcome(DONE)
 

@@ -1,4 +1,8 @@
-"""Accept the feedback in draws and settlements, from the callers that a limit covers."""
+"""Accept the feedback in draws and settlements, from the callers that a limit covers.
+
+Under the rule `contained_errors`, this identifies the caller and the circuits that it was probing, and
+passes a `Report` to `containment`. Before that rule, all feedback applies to the whole provider.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,14 @@ from dataclasses import replace
 from raftalloc.core.model import throttle
 from raftalloc.core.model.commands import MEDIUM
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.throttle import NO_PROBE, Caller, Circuit, DrawRate, SettlePermit
+from raftalloc.core.model.throttle import (
+    NO_PROBE,
+    Caller,
+    Circuit,
+    DrawRate,
+    Feedback,
+    SettlePermit,
+)
 from raftalloc.core.model.throttle_events import ThrottleEvent
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
@@ -22,6 +33,7 @@ from raftalloc.core.throttle.containment import Report, apply_report
 def report_draw(
     state: State, provider: Provider, route: Route | Rejection, command: DrawRate, principal: str
 ) -> Iterator[ThrottleEvent]:
+    """Apply the feedback and the probe result in a limiter's draw."""
     now_ms = state.now_ms
     holder = command.holder
     if not state.rules.contained_errors:
@@ -38,19 +50,18 @@ def report_draw(
     has_probed = previous and previous.probe and command.probe != throttle.PROBE_RUNNING
     probed = _probed_by(member, holder) if has_probed else []
     probe = command.probe if probed else NO_PROBE
-    yield from apply_report(
-        state, Report(member, principal, command.feedback, probe, probed, now_ms)
-    )
+    report = Report(member, principal, command.feedback, probe, probed, now_ms)
+    yield from apply_report(state, report)
 
 
 def report_settlement(
     state: State, provider: Provider, command: SettlePermit, principal: str
 ) -> Iterator[ThrottleEvent]:
+    """Apply the feedback that ends a permit, which may have expired already."""
     now_ms = state.now_ms
     feedback = command.feedback
     permit = provider.holders.get(command.permit_id)
-    probe = throttle.PROBE_SUCCEEDED if feedback.successes else NO_PROBE
-    probe = throttle.PROBE_FAILED if feedback.failures else probe
+    probe = _probe_result(feedback)
     if not state.rules.contained_errors:
         yield from health.report(provider, feedback, principal, now_ms)
         if not permit and probe == throttle.PROBE_SUCCEEDED:
@@ -58,25 +69,36 @@ def report_settlement(
         else:
             yield from health.report_probe(provider, command.permit_id, probe, now_ms)
         return
-    caller = (
-        command.caller if command.caller.agent_type else Caller(provider.name, "", DEFAULT, MEDIUM)
-    )
-    route = (
-        recorded_route(provider, permit)
-        if permit
-        else find_route(state, provider.name, caller, principal)
-    )
+    route: Route | Rejection
+    if permit:
+        route = recorded_route(provider, permit)
+    else:
+        caller = command.caller
+        if not caller.agent_type:  # The settlement names no caller.
+            caller = Caller(provider.name, agent_id="", agent_type=DEFAULT, priority=MEDIUM)
+        route = find_route(state, provider.name, caller, principal)
     if isinstance(route, Rejection):
         return
     member = Membership(state, route, principal)
     # If every probe outlasts its permit, only late results can end a stop.
     probed = _probed_by(member, command.permit_id) if permit else member.awaiting_probe(now_ms)
     if probed:
-        feedback = replace(feedback, successes=0, failures=0)
-    yield from apply_report(
-        state, Report(member, principal, feedback, probe if probed else NO_PROBE, probed, now_ms)
-    )
+        feedback = replace(feedback, successes=0, failures=0)  # The outcome counts as the probe's.
+    else:
+        probe = NO_PROBE
+    yield from apply_report(state, Report(member, principal, feedback, probe, probed, now_ms))
+
+
+def _probe_result(feedback: Feedback) -> int:
+    """Return what a permit's outcome means if its call was a probe."""
+    if feedback.failures:
+        return throttle.PROBE_FAILED
+    if feedback.successes:
+        return throttle.PROBE_SUCCEEDED
+    return NO_PROBE
 
 
 def _probed_by(member: Membership, holder: str) -> list[Circuit]:
-    return [circuit for circuit, found in member.healths() if holder in found.probers]
+    return [
+        circuit for circuit, circuit_health in member.healths() if holder in circuit_health.probers
+    ]

@@ -1,4 +1,8 @@
-"""Recognize a retry that would change nothing, which the leader answers without a log entry."""
+"""Recognize a retry that would change nothing, which the leader answers without a log entry.
+
+The leader rehearses the decision without applying its events. If it would only throttle the holder again
+for the same wait, the answer is returned directly. A grant, a charge or a renewal always goes to the log.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,13 @@ _INCIDENTAL: Final = (
 
 
 def repeat_draw(state: State, command: DrawRate, principal: str, now_ms: int) -> RateDrawn | None:
-    """Return the record that a draw would write, if it only repeats the stored refusal."""
+    """Return the record that a draw would write, if it is only throttled again as before."""
     name = provider_name(state, command.caller, command.holder)
     previous = state.throttle.provider(name).holders.get(command.holder)
     if not (command.sleep and previous and previous.reason) or command.billing.keep:
         return None
-    return _rehearse(draws.draw(state, command, principal, now_ms), previous)[0]
+    record, _ = _rehearse(draws.draw(state, command, principal, now_ms), previous)
+    return record
 
 
 def repeat_acquire(
@@ -40,21 +45,28 @@ def repeat_acquire(
     previous = state.throttle.provider(name).holders.get(command.permit_id)
     record, outcome = _rehearse(draws.acquire(state, command, principal, now_ms), previous)
     throttled = draws.throttled_by(outcome) if outcome else None
-    return (
-        throttled if throttled and (record or throttled.earliest_ms > command.timeout_ms) else None
-    )
+    if throttled is None:
+        return None
+    stays_asleep = record is not None
+    would_time_out = throttled.earliest_ms > command.timeout_ms
+    return throttled if stays_asleep or would_time_out else None
 
 
 def _rehearse(
     decision: Decision, previous: RateDrawn | None
 ) -> tuple[RateDrawn | None, Outcome | None]:
-    """Run a decision without applying it. Return nothing if any event would change the state."""
+    """Run a decision without applying it, and return the repeated record, if any, and the outcome.
+
+    Both are None if the decision is a rejection, or if any event would change the state.
+    """
     record = None
     while True:
         try:
             event = next(decision)
         except StopIteration as stop:
-            return (record, stop.value) if isinstance(stop.value, Outcome) else (None, None)
+            if isinstance(stop.value, Outcome):
+                return record, stop.value
+            return None, None
         if isinstance(event, RateDrawn) and previous and _is_repeat(event, previous):
             record = event
         elif not isinstance(event, CallThrottled):
@@ -62,9 +74,14 @@ def _rehearse(
 
 
 def _is_repeat(record: RateDrawn, previous: RateDrawn) -> bool:
+    """Return whether a new record describes the same wait, so that it need not be stored."""
+    if not record.reason or record.charged:
+        return False
+    # A poller's claim, a token hold and a fallback lease all lapse unless they are stored again.
     is_polling = record.claim and not record.sleeps_for
-    if not record.reason or is_polling or draws.needs_renewal(record) or record.fallback_until_ms:
+    if is_polling or draws.needs_renewal(record) or record.fallback_until_ms:
         return False
-    if record.charged or abs(record.deadline_ms - previous.deadline_ms) > DEADLINE_SLACK_MS:
+    if abs(record.deadline_ms - previous.deadline_ms) > DEADLINE_SLACK_MS:
         return False
-    return replace(record, **{name: getattr(previous, name) for name in _INCIDENTAL}) == previous
+    incidental = {name: getattr(previous, name) for name in _INCIDENTAL}
+    return replace(record, **incidental) == previous

@@ -1,4 +1,10 @@
-"""Find when a sleeping holder should draw again, and drop those that have gone."""
+"""Find when a sleeping holder should draw again, and drop those that have gone.
+
+A holder with a long wait *sleeps* instead of polling: it keeps its place in the fair queue, and the
+leader wakes it. The leader never grants on its behalf. It only asks `sleep_ms` whether a draw would
+change anything: a grant, a rejection, a different claim or a timeout. Waking a holder too early costs
+only a draw.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +23,7 @@ from raftalloc.core.throttle import health
 from raftalloc.core.throttle.buckets import earliest_ms
 from raftalloc.core.throttle.callers import check_cost, current_route
 from raftalloc.core.throttle.circuits import Membership
-from raftalloc.core.throttle.fair_queue import GRACE_MS, Line
+from raftalloc.core.throttle.fair_queue import GRACE_MS, FairQueue
 
 DEADLINE_SLACK_MS: Final = 1_000
 """The error allowed in a stored deadline, which includes the time that its draw was in transit."""
@@ -38,29 +44,38 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
         wait_ms = blocked.retry_after_ms if _sleeps_through(route.provider, record, blocked) else 0
         soonest_ms = max(soonest_ms, wait_ms)
     else:
-        line = Line(route, limits, record.holder, now_ms, record.tag)
-        turn = line.take(need, need, wait=True, may_sleep=True)
+        queue = FairQueue(route, limits, record.holder, now_ms, record.tag)
+        turn = queue.take(need, need, wait=True, may_sleep=True)
         is_unchanged = turn.sleeps and turn.claim.depth == record.claim_depth
         wait_ms = turn.throttled.retry_after_ms if turn.throttled and is_unchanged else 0
-    return 0 if 0 < record.deadline_ms < now_ms + soonest_ms - DEADLINE_SLACK_MS else wait_ms
+    # A call that cannot be admitted by its deadline is woken now, so that it fails early.
+    would_time_out = 0 < record.deadline_ms < now_ms + soonest_ms - DEADLINE_SLACK_MS
+    return 0 if would_time_out else wait_ms
 
 
 def _sleeps_through(provider: Provider, record: RateDrawn, blocked: Throttled) -> bool:
-    """Return whether a stop can be waited out without keeping tokens from callers that it spares."""
+    """Return whether a holder can stay asleep while its calls are stopped.
+
+    Only a pause can be slept through. A sleeper keeps its claim, so this must not keep tokens for long
+    from callers that are not paused.
+    """
     if blocked.reason != throttle.PAUSED:
         return False
     is_same_scope = blocked.scope == awaited_scope(record)
     if not record.claim:
         return is_same_scope
-    if blocked.retry_after_ms <= GRACE_MS and not blocked.scope:
+    is_whole_provider = not blocked.scope
+    if is_whole_provider and blocked.retry_after_ms <= GRACE_MS:
         return True
+    if not (is_same_scope or is_whole_provider):
+        return False
+    # Callers that have their own account with the provider are not paused.
     others = (limit for limit in provider.limits.values() if limit.scope != blocked.scope)
-    return (is_same_scope or not blocked.scope) and not any(
-        each.spec.own_account for each in others
-    )
+    return not any(limit.spec.own_account for limit in others)
 
 
 def drop_claims(state: State, command: DropClaims) -> Decision:
+    """Take those of the named holders that still sleep out of the queue."""
     for holder in command.holders:
         if holder in state.throttle.provider(command.name).sleepers.records:
             yield ClaimDropped(command.name, holder)

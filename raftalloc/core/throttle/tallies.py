@@ -1,4 +1,13 @@
-"""Count outcomes by caller, team and model, and find the widest breaker that they should open."""
+"""Count outcomes by caller, team and model, and find the widest breaker that they should open.
+
+The circuits form a tree: a caller's own, then its team's for that model, then the model's, then the whole
+provider. Each has a *tally* of recent outcomes. A tally also has *witnesses*: the last few circuits just
+below it that reported, and when a caller in each was last succeeding. So a report takes constant work.
+
+A breaker opens only if its tally is failing and none of its witnesses is succeeding. For example, one
+agent fails all its calls, while another agent of the same team succeeds. Only the first agent's own
+breaker opens, however many of the team's calls it made.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +24,7 @@ TALLIES_MAX: Final = 16_384
 """Per provider. Beyond this, the least recently reported is forgotten."""
 WITNESSES_MAX: Final = 8
 _REMOVALS_MAX: Final = 8
-"""Per report, which adds at most half as many."""
+"""Tallies removed per report. A report adds at most half as many."""
 _EMPTY: Final = Tally()
 _HEALTHY_MS: Final = attrgetter("healthy_ms")
 
@@ -25,22 +34,26 @@ def count(provider: Provider, event: CallsReported, now_ms: int) -> None:
     policy = provider.spec().breaker
     tallies = provider.tallies
     path = breaker_path(circuit_of(event), event.team)
+    # Walk up the tree. Each circuit becomes the newest witness of the next.
     witness = None
     for circuit in dict.fromkeys((*path, WHOLE_PROVIDER)):
         counts, witnesses, _ = tallies.pop(circuit, _EMPTY)
         counts = counts.slide(policy.window_ms, now_ms)
         if circuit in path:
             counts = counts.add(event.successes, event.failures)
-        if witness is None:
-            healthy_ms = 0 if counts.is_failing(policy.failure_percent, 1) else now_ms
+        if witness is None:  # The caller's own circuit.
+            is_failing = counts.is_failing(policy.failure_percent, minimum_calls=1)
+            healthy_ms = 0 if is_failing else now_ms
         else:
             witnesses = _add_witness(witnesses, witness, now_ms - policy.window_ms)
             healthy_ms = max(map(_HEALTHY_MS, witnesses))
         tallies[circuit] = Tally(counts, witnesses, healthy_ms)
         witness = Witness(circuit, now_ms, healthy_ms)
+    # Reinserting kept the tallies in order of their last report, so the stale ones come first.
+    stale_ms = now_ms - 2 * policy.window_ms
     for _ in range(_REMOVALS_MAX):
         oldest = next(iter(tallies.values()))
-        if len(tallies) <= TALLIES_MAX and oldest.counts.since_ms > now_ms - 2 * policy.window_ms:
+        if len(tallies) <= TALLIES_MAX and oldest.counts.since_ms > stale_ms:
             break
         tallies.popitem(last=False)
 
@@ -58,8 +71,9 @@ def is_succeeding(provider: Provider, circuit: Circuit, now_ms: int) -> bool:
 
 
 def serves_other_models(provider: Provider, model: str) -> bool:
+    """Return whether the provider's recent reports include a model other than this one."""
     witnesses = provider.tallies.get(WHOLE_PROVIDER, _EMPTY).witnesses
-    return any(each.circuit.model not in ("", model) for each in witnesses)
+    return any(witness.circuit.model not in ("", model) for witness in witnesses)
 
 
 def find_failing(member: Membership, now_ms: int) -> tuple[Circuit, bool] | None:
@@ -68,38 +82,46 @@ def find_failing(member: Membership, now_ms: int) -> tuple[Circuit, bool] | None
     policy = member.provider.spec().breaker
     if is_succeeding(provider, member.own, now_ms):
         return None
-    found = None
+    widest = None
     is_alone = True
     for circuit in member.path:
         # Lifting a block removes a provider that has no other state, and its tallies with it.
         tally = provider.tallies.get(circuit, _EMPTY)
-        has_others = sum(each.circuit.model == circuit.model for each in tally.witnesses) > 1
+        reporters = sum(witness.circuit.model == circuit.model for witness in tally.witnesses)
+        has_others = reporters > 1
         if is_succeeding(provider, circuit, now_ms):
             break
-        is_alone &= not has_others
+        if has_others:
+            is_alone = False
         if is_alone and not circuit.agent and is_succeeding(provider, WHOLE_PROVIDER, now_ms):
             continue  # Another model works, and only this caller says that this one does not.
         is_failing = tally.counts.is_failing(policy.failure_percent, policy.minimum_calls)
         if is_failing and _may_open(member, circuit, has_others):
-            found = circuit, is_alone
-    return found
+            widest = circuit, is_alone
+    return widest
 
 
 def _may_open(member: Membership, circuit: Circuit, has_others: bool) -> bool:
     """Keep the failures of one agent of a configured quota, or of one such quota, from spreading."""
     shares_account = member.account == WHOLE_PROVIDER
-    if circuit.agent:
+    is_default_team = member.team == DEFAULT
+    if circuit.agent:  # The caller's own breaker.
         return True
-    if circuit.quota:
-        return shares_account if member.team == DEFAULT else has_others
-    return shares_account and (has_others or member.team == DEFAULT)
+    if circuit.quota:  # Its team's.
+        return shares_account if is_default_team else has_others
+    return shares_account and (has_others or is_default_team)  # The model's.
 
 
 def _add_witness(
     witnesses: tuple[Witness, ...], new: Witness, after_ms: int
 ) -> tuple[Witness, ...]:
-    kept = [each for each in witnesses if each.seen_ms > after_ms and each.circuit != new.circuit]
+    """Append a witness. Drop its earlier entry, those not seen since `after_ms`, and any surplus."""
+    kept = [old for old in witnesses if old.seen_ms > after_ms and old.circuit != new.circuit]
     if len(kept) == WITNESSES_MAX:
-        # Many failing agents in a row show an outage. Failing models say nothing about a healthy one.
-        kept.remove(kept[0] if new.circuit.agent else min(kept, key=_HEALTHY_MS))
+        if new.circuit.agent:
+            # Many failing agents in a row show an outage, so even a healthy one is displaced.
+            del kept[0]
+        else:
+            # Failing teams or models say nothing about a healthy one, so that is kept.
+            kept.remove(min(kept, key=_HEALTHY_MS))
     return (*kept, new)

@@ -1,4 +1,4 @@
-"""Expire holds, advance breakers and AIMD, and remove levels that no longer matter."""
+"""Expire token holds, advance breakers and AIMD, and remove limits that no longer matter."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ def fire_due(state: State) -> Generator[ThrottleEvent, None, None]:
 
 
 def fire(state: State, timer_type: int, subject: str) -> ThrottleEvent:
+    """Return the event for a due timer. Its subject names a provider and a holder, scope or circuit."""
     name, key = split_subject(subject)
     provider = state.throttle.providers[name]
     match RateTimerType(timer_type):
@@ -48,10 +49,12 @@ def fire(state: State, timer_type: int, subject: str) -> ThrottleEvent:
 def _sweep(state: State, provider: Provider, scope: str) -> RateLimitSwept:
     """Remove a deleted, derived or copied limit once starting afresh would add no tokens."""
     limit = current_limit(state, provider, scope, state.now_ms)
-    wait_ms = max((b.wait_ms(b.burst) for b in (*limit.buckets, *limit.retired)), default=0)
+    buckets = (*limit.buckets, *limit.retired)
+    wait_ms = max((bucket.wait_ms(bucket.burst) for bucket in buckets), default=0)
     if scope == PROVIDER_SCOPE:
         wait_ms = max(wait_ms, provider.health.paused_until_ms - state.now_ms)
     in_use = scope == UNRESERVED_SCOPE and provider.holders and reserved_rate(state, provider.name)
     if not (wait_ms or limit.held or limit.prepaid or limit.leases or in_use):
         return RateLimitSwept(provider.name, scope)
-    return RateLimitSwept(provider.name, scope, state.now_ms + min(SWEEP_MS + wait_ms, DAY_MS))
+    next_sweep_ms = state.now_ms + min(SWEEP_MS + wait_ms, DAY_MS)
+    return RateLimitSwept(provider.name, scope, next_sweep_ms)
