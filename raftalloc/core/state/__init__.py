@@ -1,6 +1,9 @@
 """Data structures of the replicated state, with their derived indexes and caches.
 
-Start with `root.State`, then `fleet`, `allocations`, `quotas` and `queue`. A "derived" field is
-left out of snapshots and can be rebuilt from the stored fields. `dict[K, None]` serves as a set
-with a deterministic iteration order.
+Start with `root.State`, then `fleet`, `allocations`, `quotas` and `queue`. Conventions:
+
+- A *derived* field is left out of snapshots and can be rebuilt from the stored fields.
+- A *row* indexes the arrays of the fleet, the allocation table or the quota tree; -1 means none.
+- A *supplier* is a node or a provider. Each resource kind has a *column* in the capacity arrays.
+- `dict[K, None]` serves as a set with a deterministic iteration order.
 """

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from raftalloc.core.placement.pools import NodeTemplates
 
 RowCache = dict[tuple[int, bool], tuple[Column, Column]]
-"""A row's projections by `(time, victims)`, other than those in `Caches.spare`.
+"""A fleet row's projected (free capacity, free GPU units), other than those in `Caches.spare`.
+
+The key is the time, and whether notified victims count as ended.
 
 Allocation starts and ends update it in place. Other changes to the row, including its reservations
 and planned starts, clear it.
@@ -56,9 +58,9 @@ class FreedResources:
         return self.everything or self.granted or self.plans or bool(self.rows or self.quotas)
 
     def retry_unknown_only(self) -> None:
-        """Ask for an admission pass over only the buckets that have no recorded blocker."""
+        """Request an admission pass over only the buckets that have no recorded blocker."""
         self.clear()
-        self.granted = True
+        self.granted = True  # This flag starts a pass without reporting any freed capacity.
 
     def clear(self) -> None:
         self.everything = self.granted = self.plans = False
@@ -73,8 +75,12 @@ class Caches:
     Attributes:
         demands: Compiled demands. The key holds every input.
         member_counts: Members of a demand that an empty fleet could hold.
-        timelines: Projections by fleet row.
-        released: The key and the last result of `timeline._free_without`.
+        node_templates: The machines that elastic pools could order.
+        fragmentation: The model of the placement policies that avoid stranded capacity.
+        timelines: Projected free capacity by fleet row.
+        spare: The capacity left at each reservation's start.
+        shares: The fair shares of quotas.
+        released: The key and the last result of freeing some allocations in `placement.timeline`.
         unplannable: Requests that would not fit even after every known end.
         new_plans: Requests that got a plan in this entry.
         backfill_key: The queue order for which every protected request had a plan.

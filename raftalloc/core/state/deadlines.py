@@ -103,11 +103,11 @@ class Deadlines:
         """
         if len(self._heap) <= 2 * self._compacted_size + 64:
             return
-        valid = {
-            timer: None
-            for timer in work.counted(self._heap, 2)
-            if self._current(timer[1], timer[2]) == timer[0]
-        }
+        valid = dict.fromkeys(
+            (at_ms, timer_type, subject)
+            for at_ms, timer_type, subject in work.counted(self._heap, 2)
+            if self._current(timer_type, subject) == at_ms
+        )
         self._heap.clear()
         self._clock_sensitive_count = 0
         for timer in work.counted(valid, 1):
@@ -118,11 +118,15 @@ class Deadlines:
         """Return the earliest timer, or None. `now_ms` is a lower bound on the current time."""
         allocation = self._allocations.earliest(now_ms) if self._allocations is not None else None
         timer = self._peek_heap() if self._heap else None
-        if allocation is None or (timer is not None and timer[0] < allocation[0]):
+        if allocation is None:
             return timer
-        return allocation[0], TimerType.ALLOCATION, allocation[1]
+        allocation_ms, allocation_id = allocation
+        if timer is not None and timer[0] < allocation_ms:  # An allocation wins a tie.
+            return timer
+        return allocation_ms, TimerType.ALLOCATION, allocation_id
 
     def _peek_heap(self) -> Timer | None:
+        """Return the earliest valid entry, discarding the stale ones ahead of it."""
         while self._heap:
             at_ms, timer_type, subject = self._heap[0]
             if self._current(timer_type, subject) == at_ms:

@@ -29,7 +29,7 @@ from raftalloc.core.query.allocation_columns import (
     fits_listing,
 )
 from raftalloc.core.query.rejection_details import add_rejection_details
-from raftalloc.core.state.fleet.inventory import LOCATIONS_MAX, Location
+from raftalloc.core.state.fleet.locations import LOCATIONS_MAX, Location
 from raftalloc.server.convert import responses
 from raftalloc.server.convert.batch_request import BATCH_COST, ParsedBatch
 from raftalloc.server.convert.responses import allocate_response

@@ -17,7 +17,13 @@ SHAPES_MAX = 32
 
 @dataclass(slots=True)
 class DemandMix:
-    """The latest `WorkloadSet`. `epoch` is a derived counter for cache invalidation."""
+    """The latest `WorkloadSet`.
+
+    Attributes:
+        live: Number of active allocations when the mix was sampled.
+        declared: Whether the mix was supplied explicitly, in which case it is never resampled.
+        epoch: Incremented by every change, for cache invalidation. Derived.
+    """
 
     live: int = 0
     shapes: tuple[TypicalDemand, ...] = ()

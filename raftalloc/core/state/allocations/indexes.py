@@ -39,25 +39,24 @@ class SupplierIndex:
     def ensure_size(self, rows: int, suppliers: int) -> None:
         """Grow the arrays to fit `rows` allocations and `suppliers` fleet rows."""
         if len(self.next_links) < rows:
-            self.next_links, self.prev_links = (
-                grow_column(self.next_links, rows),
-                grow_column(self.prev_links, rows),
-            )
+            self.next_links = grow_column(self.next_links, rows)
+            self.prev_links = grow_column(self.prev_links, rows)
         while len(self.heads) < suppliers:
             self.heads = grow_column(self.heads, 2 * len(self.heads))
-        if len(self._views[0]) < len(self.heads) or self._views[1].shape != self.next_links.shape:
+        heads_view, links_view, _ = self._views
+        if len(heads_view) < len(self.heads) or links_view.shape != self.next_links.shape:
             self._rebind_views()
 
     def rows(self, supplier: int) -> list[int]:
         """Return a supplier's allocation rows, in unspecified order."""
         heads, next_links, _ = self._views
         part = heads[supplier] if 0 <= supplier < len(heads) else 0
-        found = []
+        allocation_rows = []
         while part:
             row, position = divmod(part - 1, PARTS_MAX)
-            found.append(row)
+            allocation_rows.append(row)
             part = next_links[row, position]
-        return found
+        return allocation_rows
 
     def add(self, row: int, suppliers: Sequence[int]) -> None:
         """Index an allocation, given the supplier of each part."""
@@ -85,6 +84,7 @@ class SupplierIndex:
         positions = positions[order]
         suppliers = suppliers[order]
         parts = 1 + PARTS_MAX * rows + positions
+        # After sorting, link each part to the next one if they have the same supplier.
         same = suppliers[1:] == suppliers[:-1]
         self.next_links[rows[:-1][same], positions[:-1][same]] = parts[1:][same]
         self.prev_links[rows[1:][same], positions[1:][same]] = parts[:-1][same]
@@ -92,6 +92,7 @@ class SupplierIndex:
         self.heads[suppliers[is_head]] = parts[is_head]
 
     def _rebind_views(self) -> None:
+        # Single values are faster to reach through a memoryview than through an array.
         self._views = self.heads.data, self.next_links.data, self.prev_links.data
 
 

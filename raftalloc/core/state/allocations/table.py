@@ -5,6 +5,15 @@ or provider). Its GPUs are a 64-bit mask, with `device_amount` units on each.
 
 Its deadline is the earliest nonzero value of `ends_ms` (duration), `expires_ms` (lease),
 `preempt_ms` and `migrate_ms`.
+
+Snapshots store the column names, so some terse ones remain:
+
+- `agent`, `workflow`, `agent_type`, `principal` and `labels` are numbers in the `StringPool`. So are
+  `wish`, the saved request, and `again`, the requeue spec.
+- `quota` and `node` are rows. `node` is -1 for an allocation that uses only providers.
+- `token` is the fencing token, and `index` the log index of the grant.
+- During a migration, `replacement` is set on the original and `replaces` on the replacement. Each
+  holds the ID of the other.
 """
 
 from __future__ import annotations
@@ -131,7 +140,10 @@ class AllocationTable:
     def parts(self, row: int) -> list[Part]:
         """Return (kind column, amount, supplier row) for each resource of an allocation."""
         counts, kinds, amounts, suppliers = _PARTS(self.table.cells)
-        return [(kinds[row, at], amounts[row, at], suppliers[row, at]) for at in range(counts[row])]
+        return [
+            (kinds[row, position], amounts[row, position], suppliers[row, position])
+            for position in range(counts[row])
+        ]
 
     def devices(self, row: int) -> list[int]:
         """Return an allocation's GPU numbers."""
@@ -151,10 +163,9 @@ class AllocationTable:
 
     def known_ends(self) -> Column:
         """Return `known_end_ms` for every row, with shape (rows,)."""
-        ends, preempt = (
-            self.table.columns[name][: self.table.high_water] for name in ("ends_ms", "preempt_ms")
-        )
-        return _earlier_deadlines(ends, preempt)
+        columns = self.table.columns
+        end = self.table.high_water
+        return _earlier_deadlines(columns["ends_ms"][:end], columns["preempt_ms"][:end])
 
     def renew_batch(self, rows: Column, expires_ms: Column) -> None:
         """Set lease expiry times, which must not be earlier than the current ones."""
@@ -177,15 +188,17 @@ class AllocationTable:
 
         Each has shape (parts,). `is_first` marks an allocation's first part from each supplier.
         """
-        found = list(self._parts_by_position(rows))
-        part_rows, is_first = (np.concatenate([group[item] for group in found]) for item in (1, 2))
-        kinds, amounts, suppliers = (
-            np.concatenate(
-                [self.table.columns[name][occupied, position] for position, occupied, _ in found]
+        by_position = list(self._parts_by_position(rows))
+
+        def gather(name: ColumnName) -> Column:
+            column = self.table.columns[name]
+            return np.concatenate(
+                [column[occupied, position] for position, occupied, _ in by_position]
             )
-            for name in ("kinds", "amounts", "suppliers")
-        )
-        return part_rows, kinds, amounts, suppliers, is_first
+
+        part_rows = np.concatenate([occupied for _, occupied, _ in by_position])
+        is_first = np.concatenate([is_first for _, _, is_first in by_position])
+        return part_rows, gather("kinds"), gather("amounts"), gather("suppliers"), is_first
 
     def _parts_by_position(self, rows: Column) -> Iterator[tuple[int, Column, Mask]]:
         """Yield (position, rows with a part there, whether it is their first from its supplier)."""
@@ -233,9 +246,8 @@ class AllocationTable:
 
     def _rebind_indexes(self) -> None:
         """Point the indexes at the current arrays, which are replaced when the table grows."""
-        if self.id_index.ids is not self.table.columns["id"] or not len(
-            self.supplier_index.next_links
-        ):
+        has_grown = self.id_index.ids is not self.table.columns["id"]
+        if has_grown or not len(self.supplier_index.next_links):
             self.id_index.rebind(self.table.columns["id"])
             self.deadline_index.rebind(self.table.columns["id"], _DEADLINES(self.table.columns))
             self.supplier_index.ensure_size(self.table.rows_allocated(), 0)
@@ -255,7 +267,7 @@ class AllocationTable:
         cells = self.table.cells
         suppliers = cells["suppliers"]
         count = cells["kind_count"][row]
-        self.supplier_index.remove(row, [suppliers[row, at] for at in range(count)])
+        self.supplier_index.remove(row, [suppliers[row, position] for position in range(count)])
         self.timed_count -= cells["ends_ms"][row] > 0
 
     def clear_parts(self, row: int) -> None:
@@ -357,8 +369,10 @@ def pack_devices(devices: Iterable[int]) -> int:
 
 def unpack_devices(bits: int) -> list[int]:
     """Return the device numbers in a mask."""
+    if not bits:
+        return []
     count = 64 if bits < 0 else bits.bit_length()
-    return [device for device in range(count) if bits >> device & 1] if bits else []
+    return [device for device in range(count) if bits >> device & 1]
 
 
 def earlier_deadline(a_ms: int, b_ms: int) -> int:

@@ -12,8 +12,7 @@ a time.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Collection, Hashable, Iterable, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,7 +26,7 @@ from raftalloc.core.model.events import LOST, READY, NodeRegistered, NodeThrottl
 from raftalloc.core.model.placement_spec import Toleration
 from raftalloc.core.model.pools import ACTIVE, IDLE, POOL_ATTRIBUTE, PoolNodeChanged
 from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX, Vector
-from raftalloc.core.state.allocations.table import unpack_devices
+from raftalloc.core.state.fleet.locations import LocationCache
 from raftalloc.core.state.fleet.matrix import Column, Matrix, exact_sum
 from raftalloc.core.state.fleet.node_filters import NodeFilters
 from raftalloc.core.state.fleet.node_index import NodeIndex
@@ -38,14 +37,21 @@ _DEVICES_MIN = 8
 _MASKS_MAX = 512
 """Size at which each mask cache is cleared."""
 
-LOCATION_COLUMNS: Final = ("node", "kind_count", "devices", "device_amount")
-"""Allocation table columns that, with the suppliers, identify a location."""
-LOCATIONS_MAX: Final = 1 << 14
-"""Limits the location cache to a few MB."""
-
 
 class Fleet:
-    """All nodes and providers. Lists are indexed by row; an unused row has an empty ID."""
+    """All nodes and providers. Lists and arrays are indexed by row; an unused row has an empty ID.
+
+    Attributes:
+        drains: The latest attempt of each drain that will be retried.
+        lost_ms: When each lost row was lost, including cordoned and draining ones. Kept from rules 2.
+        registered: Each row's latest registration.
+        deadlines_ms: Each row's drain deadline, or 0.
+        allocations: The number of allocations on each row.
+        serials: Each row's place in the order of registration. `serial` is the same as an array.
+        is_elastic: Whether the autoscaler would remove a node if it were idle.
+        totals: The fleet's capacity by kind column.
+        version: Incremented when a row is registered, removed or changes state.
+    """
 
     def __init__(self) -> None:
         self.matrix = Matrix()
@@ -54,7 +60,6 @@ class Fleet:
         self.load_reports = LoadReports()
         self.throttled: dict[int, NodeThrottled] = {}
         self.drains: dict[int, DrainTried] = {}
-        # When each row was lost, including cordoned and draining ones. Kept from rules version 2.
         self.lost_ms: dict[int, int] = {}
         self.ids: list[str] = []
         self.locations = LocationCache(self.ids_for_rows)
@@ -131,9 +136,10 @@ class Fleet:
 
     def _rows_to_match(self, constraints: tuple[Constraint, ...]) -> Iterable[int]:
         """Return the members of the pools that the constraints name, or else all rows."""
-        for each in constraints:
-            if (each.key, each.operator) == (POOL_ATTRIBUTE, IN) and all(each.values):
-                return [row for pool in each.values for row in self.members(pool)]
+        for constraint in constraints:
+            names_pools = constraint.key == POOL_ATTRIBUTE and constraint.operator == IN
+            if names_pools and all(constraint.values):
+                return [row for pool in constraint.values for row in self.members(pool)]
         return self._rows.values()
 
     def model_mask(self, models: tuple[str, ...]) -> Mask:
@@ -177,13 +183,19 @@ class Fleet:
         if mask is None:
             if len(self._access_masks) >= _MASKS_MAX:
                 self._access_masks.clear()
-            mask = self.access_mask(()).copy() if admitted else np.ones(len(self.is_node), np.bool_)
-            pools = admitted or self._dedicated
-            rows = [row for pool in pools for row in self.members(pool)]
-            work.spend(10 + (len(pools) + len(rows)) // 10)
-            mask[rows] = bool(admitted)
+            if admitted:  # Close all dedicated pools, then reopen these.
+                mask = self.access_mask(()).copy()
+                mask[self._rows_in_pools(admitted)] = True
+            else:
+                mask = np.ones(len(self.is_node), np.bool_)
+                mask[self._rows_in_pools(self._dedicated)] = False
             self._access_masks[admitted] = mask
         return mask
+
+    def _rows_in_pools(self, pools: Collection[str]) -> list[int]:
+        rows = [row for pool in pools for row in self.members(pool)]
+        work.spend(10 + (len(pools) + len(rows)) // 10)
+        return rows
 
     def pool(self, row: int) -> str:
         """Return the name of a row's pool, or an empty string."""
@@ -355,7 +367,8 @@ class Fleet:
 
         `registered` has None for unused rows. `capacity` has shape (rows, kinds).
         """
-        rows, (_, kinds) = len(registered), capacity.shape
+        rows = len(registered)
+        _, kinds = capacity.shape
         assert rows == len(states) == len(deadlines_ms) == len(serials), "column lengths differ"
         self.registered = list(registered)
         self.states = states
@@ -369,18 +382,18 @@ class Fleet:
         devices = np.array([len(event.devices) if event else 0 for event in registered], np.int64)
         self._ensure_size(rows, kinds, int(devices.max(initial=0)))
         self._rows = {event.node_id: row for row, event in enumerate(registered) if event}
-        used = list(self._rows.values())
-        self.serial[used] = np.array(serials, np.int64)[used]
-        self.is_node[used] = [not self._registration(row).provider for row in used]
-        self.is_ready[used] = np.array(states, np.int64)[used] == READY
+        occupied = list(self._rows.values())
+        self.serial[occupied] = np.array(serials, np.int64)[occupied]
+        self.is_node[occupied] = [not self._registration(row).provider for row in occupied]
+        self.is_ready[occupied] = np.array(states, np.int64)[occupied] == READY
         self._providers = [row for row in self.rows_in_order() if self._registration(row).provider]
         self.provider_count = len(self._providers)
-        self.node_count = len(used) - self.provider_count
+        self.node_count = len(occupied) - self.provider_count
         self.matrix.capacity[:rows, :kinds] = capacity
         self.totals[:kinds] = [exact_sum(column) for column in capacity.T]
-        width = self.device_free.shape[1]
-        self.device_free[:rows] = (np.arange(width) < devices[:, None]) * DEVICE_UNITS
-        for row in used:
+        has_device = np.arange(self.device_free.shape[1]) < devices[:, None]
+        self.device_free[:rows] = has_device * DEVICE_UNITS
+        for row in occupied:
             self._index_taints(row)
 
     def ensure_device_columns(self, devices: int) -> None:
@@ -523,33 +536,3 @@ def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool
         toleration.key in ("", key) and (not toleration.values or value in toleration.values)
         for toleration in tolerations
     )
-
-
-class Location(NamedTuple):
-    """An allocation's node, GPUs and supplier IDs (in the order of its demand)."""
-
-    node_id: str
-    suppliers: tuple[str, ...]
-    devices: tuple[int, ...]
-    device_amount: int
-
-
-class LocationCache(dict[bytes, Location]):
-    """Decoded locations, keyed by `LOCATION_COLUMNS` and supplier rows packed as int64.
-
-    Many allocations share a location, and a cache hit runs no Python code. Clear the cache when a
-    fleet row changes its ID.
-    """
-
-    __slots__ = ("_ids_for_rows",)
-
-    def __init__(self, ids_for_rows: Callable[[list[int]], Sequence[str]]) -> None:
-        self._ids_for_rows = ids_for_rows
-
-    def __missing__(self, key: bytes) -> Location:
-        if len(self) >= LOCATIONS_MAX:
-            self.clear()
-        node, count, devices, units, *suppliers = array("q", key)
-        node_id, *ids = self._ids_for_rows([node, *suppliers[:count]])
-        location = self[key] = Location(node_id, tuple(ids), tuple(unpack_devices(devices)), units)
-        return location

@@ -76,16 +76,20 @@ class Matrix:
         This is a hot path. Scalar Python arithmetic is faster here than NumPy row operations.
         """
         cell = row, kind
-        self.used[cell] = new_used = self.used.item(cell) + used
+        new_used = self.used.item(cell) + used
+        self.used[cell] = new_used
         assert new_used >= 0, "negative usage"
         if held:
-            self.held[cell] = new_held = self.held.item(cell) + held
+            new_held = self.held.item(cell) + held
+            self.held[cell] = new_held
             assert new_held >= 0, "negative held capacity"
         before = self.free.item(cell)
-        self.free[cell] = after = before - used - held
+        after = before - used - held
+        self.free[cell] = after
         gained = (after if after > 0 else 0) - (before if before > 0 else 0)
         self.score[row] = self.score.item(row) + gained * self.weights.item(kind)
-        self.row_versions[row] = self.version = self.version + 1
+        self.version += 1
+        self.row_versions[row] = self.version
 
     def set_weights(self, weights: Mapping[int, int]) -> None:
         """Replace the weights and recompute every score."""
@@ -102,7 +106,8 @@ class Matrix:
     def _recompute_row(self, row: int) -> None:
         self.free[row] = self.capacity[row] - self.used[row] - self.held[row]
         self.score[row] = weighted_score(self.free[row], self.weights)
-        self.row_versions[row] = self.version = self.version + 1
+        self.version += 1
+        self.row_versions[row] = self.version
 
 
 def weighted_score(free: Column, weights: Column) -> Column:

@@ -1,6 +1,8 @@
-"""A cache of the requirements that do not depend on usage, as one table row per distinct filter.
+"""A cache of node filters: the requirements of a request that do not depend on usage.
 
-`placement.best_fit` fills it, and the fleet clears it when a node's eligibility may have changed.
+A filter gives each node a *tier*. Placement prefers lower tiers, and never uses `CLOSED` nodes.
+Requests with the same requirements share a filter, which the search loops refer to by number.
+`placement.best_fit` fills the cache, and the fleet clears it when a node's eligibility may have changed.
 """
 
 from __future__ import annotations
@@ -45,9 +47,11 @@ class NodeFilters:
             self.epoch += 1
             if self.tiers.shape[1] != len(tiers):
                 self._allocate(len(tiers))
-        number = self.numbers[key] = len(self.numbers)
+        number = len(self.numbers)
+        self.numbers[key] = number
         self.tiers[number] = tiers
         self.tier_counts[number] = tier_count
+        # Write only the differences, since writing a zero would commit its page of memory.
         (rows,) = (excluded != self.excluded[number]).nonzero()
         self.excluded[number, rows] = excluded[rows]
         return number

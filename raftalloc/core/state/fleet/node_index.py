@@ -1,6 +1,9 @@
 """An index of nodes in `best_fit` order, for placing large batches on the fast path.
 
-`NodeTree` is a two-level B-tree (Bayer and McCreight, 1972) keyed by (score, serial). Each leaf has
+A node's key is (score, serial): its weighted free capacity, then its order of registration. The
+best fit is therefore the first node in key order that fits, the same that `node_search` would pick.
+
+`NodeTree` is a two-level B-tree (Bayer and McCreight, 1972) over those keys. Each leaf has
 an upper bound on its nodes' free capacity, so a search skips leaves that cannot fit the demand or
 have already failed to. Changed nodes are repositioned once, before the next search. `NodeIndex`
 keeps the tree between batches, because sorting a large fleet costs more than placing a batch.
@@ -9,8 +12,10 @@ The tree holds every node. Whether a node is open to a request is checked during
 cordon or a new planned start needs no rebuild.
 
 `DemandCache` avoids most searches: agents repeat their demands, and `best_fit` picks the same node
-until it is full. For each of the first few distinct demands, it stores the best node or a key at
-which to resume searching. All later demands share the last entry, which is reset on each use.
+until it is full. For each of the first few distinct demands, it stores the best node and a *resume
+key*. The invariant is that no other node below the resume key fits, so a search can start there.
+All later demands share the last entry, which is reset on each use. A parameter `demand` of type
+`int` is the number of a cache entry.
 
 The functions that the kernel calls must compile with Numba.
 """
@@ -45,7 +50,9 @@ _EMPTY: Final = np.zeros(0, np.int64)
 _DEMANDS_MAX: Final = 32
 """Demand cache size. Each entry adds to the cost of a node update."""
 _BOOKED_RUNS_PER_EVICTION: Final = 16
-"""Runs for which a full demand cache is kept among reservations, since `horizons` go with it."""
+"""Kernel runs for which a full demand cache is kept while there are reservations. Clearing it then
+costs more, since it also discards `NodeTree.horizons`.
+"""
 _HASH_BUCKETS: Final = 64
 _UNKNOWN: Final = -1
 _INT64_MIN: Final = -(1 << 63)
@@ -63,8 +70,8 @@ class NodeTree(NamedTuple):
         max_free: (leaves, kinds) upper bound on any node's free capacity.
         is_loose: Whether `max_free` may be an overestimate.
         no_fit_bits: One bit per cached demand that fits no node in the leaf.
-        horizons: (leaves, demands) upper bound on when a cached demand must end on any node of the
-            leaf, to make way for a reservation. `fastpath.kernel_reservations` maintains it.
+        horizons: (leaves, demands) upper bound on the horizons (see `node_search`) of the leaf's
+            nodes for each cached demand. `fastpath.kernel_reservations` maintains it.
         node_horizons: (demands, rows) the exact values for single nodes. It has no rows in a tree
             built without reservations.
         known_bits: (rows,) one bit per cached demand whose entry in `node_horizons` is valid.
@@ -120,7 +127,10 @@ def build_node_tree(
     size = LEAF_SIZE_MIN
     while size * LEAVES_TARGET < len(rows):
         size *= 2
-    leaf_count = 2 * -(-len(rows) // initial_leaf_fill(size))  # Half are spares for splits.
+    fill = initial_leaf_fill(size)
+    filled_leaves = (len(rows) + fill - 1) // fill
+    leaf_count = 2 * filled_leaves  # Half are spares for splits.
+    horizon_rows = len(score) if is_booked else 0
     sizes, scores, serials, is_loose, no_fit_bits = np.zeros((5, leaf_count), np.int64)
     return NodeTree(
         order=np.zeros(leaf_count, np.int64),
@@ -134,8 +144,8 @@ def build_node_tree(
         is_loose=is_loose,
         no_fit_bits=no_fit_bits,
         horizons=np.zeros((leaf_count, _DEMANDS_MAX), np.int64),
-        node_horizons=np.zeros((_DEMANDS_MAX, len(score) * is_booked), np.int64),
-        known_bits=np.zeros(len(score) * is_booked, np.int64),
+        node_horizons=np.zeros((_DEMANDS_MAX, horizon_rows), np.int64),
+        known_bits=np.zeros(horizon_rows, np.int64),
         node_free=np.ascontiguousarray(free[: len(free) if leaf_count else 0, kinds]),
         leaf_by_row=np.full(len(score), -1, np.int64),
         kinds=kinds,
@@ -162,55 +172,76 @@ class NodeIndex:
         self._members = (0, 0)
         self._score: Any = None
         self._schedulable = np.zeros(0, np.bool_)
-        self._matrix_version = self._spare_version = self._filter_epoch = self._full_runs = 0
+        self._matrix_version = 0
+        self._spare_version = 0
+        self._filter_epoch = 0
+        self._runs_with_full_cache = 0
         self.full_scans = 0
         """Number of requests placed by a full scan since the last rebuild."""
 
     def resume(
         self,
         members: tuple[int, int],
-        view: tuple[Mask, int],
+        schedulable: Mask,
+        filter_epoch: int,
         matrix: Matrix,
         part_kinds: Column,
         spare_version: int,
     ) -> NodeTree | None:
         """Return the cached tree with changed nodes marked stale, or None if it needs a rebuild.
 
-        `members` changes whenever a node is added or removed. `view` is the schedulable mask and the
-        epoch of the filters. `spare_version` is that of the spare capacity table, or 0 if unused.
         The kernel must run next.
+
+        Args:
+            members: A value that changes whenever a node is added or removed.
+            schedulable: The rows that the batch may use.
+            filter_epoch: `NodeFilters.epoch`.
+            matrix: The fleet's capacity.
+            part_kinds: The kind columns that the batch requests.
+            spare_version: `SpareCapacity.version`, or 0 if there are no reservations to respect.
         """
-        tree, (schedulable, filter_epoch) = self._tree, view
+        tree = self._tree
         if tree is None or members != self._members or matrix.score is not self._score:
             return None
         if len(part_kinds) and tree.slots[part_kinds].min() < 0:
-            return None
+            return None  # A requested kind is not indexed.
         if spare_version and not len(tree.known_bits):
-            return None
+            return None  # The tree was built without arrays for horizons.
         is_stale = schedulable != self._schedulable
         if matrix.version != self._matrix_version:
             is_stale |= matrix.row_versions > self._matrix_version
         (stale,) = is_stale.nonzero()
         if len(stale) * _REBUILD_RATIO > len(tree.scratch_rows):
             return None
-        tree.stale[: len(stale)], tree.stale_count[0], tree.is_stale[stale] = stale, len(stale), 1
+        tree.stale[: len(stale)] = stale
+        tree.stale_count[0] = len(stale)
+        tree.is_stale[stale] = 1
+        self._expire_cached_demands(tree, filter_epoch, spare_version)
+        self._schedulable = schedulable
+        self._filter_epoch = filter_epoch
+        return tree
+
+    def _expire_cached_demands(self, tree: NodeTree, filter_epoch: int, spare_version: int) -> None:
+        """Clear the demand cache if it is full or its filters changed, and drop outdated horizons."""
         cache = tree.demand_cache
-        self._full_runs += cache.entry_count.item(0) == len(cache.sizes)
-        evicts = filter_epoch != self._filter_epoch or self._full_runs >= (
-            _BOOKED_RUNS_PER_EVICTION if spare_version else 1
-        )
+        if cache.entry_count.item(0) == len(cache.sizes):
+            self._runs_with_full_cache += 1
+        runs_max = _BOOKED_RUNS_PER_EVICTION if spare_version else 1
+        evicts = filter_epoch != self._filter_epoch or self._runs_with_full_cache >= runs_max
         if evicts:
-            cache.entry_count[:] = cache.buckets[:] = tree.no_fit_bits[:] = self._full_runs = 0
+            cache.entry_count[:] = 0
+            cache.buckets[:] = 0
+            tree.no_fit_bits[:] = 0
+            self._runs_with_full_cache = 0
         if spare_version and (evicts or spare_version != self._spare_version):
             tree.horizons[:] = FOREVER_MS
             tree.known_bits[:] = 0
-        self._schedulable, self._filter_epoch = view
-        return tree
 
     def rebuild(
         self,
         members: tuple[int, int],
-        view: tuple[Mask, int],
+        schedulable: Mask,
+        filter_epoch: int,
         rows: Column,
         serial: Column,
         matrix: Matrix,
@@ -227,13 +258,17 @@ class NodeIndex:
         self._members = members
         self._score = matrix.score
         self.full_scans = 0
-        self._schedulable, self._filter_epoch = view
+        self._schedulable = schedulable
+        self._filter_epoch = filter_epoch
         return self._tree
 
     def finish_batch(self, matrix: Matrix, spare_version: int) -> None:
         """Record that the tree reflects every change made by the finished batch."""
         self._matrix_version = matrix.version
         self._spare_version = spare_version
+
+
+# Searching and updating the tree
 
 
 def first_fit(demand: int, nodes: NodeArrays, tree: NodeTree) -> int:
@@ -255,7 +290,8 @@ def first_fit(demand: int, nodes: NodeArrays, tree: NodeTree) -> int:
                 score = tree.keys[leaf, position]
                 if score >= min_score and node_suits(row, tree.node_free, demand, nodes, cache):
                     set_best_node(row, score, serial[row], demand, cache)
-                    cache.next_scores[demand], cache.next_serials[demand] = score, serial[row]
+                    cache.next_scores[demand] = score
+                    cache.next_serials[demand] = serial[row]
                     return int(row)
             if tree.is_loose[leaf]:
                 tighten_bound(leaf, tree)
@@ -390,26 +426,27 @@ def rebalance_leaves(serial: Column, tree: NodeTree) -> None:
     tree.leaf_count[0] = len(tree.order) // 2
     for leaf in range(tree.leaf_count[0]):
         tree.order[leaf] = leaf
-        fill_leaf(
-            leaf, leaf * filled, min(filled, len(tree.scratch_rows) - leaf * filled), serial, tree
-        )
+        first = leaf * filled
+        fill_leaf(leaf, first, min(filled, len(tree.scratch_rows) - first), serial, tree)
 
 
 def fill_leaf(leaf: int, first: int, count: int, serial: Column, tree: NodeTree) -> None:
     """Fill a leaf with `count` (at least one) nodes from `scratch_rows`."""
     for position in range(count):
         row = tree.scratch_rows[first + position]
-        tree.rows[leaf, position], tree.keys[leaf, position] = (
-            row,
-            tree.scratch_keys[first + position],
-        )
+        tree.rows[leaf, position] = row
+        tree.keys[leaf, position] = tree.scratch_keys[first + position]
         tree.leaf_by_row[row] = leaf
     tree.sizes[leaf] = count
     tree.no_fit_bits[leaf] = 0
     for demand in range(_DEMANDS_MAX):
         tree.horizons[leaf, demand] = FOREVER_MS
-    tree.scores[leaf], tree.serials[leaf] = tree.keys[leaf, 0], serial[tree.rows[leaf, 0]]
+    tree.scores[leaf] = tree.keys[leaf, 0]
+    tree.serials[leaf] = serial[tree.rows[leaf, 0]]
     tighten_bound(leaf, tree)
+
+
+# The demand cache
 
 
 class DemandCache(NamedTuple):
@@ -425,7 +462,7 @@ class DemandCache(NamedTuple):
         gpus: The GPU amount, which is also one of the parts.
         best: First node in key order that fits, or `_UNKNOWN`.
         scores: With `serials`, the key of `best`.
-        next_scores: With `next_serials`, a key below which no node but `best` fits.
+        next_scores: With `next_serials`, the resume key, below which no node but `best` fits.
     """
 
     entry_count: Column
@@ -444,11 +481,24 @@ class DemandCache(NamedTuple):
 
 
 def new_demand_cache() -> DemandCache:
-    sizes, *search_state = np.zeros((9, _DEMANDS_MAX), np.int64)
-    slots, amounts = np.zeros((2, _DEMANDS_MAX, KINDS_PER_REQUEST_MAX), np.int64)
-    known = np.zeros(1, np.int64)
-    homes = np.zeros(_HASH_BUCKETS, np.int64)
-    return DemandCache(known, homes, sizes, slots, amounts, *search_state)
+    def per_demand() -> Column:
+        return np.zeros(_DEMANDS_MAX, np.int64)
+
+    return DemandCache(
+        entry_count=np.zeros(1, np.int64),
+        buckets=np.zeros(_HASH_BUCKETS, np.int64),
+        sizes=per_demand(),
+        slots=np.zeros((_DEMANDS_MAX, KINDS_PER_REQUEST_MAX), np.int64),
+        amounts=np.zeros((_DEMANDS_MAX, KINDS_PER_REQUEST_MAX), np.int64),
+        filters=per_demand(),
+        tiers=per_demand(),
+        gpus=per_demand(),
+        best=per_demand(),
+        scores=per_demand(),
+        serials=per_demand(),
+        next_scores=per_demand(),
+        next_serials=per_demand(),
+    )
 
 
 def intern_demand(
@@ -456,24 +506,27 @@ def intern_demand(
 ) -> int:
     """Find or create the cache entry for a demand within one tier. `slots` is `NodeTree.slots`."""
     digest = demand.filter * 31 + tier
-    for p in range(len(demand.kinds)):
-        digest = (digest * 31 + demand.kinds[p] + demand.amounts[p]) & 0xFFFF_FFFF
+    for part in range(len(demand.kinds)):
+        digest = (digest * 31 + demand.kinds[part] + demand.amounts[part]) & 0xFFFF_FFFF
     bucket = (digest ^ digest >> 7 ^ digest >> 13) & (_HASH_BUCKETS - 1)
     while cache.buckets[bucket] > 0:
         if matches_demand(demand, tier, on_node, slots, cache.buckets[bucket] - 1, cache):
             return int(cache.buckets[bucket] - 1)
         bucket = (bucket + 1) & (_HASH_BUCKETS - 1)
     entry = min(cache.entry_count[0], len(cache.sizes) - 1)
-    if entry < len(cache.sizes) - 1:
+    if entry < len(cache.sizes) - 1:  # The shared last entry is never looked up.
         cache.buckets[bucket] = entry + 1
     size = 0
-    for p in range(len(demand.kinds)):
-        if on_node[demand.kinds[p]]:
-            cache.slots[entry, size] = slots[demand.kinds[p]]
-            cache.amounts[entry, size] = demand.amounts[p]
+    for part in range(len(demand.kinds)):
+        if on_node[demand.kinds[part]]:
+            cache.slots[entry, size] = slots[demand.kinds[part]]
+            cache.amounts[entry, size] = demand.amounts[part]
             size += 1
-    cache.sizes[entry], cache.entry_count[0] = size, entry + 1
-    cache.filters[entry], cache.tiers[entry], cache.gpus[entry] = demand.filter, tier, demand.gpu
+    cache.entry_count[0] = entry + 1
+    cache.sizes[entry] = size
+    cache.filters[entry] = demand.filter
+    cache.tiers[entry] = tier
+    cache.gpus[entry] = demand.gpu
     cache.best[entry] = _UNKNOWN
     cache.next_scores[entry] = cache.next_serials[entry] = _INT64_MIN
     return int(entry)
@@ -486,10 +539,10 @@ def matches_demand(
     if cache.filters[entry] != demand.filter or cache.tiers[entry] != tier:
         return False
     size = 0
-    for p in range(len(demand.kinds)):
-        kind = demand.kinds[p]
+    for part in range(len(demand.kinds)):
+        kind = demand.kinds[part]
         if on_node[kind]:
-            if size == cache.sizes[entry] or cache.amounts[entry, size] != demand.amounts[p]:
+            if size == cache.sizes[entry] or cache.amounts[entry, size] != demand.amounts[part]:
                 return False
             if cache.slots[entry, size] != slots[kind]:
                 return False
@@ -534,21 +587,24 @@ def update_demand_cache(
         if cache.best[demand] == row:
             cache.best[demand] = _UNKNOWN
         resume_score = cache.next_scores[demand]
-        is_behind = score > resume_score or (
+        is_past_resume_key = score > resume_score or (
             score == resume_score and serial >= cache.next_serials[demand]
         )
-        if (is_behind and not no_fit_bits >> demand & 1) or not node_suits(
-            row, free, demand, nodes, cache
-        ):
+        is_leaf_skipped = no_fit_bits >> demand & 1
+        if is_past_resume_key and not is_leaf_skipped:
+            continue  # A search will reach this node anyway.
+        if not node_suits(row, free, demand, nodes, cache):
             continue
         no_fit_bits &= ~(1 << demand)
-        if is_behind:
+        if is_past_resume_key:
             continue
-        best = cache.scores[demand]
+        # The node fits below the resume key, so it must become the best node or the new resume key.
+        best_score = cache.scores[demand]
         if cache.best[demand] == _UNKNOWN:
             set_best_node(row, score, serial, demand, cache)
-        elif score < best or (score == best and serial < cache.serials[demand]):
-            cache.next_scores[demand], cache.next_serials[demand] = best, cache.serials[demand]
+        elif score < best_score or (score == best_score and serial < cache.serials[demand]):
+            cache.next_scores[demand] = best_score
+            cache.next_serials[demand] = cache.serials[demand]
             set_best_node(row, score, serial, demand, cache)
         else:
             cache.next_scores[demand] = score

@@ -2,7 +2,13 @@
 
 A node's *horizon* for a demand is the first reservation start that leaves too little for it:
 `FOREVER_MS` if there is none, and 0 if the demand does not fit now. A grant may use the node if it
-ends by then. A set of GPUs is a signed 64-bit mask, as in the allocation table.
+ends by then. For example, a node has 8 free cores, of which standing reservations take 4 from 10:00
+and 3 more from 12:00. Its horizon is 10:00 for 6 cores, 12:00 for 2 cores, and forever for 1 core.
+
+The best node is the one on which the request can run longest. Ties go to the lowest tier (see
+`node_filters`), then the least free capacity (`score`), then the earliest registration (`serial`).
+
+A set of GPUs is a signed 64-bit mask, as in the allocation table. `excluded` is such a mask.
 
 The code must stay within numba's subset of Python, and call no other module (see `columnar.jit`).
 """
@@ -51,20 +57,21 @@ class NodeArrays(NamedTuple):
 
 
 def find_best_node(
-    demand: NodeDemand, least_ms: int, end_ms: int, nodes: NodeArrays, spare: SpareArrays
+    demand: NodeDemand, min_end_ms: int, end_ms: int, nodes: NodeArrays, spare: SpareArrays
 ) -> tuple[int, int]:
     """Return the node on which a demand can run longest, up to `end_ms`, and until when.
 
-    Ties go to the best fit. The node is -1 if none lasts until `least_ms`.
+    Ties go to the best fit. The node is -1 if none lasts until `min_end_ms`.
     """
     tiers = nodes.tiers[demand.filter]
     best = -1
-    best_ms = least_ms - 1
+    best_ms = min_end_ms - 1
     for row in range(len(nodes.schedulable)):
         if tiers[row] == CLOSED or not nodes.schedulable[row]:
             continue
         wins_tie = best >= 0 and ranks_before(row, best, tiers, nodes)
-        if (wins_tie or best_ms < end_ms) and fits_now(row, demand, nodes):
+        can_last_longer = best_ms < end_ms
+        if (wins_tie or can_last_longer) and fits_now(row, demand, nodes):
             until_ms = node_horizon(row, demand, end_ms, nodes, spare)
             if until_ms > best_ms or (until_ms == best_ms and wins_tie):
                 best = row
@@ -117,7 +124,10 @@ def first_shortage(row: int, kind: int, amount: int, until_ms: int, spare: Spare
 
 
 def device_horizon(row: int, gpu: int, excluded: int, free: Column, spare: SpareArrays) -> int:
-    """Return the first start by which too few of the GPUs that suffice now are left."""
+    """Return the first reservation start at which too few of a node's usable GPUs are left.
+
+    A grant cannot change GPUs, so one that is short at any start stays excluded afterwards.
+    """
     for point in range(spare.first[row], spare.first[row] + spare.counts[row]):
         for device in range(free.shape[1]):
             if spare.device_free[point, device] < min(gpu, DEVICE_UNITS):
@@ -151,17 +161,17 @@ def pick_devices(free: IntBuffer, excluded: int, gpu: int) -> int:
     units = min(gpu, DEVICE_UNITS)
     picked = 0
     missing = gpu // units
-    least = DEVICE_UNITS + 1
+    least_free = DEVICE_UNITS + 1
     for device in range(len(free)):
         if free[device] < units or excluded >> device & 1:
             continue
         if missing > 0:
-            picked = picked | bit(device)
-            missing = missing - 1
-            least = free[device]
-        elif free[device] < least:
+            picked |= bit(device)
+            missing -= 1
+            least_free = free[device]
+        elif free[device] < least_free:  # Only for a fraction, since whole GPUs are equally free.
             picked = bit(device)
-            least = free[device]
+            least_free = free[device]
     return 0 if missing > 0 else picked
 
 

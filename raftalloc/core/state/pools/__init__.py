@@ -1,1 +1,4 @@
-"""Pools and their order history."""
+"""Resource pools.
+
+Start with `definitions`. `history` holds what an elastic pool has learned from its orders.
+"""

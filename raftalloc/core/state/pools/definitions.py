@@ -1,4 +1,8 @@
-"""Pool definitions, moved nodes and the nodes that the autoscaler manages."""
+"""Pool definitions, moved nodes and the nodes that the autoscaler manages.
+
+An *elastic* pool has a node template, from which the autoscaler *orders* machines. See
+`decide.pools.scaling` for the stages through which such a node passes.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +83,7 @@ class Pools:
         return sum(self._stage_counts[name, stage] for stage in stages)
 
     def machine_count(self, name: str) -> int:
+        """Count a pool's ordered and registered machines, except those being removed."""
         return self.count(name, ORDERED, ACTIVE, IDLE)
 
     def as_registered(self, pool: PoolSet) -> PoolSet:
@@ -144,4 +149,5 @@ class Pools:
             del self._eviction_ids[eviction.eviction_id]
 
     def is_eviction(self, preemptor: int) -> bool:
+        """Return whether the preemptor that a victim names is a pool eviction."""
         return preemptor in self._eviction_ids

@@ -1,4 +1,8 @@
-"""An elastic pool's order history: failures and observed machine sizes."""
+"""What an elastic pool has learned from its orders.
+
+`Machines` estimates the size of the next machine, since real ones seldom match their template
+exactly. `Backoff` delays new orders after failures, as when the cloud provider is out of stock.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +16,9 @@ from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, Vector
 USUAL_DEVIATION_PERCENT: Final = 10
 """A machine that differs more from its template may be faulty, so a second must confirm it."""
 BACKOFF_TIMEOUTS_MAX: Final = 3
+"""The longest delay after a failure, in startup timeouts."""
 HOLD_TIMEOUTS_MAX: Final = 18
-"""The longest delays, in startup timeouts."""
+"""The same for a pool that has shrunk since the failure."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,24 +43,32 @@ class Machines:
     last_attributes: tuple[tuple[str, str], ...] = ()
 
     def add(self, template: PoolSet, node: NodeRegistered, boot_ms: int) -> Machines:
-        """Expect the median of the template and the last two machines, which ignores one outlier."""
-        real = dict(node.capacity)
-        last = dict(self.last_capacity)
-        labels = dict(node.attributes)
-        seen = tuple((key, labels[key]) for key, _ in template.attributes)
+        """Return the estimate after another machine has registered.
+
+        Each amount is the median of the template and the last two machines, which ignores one
+        outlier. For example, with 64 GB in the template, machines of 62 and then 16 GB give 62 GB.
+        GPUs and attributes replace the template's only when two machines in a row agree.
+        """
+        node_capacity = dict(node.capacity)
+        last_capacity = dict(self.last_capacity)
+        node_attributes = dict(node.attributes)
+        seen = tuple((key, node_attributes[key]) for key, _ in template.attributes)
         is_confirmed = self.boot_ms and template.devices and node.devices == self.last_devices
         devices = node.devices if is_confirmed else template.devices
         expected = {}
         for kind, stated in template.capacity:
-            amount = real.get(kind, 0)
-            is_usual = abs(amount - stated) * 100 <= stated * USUAL_DEVIATION_PERCENT
-            before = last.get(kind, 0) if self.boot_ms else amount if is_usual else stated
-            median = sorted((stated, before, amount))[1]
+            amount = node_capacity.get(kind, 0)
+            if self.boot_ms:
+                previous = last_capacity.get(kind, 0)
+            else:  # The first machine counts twice if it is near the template, or else not at all.
+                is_usual = abs(amount - stated) * 100 <= stated * USUAL_DEVIATION_PERCENT
+                previous = amount if is_usual else stated
+            _, median, _ = sorted((stated, previous, amount))
             expected[kind] = len(devices) * DEVICE_UNITS if kind == GPU else median
         return replace(
             self,
             boot_ms=max(boot_ms, 1),
-            capacity=tuple(pair for pair in expected.items() if pair[1]),
+            capacity=tuple((kind, amount) for kind, amount in expected.items() if amount),
             devices=devices,
             attributes=seen if seen == self.last_attributes else template.attributes,
             last_capacity=node.capacity,
@@ -85,15 +98,18 @@ class Backoff:
     peak: int
 
     def retry_ms(self, pool: PoolSet, machines: int) -> int:
-        """Return the time until which a pool with this many machines stays within `stock`.
+        """Return the time until which a pool with this many machines may not grow beyond `stock`.
 
-        One that has given machines back waits longer, unless work fills them again. Otherwise a gang
-        that exceeds the stock would keep ordering all but its last machine.
+        The delay starts at a tenth of the startup timeout, and quadruples with each failure. A pool
+        that has shrunk below `stock` waits longer. Otherwise a gang that needs more than the stock
+        would keep ordering all but its last machine, and releasing them again.
         """
-        delay_ms = (pool.startup_ms << 2 * min(self.failures - 1, 4)) // 10
+        growth: int = 4 ** min(self.failures - 1, 4)
+        delay_ms = pool.startup_ms * growth // 10
         if machines < self.stock:
             return self.failed_ms + min(4 * delay_ms, HOLD_TIMEOUTS_MAX * pool.startup_ms)
         return self.failed_ms + min(delay_ms, BACKOFF_TIMEOUTS_MAX * pool.startup_ms)
 
     def is_recent(self, pool: PoolSet, now_ms: int) -> bool:
+        """Return whether another failure would continue this run instead of starting a new one."""
         return now_ms < self.failed_ms + 2 * HOLD_TIMEOUTS_MAX * pool.startup_ms + pool.cooldown_ms

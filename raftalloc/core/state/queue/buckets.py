@@ -27,10 +27,13 @@ from raftalloc.core.state.strings import StringPool
 BucketKey = tuple[object, ...]
 SlotMask = NDArray[np.bool_]
 
+# The status of a slot.
 EMPTY = 0
 UNKNOWN = 1
+"""The bucket has no recorded blocker, so the next admission pass tries it."""
 CAPACITY = 2
 QUOTA = 3
+"""The bucket is blocked by the quota in `QueueBuckets.quota_row`."""
 DRAW = 4
 """The bucket waits for a reservation. Admission, backfill and preemption pass it over."""
 
@@ -39,10 +42,10 @@ _KINDS_MIN = 16
 _NO_CANDIDATE = np.iinfo(np.int64).max
 NO_DURATION = np.iinfo(np.int64).max
 _ZEROED_ARRAYS = (
-    *("priority", "level", "agent_type", "head", "queued_ms", "next_plan_ms", "duration_ms"),
-    *("family", "has_alternatives", "has_topology_rules", "shortest_ms", "has_open_ended"),
-    "subpriority",
-)
+    "priority", "subpriority", "level", "agent_type", "head", "queued_ms", "next_plan_ms",
+    "duration_ms", "family", "has_alternatives", "has_topology_rules", "shortest_ms", "has_open_ended",
+)  # fmt: skip
+"""The `QueueBuckets` arrays whose value for an empty slot is 0."""
 
 
 def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = False) -> BucketKey:
@@ -84,7 +87,15 @@ class QueueBucket:
 
 
 class QueueBuckets:
-    """Buckets by key. Arrays are indexed by slot, and `EMPTY` slots are reused."""
+    """Buckets by key. Arrays are indexed by slot, and `EMPTY` slots are reused.
+
+    Attributes:
+        candidate: The request by which each bucket is ranked. It is the head, except while an
+            admission pass tries a later request.
+        candidate_version: Incremented by `set_candidate`.
+        topology_request_count: The requests whose fit depends on where other allocations run.
+        requeued_count: The requeued victims that must stay behind their preemptor.
+    """
 
     def __init__(self) -> None:
         self.per_agent = self.per_workflow = False
@@ -135,27 +146,10 @@ class QueueBuckets:
         bucket = self.by_key.get(key)
         if bucket is None:
             bucket = self._open(key)
-            if queued.reservation_id:
-                self.status[bucket.slot] = DRAW
-                self.draws.setdefault(queued.reservation_id, {})[bucket.slot] = None
-            self.priority[bucket.slot] = queued.priority
-            self.subpriority[bucket.slot] = queued.terms.subpriority
-            self.agent_type[bucket.slot] = self._types.acquire(queued.agent_type)
-            unsized = replace(queued, demand=tuple((kind, 0) for kind, _ in queued.demand))
-            family = repr(self.key_of(unsized))
-            self.family[bucket.slot] = self._families.acquire(family)
-            self.has_alternatives[bucket.slot] = bool(
-                queued.terms.alternatives or queued.terms.roles
+            self._describe(bucket.slot, queued)
+            self._store_needs(
+                bucket.slot, {} if queued.terms.unplaced else node_needs, provider_needs
             )
-            self.has_topology_rules[bucket.slot] = queued.terms.has_topology_rules
-            self.shortest_ms[bucket.slot] = NO_DURATION
-            for needs, kinds, amounts in (
-                (self._node_needs, self._node_kinds, {} if queued.terms.unplaced else node_needs),
-                (self._provider_needs, self._provider_kinds, provider_needs),
-            ):
-                for column, amount in amounts.items():
-                    needs[bucket.slot, column] = amount
-                    kinds[column] = None
         bucket.requests[queued.request_id] = None
         if not queued.duration_ms:
             self.has_open_ended[bucket.slot] = True
@@ -246,9 +240,9 @@ class QueueBuckets:
 
     def above(self, queued: Queued) -> SlotMask:
         """Select the buckets of a higher priority, or of the same and a higher subpriority."""
-        slots: SlotMask = (
-            self.priority + (self.subpriority > queued.terms.subpriority) > queued.priority
-        )
+        # Counting a higher subpriority as one more class breaks ties, and changes nothing else.
+        has_higher_subpriority = self.subpriority > queued.terms.subpriority
+        slots: SlotMask = self.priority + has_higher_subpriority > queued.priority
         return slots
 
     def unknown(self) -> SlotMask:
@@ -317,6 +311,30 @@ class QueueBuckets:
         self.dominant[slot] = -1
         return bucket
 
+    def _describe(self, slot: int, queued: Queued) -> None:
+        """Fill a new slot with the values that all requests of its bucket share."""
+        if queued.reservation_id:
+            self.status[slot] = DRAW
+            self.draws.setdefault(queued.reservation_id, {})[slot] = None
+        self.priority[slot] = queued.priority
+        self.subpriority[slot] = queued.terms.subpriority
+        self.agent_type[slot] = self._types.acquire(queued.agent_type)
+        without_amounts = replace(queued, demand=tuple((kind, 0) for kind, _ in queued.demand))
+        self.family[slot] = self._families.acquire(repr(self.key_of(without_amounts)))
+        self.has_alternatives[slot] = bool(queued.terms.alternatives or queued.terms.roles)
+        self.has_topology_rules[slot] = queued.terms.has_topology_rules
+        self.shortest_ms[slot] = NO_DURATION
+
+    def _store_needs(
+        self, slot: int, node_needs: dict[int, int], provider_needs: dict[int, int]
+    ) -> None:
+        for column, amount in node_needs.items():
+            self._node_needs[slot, column] = amount
+            self._node_kinds[column] = None
+        for column, amount in provider_needs.items():
+            self._provider_needs[slot, column] = amount
+            self._provider_kinds[column] = None
+
     def _close(self, bucket: QueueBucket) -> None:
         slot = bucket.slot
         del self.by_key[bucket.key]
@@ -355,13 +373,9 @@ class QueueBuckets:
             grown = _zeros(slots, width)
             grown[: old.shape[0], : old.shape[1]] = old
             setattr(self, name, grown)
-        fills = (
-            ("status", EMPTY),
-            ("quota_row", -1),
-            ("candidate", _NO_CANDIDATE),
-            ("dominant", -1),
-        )
-        for name, fill in (*fills, *((name, 0) for name in _ZEROED_ARRAYS)):
+        fills = {"status": EMPTY, "quota_row": -1, "candidate": _NO_CANDIDATE, "dominant": -1}
+        fills |= dict.fromkeys(_ZEROED_ARRAYS, 0)
+        for name, fill in fills.items():
             longer: Column = np.full(slots, fill, np.int64)
             longer[:old_slots] = getattr(self, name)
             setattr(self, name, longer)

@@ -10,7 +10,13 @@ from raftalloc.core.state.fleet.matrix import Column
 
 
 class OrderFields(NamedTuple):
-    """One array per field, with the requests in no particular order."""
+    """One array per field, with the requests in no particular order.
+
+    Attributes:
+        slot: The slot of the request's bucket.
+        level: Priority classes gained by ageing.
+        behind: The preemptor that a requeued victim must not overtake, or 0.
+    """
 
     request_id: Column
     slot: Column
@@ -36,9 +42,11 @@ class QueueColumns:
     def remove(self, request_id: int) -> None:
         """Remove a request, moving the last one into its place."""
         row = self.rows.pop(request_id)
-        if row < len(self.rows):
-            self._table[:, row] = self._table[:, len(self.rows)]
-            self.rows[self._table.item(0, row)] = row
+        last_row = len(self.rows)
+        if row < last_row:
+            self._table[:, row] = self._table[:, last_row]
+            moved_id = self._table.item(0, row)
+            self.rows[moved_id] = row
 
     def fields(self) -> OrderFields:
         """Return views that are valid until the next change."""

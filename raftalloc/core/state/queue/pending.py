@@ -1,4 +1,9 @@
-"""Pending requests and the scheduler settings. `scheduler.order.ranking` ranks the requests."""
+"""Pending requests and the scheduler settings. `scheduler.order.ranking` ranks the requests.
+
+Equivalent requests share a *bucket*, whose oldest request is its *head*. A request gains one
+priority class per ageing interval, up to `OVERDUE`. Freed capacity is then kept for it in a *hold*
+(see `scheduler.order.overdue`).
+"""
 
 from __future__ import annotations
 
@@ -45,6 +50,7 @@ class PendingRequest:
     """A queued request, of which `started` members have been granted.
 
     Attributes:
+        index: The log index at which it was queued.
         level: Priority classes gained by ageing.
         next_search_ms: Time of the next victim search, if it may preempt.
         next_plan_ms: Earliest time of the next attempt to plan a start.
@@ -128,7 +134,8 @@ class Queue:
         if not self.principal_counts[queued.principal]:
             del self.principal_counts[queued.principal]
         if queued.terms.exclusive:
-            self.exclusive_counts[holder := (queued.principal, queued.agent_id)] -= 1
+            holder = queued.principal, queued.agent_id
+            self.exclusive_counts[holder] -= 1
             if not self.exclusive_counts[holder]:
                 del self.exclusive_counts[holder]
         self.columns.remove(request_id)
@@ -145,7 +152,9 @@ class Queue:
 
     def leased(self) -> list[PendingRequest]:
         """Return the requests that must be renewed while they wait."""
-        return [each for each in work.counted(self.requests.values(), 1) if each.expires_ms]
+        return [
+            pending for pending in work.counted(self.requests.values(), 1) if pending.expires_ms
+        ]
 
     def age(self, request_id: int, level: int) -> None:
         """Set the number of priority classes that a request has gained."""
@@ -181,8 +190,10 @@ class Queue:
     def _index_head(self, head: PendingRequest) -> None:
         buckets = self.buckets
         slot = head.slot
-        buckets.head[slot], buckets.level[slot] = head.queued.request_id, head.level
-        buckets.queued_ms[slot], buckets.next_plan_ms[slot] = head.queued_ms, head.next_plan_ms
+        buckets.head[slot] = head.queued.request_id
+        buckets.level[slot] = head.level
+        buckets.queued_ms[slot] = head.queued_ms
+        buckets.next_plan_ms[slot] = head.next_plan_ms
         buckets.duration_ms[slot] = head.queued.duration_ms
 
     def rebuild_buckets(
@@ -268,8 +279,10 @@ class Queue:
             self.settings.preemption == LOWER_PRIORITY
             and preemptor_grade(pending.queued) > GRADE_MIN
         )
-        may_preempt = may_preempt or self.settings.reclaim != NO_RECLAIM
-        return pending.next_search_ms if may_preempt and not pending.queued.reservation_id else 0
+        may_reclaim = self.settings.reclaim != NO_RECLAIM
+        if pending.queued.reservation_id or not (may_preempt or may_reclaim):
+            return 0
+        return pending.next_search_ms
 
     def backfill_depth(self) -> int:
         """Return the number of leading buckets that backfill protects."""

@@ -1,8 +1,12 @@
-"""Planned starts: the scheduler's backfill reservations for pending requests.
+"""Planned starts: the time and placement that the scheduler has planned for a pending request.
 
-A request later in the queue may use the planned capacity only if it ends by `start_ms`. A claim
-belongs to a preemptor: no other request may use the capacity that its victims free, even briefly.
-An overdue hold stays in force after `start_ms`. Without backfill, every other plan is such a hold.
+There are three kinds, all stored as `Promised`:
+
+- A backfill plan. A request later in the queue may use its capacity only if it ends by `start_ms`.
+- A *claim* belongs to a preemptor. No other request may use the capacity that its victims free,
+  even briefly.
+- An *overdue hold* also waits for allocations that have no end time, so it stays in force after
+  `start_ms`.
 """
 
 from __future__ import annotations
@@ -122,7 +126,7 @@ class PlannedStarts:
         """Remove the member closest to a grant from its request's plan; return its suppliers."""
         plan = self.by_id[granted.request_id]
         event = plan.event
-        member = _closest_member(plan.event, granted)
+        member = _closest_member(event, granted)
         (node_id,), nodes = _split(event.nodes, member, event.members)
         used_suppliers, suppliers = _split(event.suppliers, member, event.members)
         used_devices, devices = _split(event.devices, member, event.members)
@@ -170,17 +174,19 @@ class PlannedStarts:
 
 def _closest_member(event: Promised, granted: Granted) -> int:
     """Return the planned member with a grant's placement, else one on its node, else the last."""
+    kind_count = len(event.demand)
+    device_count = len(event.devices) // event.members
     member = -1
-    kinds = len(event.demand)
-    devices = len(event.devices) // event.members
     while True:
-        try:
+        try:  # `index` skips the members on other nodes much faster than a loop would.
             member = event.nodes.index(granted.node_id, member + 1)
         except ValueError:
-            return member % event.members
-        if event.devices[member * devices : (member + 1) * devices] == granted.devices and (
-            devices or event.suppliers[member * kinds : (member + 1) * kinds] == granted.suppliers
-        ):
+            return member if member >= 0 else event.members - 1
+        devices = event.devices[member * device_count : (member + 1) * device_count]
+        if devices != granted.devices:
+            continue
+        suppliers = event.suppliers[member * kind_count : (member + 1) * kind_count]
+        if device_count or suppliers == granted.suppliers:
             return member
 
 
@@ -193,6 +199,7 @@ def _split(items: tuple[T, ...], member: int, members: int) -> tuple[tuple[T, ..
 
 
 def _reduce(totals: dict[str, dict[T, int]], supplier: str, key: T, amount: int) -> None:
+    """Subtract from a total, and drop the entries that become empty."""
     totals[supplier][key] -= amount
     if not totals[supplier][key]:
         del totals[supplier][key]
@@ -210,8 +217,10 @@ def build_planned_start(event: Promised) -> PlannedStart:
     for demand, count in member_demands(event.demand, event.members, event.roles):
         devices_per_member = len(event.devices) // max(1, count)
         if event.roles:
-            devices_per_member = -(-dict(demand).get(GPU, 0) // DEVICE_UNITS)
-        for node_id in islice(nodes, count if event.suppliers else 0):
+            gpu = dict(demand).get(GPU, 0)
+            devices_per_member = (gpu + DEVICE_UNITS - 1) // DEVICE_UNITS
+        placed_count = count if event.suppliers else 0  # A hold without suppliers keeps only quota.
+        for node_id in islice(nodes, placed_count):
             for kind, amount in demand:
                 on_supplier = amounts.setdefault(next(suppliers), {})
                 on_supplier[kind] = on_supplier.get(kind, 0) + amount

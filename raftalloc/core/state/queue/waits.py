@@ -29,13 +29,7 @@ class Waits:
         if wait.claim_id:
             self.claims[wait.claim_id] = wait.owner_id
         if wait.suppliers:
-            run = wait.claim_id, wait.start_ms, wait.end_ms, bool(wait.claim_id)
-            hold = build_planned_start(
-                Promised(
-                    *run, len(wait.nodes), wait.demand, wait.nodes, wait.suppliers, wait.devices
-                )
-            )
-            self.holds[wait.owner_id] = replace(hold, is_wait=True)
+            self.holds[wait.owner_id] = _to_planned_start(wait)
         for node_id in wait.suppliers:
             self.by_supplier.setdefault(node_id, {})[wait.owner_id] = None
 
@@ -50,3 +44,18 @@ class Waits:
 
     def on_supplier(self, node_id: str) -> list[CapacityAwaited]:
         return [self.by_id[owner_id] for owner_id in self.by_supplier.get(node_id, ())]
+
+
+def _to_planned_start(wait: CapacityAwaited) -> PlannedStart:
+    event = Promised(
+        request_id=wait.claim_id,
+        start_ms=wait.start_ms,
+        end_ms=wait.end_ms,
+        held=bool(wait.claim_id),
+        members=len(wait.nodes),
+        demand=wait.demand,
+        nodes=wait.nodes,
+        suppliers=wait.suppliers,
+        devices=wait.devices,
+    )
+    return replace(build_planned_start(event), is_wait=True)

@@ -19,36 +19,52 @@ UNKNOWN_NAME: Final = -1
 def may_draw(
     state: State, booking: ReservationMade | ReservationDefined, principal: str, agent_type: str
 ) -> bool:
-    """Admit the owner, the quotas that it is shared with and, if it has a name, its own quota."""
+    """Return whether a caller may allocate from a reservation.
+
+    Its owner may, and so may the quotas that it is shared with. A named reservation is also open to
+    its own quota.
+    """
     if booking.principal == principal:
         return True
-    name = (
-        state.templates.name(booking.template_id)
-        if isinstance(booking, ReservationMade)
-        else booking.name
-    )
-    quotas = (*booking.shared_with, booking.agent_type) if name else booking.shared_with
-    return any(each in quotas for each in state.tenant_names(agent_type))
+    quotas = booking.shared_with
+    if _name(state, booking):
+        quotas = (*quotas, booking.agent_type)
+    return any(quota in quotas for quota in state.tenant_names(agent_type))
+
+
+def _name(state: State, booking: ReservationMade | ReservationDefined) -> str:
+    if isinstance(booking, ReservationMade):
+        return state.templates.name(booking.template_id)
+    return booking.name
 
 
 def resolve_name(state: State, command: Allocate, principal: str) -> int:
-    """Return the ID for a name: that of the nearest quota, or else the oldest that may be used."""
+    """Return the ID of the reservation that a request names, or `UNKNOWN_NAME`.
+
+    Names are unique only within a quota. The request's own quota wins, then its nearest ancestor,
+    then the oldest reservation that the caller may draw from.
+    """
     by_quota = state.templates.by_name.get(command.reservation, {})
     for quota in state.tenant_names(command.agent_type):
         if quota in by_quota:
             return by_quota[quota].event.reservation_id
-    events = (each.event for each in work.counted(by_quota.values(), 5))
-    usable = (each for each in events if may_draw(state, each, principal, command.agent_type))
-    return min((each.reservation_id for each in usable), default=UNKNOWN_NAME)
+    usable_ids = [
+        template.event.reservation_id
+        for template in work.counted(by_quota.values(), 5)
+        if may_draw(state, template.event, principal, command.agent_type)
+    ]
+    return min(usable_ids, default=UNKNOWN_NAME)
 
 
 def find_booking(state: State, command: Allocate, principal: str) -> tuple[Vector, int] | None:
     """Return the amounts and window length (0 if endless) of the reservation that a draw may use."""
     reservation_id = command.reservation_id or resolve_name(state, command, principal)
-    found = state.templates.by_id.get(reservation_id) or state.reservations.by_id.get(
-        reservation_id
-    )
-    if found is None or not may_draw(state, event := found.event, principal, command.agent_type):
+    template = state.templates.by_id.get(reservation_id)
+    reservation = template or state.reservations.by_id.get(reservation_id)
+    if reservation is None:
+        return None
+    event = reservation.event
+    if not may_draw(state, event, principal, command.agent_type):
         return None
     if isinstance(event, ReservationMade):
         return event.demand, max(0, event.end_ms - event.start_ms)

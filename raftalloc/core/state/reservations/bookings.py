@@ -1,5 +1,10 @@
 """A columnar index of reserved amounts, so that queries need not visit each reservation.
 
+A *booking* is one resource kind or GPU of one reservation. Quota checks need the peak of the
+bookings that overlap in time. That is the maximum of a step function, which rises by a booking's
+amount at its start and falls at its end. For example, 4 cores from 1:00 to 3:00 and 2 cores from
+2:00 to 4:00 give the levels 4, 6, 2 and 0, with a peak of 6.
+
 The index is derived. The order of its entries can differ between replicas, and no result depends
 on it.
 """
@@ -50,11 +55,11 @@ class BookingColumns(NamedTuple):
     end_ms: Column
 
     def where(self, mask: NDArray[np.bool_]) -> BookingColumns:
-        return BookingColumns(*(each[mask] for each in self))
+        return BookingColumns(*(column[mask] for column in self))
 
 
-def join_bookings(*found: BookingColumns) -> BookingColumns:
-    return BookingColumns(*map(np.concatenate, zip(*found, strict=True)))
+def join_bookings(*parts: BookingColumns) -> BookingColumns:
+    return BookingColumns(*map(np.concatenate, zip(*parts, strict=True)))
 
 
 class Steps(NamedTuple):
@@ -72,7 +77,10 @@ def accumulate(keys: Column, times: Column, deltas: Column) -> Steps:
     times = times[order]
     deltas = deltas[order]
     levels = deltas.cumsum()
-    levels -= (levels - deltas)[keys.searchsorted(keys)]
+    # Restart the running sum at each key, by subtracting its value before the key's first change.
+    first_of_key = keys.searchsorted(keys)
+    levels -= (levels - deltas)[first_of_key]
+    # Of several changes at one time, only the level after the last counts.
     is_last = np.ones(len(keys), np.bool_)
     is_last[:-1] = (keys[1:] != keys[:-1]) | (times[1:] != times[:-1])
     return Steps(keys[is_last], times[is_last], levels[is_last])
@@ -160,19 +168,22 @@ class Bookings:
     ) -> int:
         """Return the peak of a subtree's upcoming bookings that overlap `[from_ms, until_ms)`."""
         if (quota, column) not in self._quota_steps or until_ms <= from_ms:
-            found = self._upcoming(column)
-            inside = [row for row in np.unique(found.quota).tolist() if in_subtree(row, quota)]
-            amounts = found.amount * np.isin(found.quota, inside)
+            bookings = self._upcoming(column)
+            inside = [row for row in np.unique(bookings.quota).tolist() if in_subtree(row, quota)]
+            amounts = bookings.amount * np.isin(bookings.quota, inside)
             if until_ms <= from_ms:  # The end of an allocation whose timer is overdue.
-                return int(amounts[(found.start_ms < until_ms) & (found.end_ms > from_ms)].sum())
-            steps = _load(found, found.slot, amounts)
+                overlaps = (bookings.start_ms < until_ms) & (bookings.end_ms > from_ms)
+                return int(amounts[overlaps].sum())
+            steps = _to_steps(bookings, bookings.slot, amounts)
             self._quota_steps[quota, column] = steps, np.maximum.accumulate(steps.levels)
-        steps, highest = self._quota_steps[quota, column]
-        if len(highest) and from_ms <= steps.times.item(0):  # As for any grant that starts now.
-            last = int(steps.times.searchsorted(until_ms))
-            return int(highest.item(last - 1)) if last else 0
-        first, last = steps.times.searchsorted((from_ms + 1, until_ms)).tolist()
-        return int(steps.levels[max(first - 1, 0) : last].max(initial=0))
+        steps, peak_so_far = self._quota_steps[quota, column]
+        # The usual case, a grant that starts now, precedes every step and needs no scan.
+        if len(peak_so_far) and from_ms <= steps.times.item(0):
+            end = int(steps.times.searchsorted(until_ms))
+            return int(peak_so_far.item(end - 1)) if end else 0
+        first, end = steps.times.searchsorted((from_ms + 1, until_ms)).tolist()
+        # The step before `first` is the one in force at `from_ms`.
+        return int(steps.levels[max(first - 1, 0) : end].max(initial=0))
 
     def quota_peaks(self, parents: Sequence[int], wanted: NDArray[np.bool_]) -> Column:
         """Return a cached, read-only `find_quota_peaks`. Cells that are not wanted may be -1."""
@@ -182,7 +193,8 @@ class Bookings:
         for changed in work.counted(self._changed_quotas, 2):
             quota = changed
             while quota >= 0:
-                peaks[quota], quota = -1, parents[quota]
+                peaks[quota] = -1
+                quota = parents[quota]
         self._changed_quotas.clear()
         unknown = (peaks < 0) & wanted
         if unknown.any():
@@ -192,25 +204,23 @@ class Bookings:
     def find_quota_peaks(self, parents: Sequence[int], wanted: NDArray[np.bool_]) -> Column:
         """Return each subtree's all-time peak of upcoming bookings, in the `wanted` cells.
 
-        Both arrays have shape `(quotas, kinds)`.
+        Both arrays have shape `(quotas, kinds)`. The tree is processed one level at a time, deepest
+        first. After each level, its bookings are credited to the parents.
         """
         columns = self.columns
         parent_of = np.array(parents)
         entries = np.flatnonzero((columns.start_ms > 0) & (columns.slot >= 0))
         quotas = columns.quota[entries]
         slots = columns.slot[entries]
-        depths = np.zeros(len(parent_of), np.int64)
-        ancestors = parent_of
-        while (has_ancestor := ancestors >= 0).any():
-            depths += has_ancestor
-            ancestors = np.where(has_ancestor, parent_of[ancestors], -1)
+        depths = _depths(parent_of)
         peaks = np.zeros(wanted.shape, np.int64)
         for depth in range(depths[quotas].max(initial=-1), -1, -1):
             is_here = depths[quotas] == depth
             needed = np.flatnonzero(is_here & wanted[quotas, slots])
             work.spend(100 + len(entries) // 50 + len(needed) // 2)
-            found = self.select(entries[needed])
-            steps = _load(found, quotas[needed] * wanted.shape[1] + found.slot, found.amount)
+            bookings = self.select(entries[needed])
+            cells = quotas[needed] * wanted.shape[1] + bookings.slot  # Flat indexes into `peaks`.
+            steps = _to_steps(bookings, cells, bookings.amount)
             np.maximum.at(peaks.reshape(-1), steps.keys, steps.levels)
             quotas = np.where(is_here, parent_of[quotas], quotas)
         return peaks
@@ -220,11 +230,22 @@ class Bookings:
         return self.select(np.flatnonzero((columns.slot == column) & (columns.start_ms > 0)))
 
 
-def peak_amount(found: BookingColumns) -> int:
+def peak_amount(bookings: BookingColumns) -> int:
     """Return the largest total of bookings that coincide."""
-    return int(_load(found, found.slot, found.amount).levels.max(initial=0))
+    return int(_to_steps(bookings, bookings.slot, bookings.amount).levels.max(initial=0))
 
 
-def _load(found: BookingColumns, keys: Column, amounts: Column) -> Steps:
-    times = np.concatenate([found.start_ms, found.end_ms])
+def _depths(parent_of: Column) -> Column:
+    """Return each quota's number of ancestors."""
+    depths = np.zeros(len(parent_of), np.int64)
+    ancestors = parent_of
+    while (has_ancestor := ancestors >= 0).any():
+        depths += has_ancestor
+        ancestors = np.where(has_ancestor, parent_of[ancestors], -1)
+    return depths
+
+
+def _to_steps(bookings: BookingColumns, keys: Column, amounts: Column) -> Steps:
+    """Return the total booked amount over time, as one step function per key."""
+    times = np.concatenate([bookings.start_ms, bookings.end_ms])
     return accumulate(np.tile(keys, 2), times, np.concatenate([amounts, -amounts]))

@@ -1,4 +1,7 @@
-"""The recent periods in which each principal had an open reservation."""
+"""The recent periods in which each principal had an open reservation.
+
+`access.protection` uses them to limit how much of the time a principal may keep capacity reserved.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from raftalloc.core.model.access import PROTECTION_PERIOD_DAYS
 from raftalloc.core.model.calendars import DAY_MS
 
 Window = tuple[int, int]
+"""(start, end) in ms."""
 
 PERIOD_MS: Final = PROTECTION_PERIOD_DAYS * DAY_MS
 WINDOWS_MAX: Final = 64
@@ -21,7 +25,8 @@ def merge_windows(windows: Iterable[Window]) -> list[Window]:
     merged: list[Window] = []
     for start_ms, end_ms in work.counted(sorted(windows), 1):
         if merged and start_ms <= merged[-1][1]:
-            merged[-1] = merged[-1][0], max(merged[-1][1], end_ms)
+            last_start_ms, last_end_ms = merged[-1]
+            merged[-1] = last_start_ms, max(last_end_ms, end_ms)
         elif start_ms < end_ms:
             merged.append((start_ms, end_ms))
     return merged
@@ -29,17 +34,38 @@ def merge_windows(windows: Iterable[Window]) -> list[Window]:
 
 def record_window(history: dict[str, list[Window]], principal: str, window: Window) -> None:
     """Add a window that has just ended, and forget those that no longer count."""
-    from_ms = window[1] - PERIOD_MS
-    kept = merge_windows(
-        each for each in (*history.pop(principal, ()), window) if each[1] > from_ms
-    )
+    _, now_ms = window
+    from_ms = now_ms - PERIOD_MS
+    # Removing and reinserting the principal keeps `history` in order of latest window.
+    windows = (*history.pop(principal, ()), window)
+    kept = merge_windows((start_ms, end_ms) for start_ms, end_ms in windows if end_ms > from_ms)
     if len(kept) > WINDOWS_MAX:
-        at = min(range(WINDOWS_MAX), key=lambda at: kept[at + 1][1] - kept[at][0])
-        start_ms, end_ms = kept.pop(at)
-        kept[at] = kept[at][0] - (end_ms - start_ms), kept[at][1]
+        _join_closest(kept)
     if kept:
         history[principal] = kept
-    # The principals are in order of their latest window.
-    while history and history[oldest := next(iter(history))][-1][1] <= from_ms:
+    _forget_principals(history, from_ms)
+
+
+def _join_closest(windows: list[Window]) -> None:
+    """Join the two neighbors that span the least time, by moving the earlier up to the later."""
+
+    def span_ms(position: int) -> int:
+        start_ms, _ = windows[position]
+        _, end_ms = windows[position + 1]
+        return end_ms - start_ms
+
+    position = min(range(WINDOWS_MAX), key=span_ms)
+    earlier_start_ms, earlier_end_ms = windows.pop(position)
+    start_ms, end_ms = windows[position]
+    windows[position] = start_ms - (earlier_end_ms - earlier_start_ms), end_ms
+
+
+def _forget_principals(history: dict[str, list[Window]], from_ms: int) -> None:
+    """Remove the principals whose latest window ended by `from_ms`."""
+    while history:
+        oldest = next(iter(history))
+        _, latest_end_ms = history[oldest][-1]
+        if latest_end_ms > from_ms:
+            return
         work.spend(1)
         del history[oldest]

@@ -63,7 +63,7 @@ class SpareCapacity:
 
     Attributes:
         shape: The fleet's (rows, kinds, devices) for which `arrays` was allocated.
-        size: The points from this one on are all unused. It is 0 if all points are.
+        size: The end of the points in use, where the next row is stored. It is 0 if none is in use.
         missing: Rows that may have upcoming reservations but are not filled in.
         version: Incremented by every change other than a grant or release.
         last_horizons: For `placement.lookahead`: its latest result, and what that depends on.
@@ -95,7 +95,8 @@ class SpareCapacity:
             self.missing[row] = None
             self.version += count > 0
             self._in_use -= count
-            self.size = self.size if self._in_use else 0
+            if not self._in_use:
+                self.size = 0
 
     def get(self, row: int) -> Profile:
         """Return views of a row's points, valid until the next `fill`."""
@@ -125,9 +126,14 @@ class SpareCapacity:
     def _compact(self, extra: int) -> None:
         """Close the gaps left by `invalidate`, and make room for at least `extra` more points."""
         old = self.arrays
-        live = np.flatnonzero(self.arrays.times < FOREVER_MS)
-        size = self.size = len(live)
-        new = self.arrays = _allocate(*self.shape, (size + extra) * 3 // 2)
-        new.first[:], new.counts[:] = live.searchsorted(old.first), old.counts
-        new.rows[:size], new.times[:size] = old.rows[live], old.times[live]
-        new.free[:, :size], new.device_free[:size] = old.free[:, live], old.device_free[live]
+        live = np.flatnonzero(old.times < FOREVER_MS)
+        size = len(live)
+        new = _allocate(*self.shape, (size + extra) * 3 // 2)
+        new.first[:] = live.searchsorted(old.first)  # The number of live points before each.
+        new.counts[:] = old.counts
+        new.rows[:size] = old.rows[live]
+        new.times[:size] = old.times[live]
+        new.free[:, :size] = old.free[:, live]
+        new.device_free[:size] = old.device_free[live]
+        self.arrays = new
+        self.size = size

@@ -6,7 +6,8 @@ its whole demand is held and only allocations that name the reservation can use 
 closes, those allocations end and the remainder is freed.
 
 A reservation of several nodes is a *group*: one `Reservation` per node, with consecutive IDs and the
-same window. Any other reservation is a group of one.
+same window. Any other reservation is a group of one. A *draw* is an allocation from a reservation.
+A reservation is *at risk* while it lacks a supplier (see `decide.reservations.guarantees`).
 """
 
 from __future__ import annotations
@@ -105,7 +106,10 @@ class GroupAmounts:
 
     def __init__(self, reservations: list[Reservation]) -> None:
         self._reservations = reservations
-        self._positions = {each.event.reservation_id: at for at, each in enumerate(reservations)}
+        self._positions = {
+            reservation.event.reservation_id: position
+            for position, reservation in enumerate(reservations)
+        }
         self.reserved: dict[str, Column] = {}
         self.remaining: dict[str, Column] = {}
         self.drawn_ids: dict[int, None] = {}
@@ -137,7 +141,9 @@ class GroupAmounts:
     def most_remaining(self) -> dict[str, int]:
         """Return the largest remainder of each kind on any one node."""
         if self._most_remaining is None:
-            self._most_remaining = {kind: int(each.max()) for kind, each in self.remaining.items()}
+            self._most_remaining = {
+                kind: int(amounts.max()) for kind, amounts in self.remaining.items()
+            }
         return self._most_remaining
 
     def may_fit(self, resources: Iterable[tuple[str, int]]) -> bool:
@@ -146,7 +152,10 @@ class GroupAmounts:
         return all(amount <= most.get(kind, 0) for kind, amount in resources)
 
     def fitting(self, resources: Vector, *, if_undrawn: bool) -> Iterator[tuple[Reservation, int]]:
-        """Yield the reservations whose amounts cover `resources`, and how many times, by ID."""
+        """Yield the reservations whose amounts cover `resources`, and how many times, by ID.
+
+        With `if_undrawn`, compare with the full reserved amounts instead of the remaining ones.
+        """
         amounts = self.reserved if if_undrawn else self.remaining
         work.spend(10 + len(self._reservations) // 100)
         if all(kind in amounts for kind, _ in resources):
@@ -170,7 +179,7 @@ class Group:
 
     @property
     def first(self) -> Reservation:
-        """Any of its reservations tells the owner, window and terms of all."""
+        """The first reservation. All have the same owner, window and settings."""
         return next(iter(self.by_id.values()))
 
     @property
@@ -206,7 +215,8 @@ class Reservations:
     """Upcoming and open reservations by ID.
 
     Attributes:
-        idle_since_ms: When each open group with an idle timeout last had no draws, while it has none.
+        at_risk: The reason for each reservation that lacks a supplier.
+        idle_since_ms: Since when each open group with an idle timeout has had no draws.
         groups: Groups by the ID of their first reservation. Derived.
         shared: The IDs of the open groups that each quota subtree may draw from. Derived.
         shared_later: Likewise for the upcoming groups.
@@ -265,7 +275,9 @@ class Reservations:
     def put_at_risk(self, event: ReservationAtRisk) -> None:
         """Unbind a reservation from the supplier that failed."""
         booking = self.by_id[event.reservation_id].event
-        suppliers = tuple("" if each == event.node_id else each for each in booking.suppliers)
+        suppliers = tuple(
+            "" if supplier == event.node_id else supplier for supplier in booking.suppliers
+        )
         node_id = "" if booking.node_id == event.node_id else booking.node_id
         devices = booking.devices if node_id else ()
         self.move(ReservationMoved(event.reservation_id, node_id, suppliers, devices))
@@ -318,8 +330,9 @@ class Reservations:
         """Return the group that an ID stands for. For a template, that is its first booking."""
         if reservation_id in self.by_id:
             return self.groups[self.by_id[reservation_id].group_id]
-        booked = work.counted(self._by_template.get(reservation_id, (reservation_id,)), 1)
-        groups = (self.groups[each] for each in booked if each in self.groups)
+        # A group keeps its ID even after its first reservation has ended.
+        group_ids = work.counted(self._by_template.get(reservation_id, (reservation_id,)), 1)
+        groups = (self.groups[group_id] for group_id in group_ids if group_id in self.groups)
         return min(groups, key=lambda group: _by_start(group.first), default=None)
 
     def resolve(self, reservation_id: int) -> list[Reservation]:
@@ -329,8 +342,10 @@ class Reservations:
 
     def idle_deadline_ms(self, group_id: int) -> int:
         """Return when an unused group ends, or 0. The timer is off while the group is at risk."""
-        group = self.groups[group_id] if group_id in self.idle_since_ms else None
-        if group is None or not self.at_risk.keys().isdisjoint(group.by_id.keys()):
+        if group_id not in self.idle_since_ms:
+            return 0
+        group = self.groups[group_id]
+        if not self.at_risk.keys().isdisjoint(group.by_id.keys()):
             return 0
         return self.idle_since_ms[group_id] + group.first.event.idle_ms
 
@@ -366,14 +381,17 @@ class Reservations:
         """Return a supplier's upcoming reservations, sorted by start time."""
         if node_id not in self._upcoming_by_supplier:
             return []
-        found = [
+        upcoming = [
             self.by_id[reservation_id] for reservation_id in self._upcoming_by_supplier[node_id]
         ]
-        return sorted(found, key=_by_start)
+        return sorted(upcoming, key=_by_start)
 
     def upcoming(self) -> list[Reservation]:
         """Return all upcoming reservations, sorted by start time."""
-        return sorted((r for r in self.by_id.values() if not r.open), key=_by_start)
+        return sorted(
+            (reservation for reservation in self.by_id.values() if not reservation.open),
+            key=_by_start,
+        )
 
     def on_supplier(self, node_id: str) -> list[Reservation]:
         """Return a supplier's upcoming and open reservations, sorted by ID."""

@@ -1,4 +1,8 @@
-"""Recurring, conditional and named reservations, which book ordinary ones."""
+"""Templates: recurring, conditional and named reservations.
+
+A template holds no capacity. It books ordinary reservations: one for each *occurrence* of a
+recurring series, or one when its condition is met. See `decide.reservations.templates`.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +40,14 @@ class Template:
     def end_ms(self, start_ms: int) -> int:
         """Return an occurrence's end. Daylight saving can bring the next start forward to cut it short."""
         end_ms = start_ms + self.event.duration_ms
-        later = bisect_right(self.schedule, start_ms)
-        has_next = 0 < later < len(self.schedule) and self.schedule[later - 1] == start_ms
-        return min(end_ms, self.schedule[later]) if has_next else end_ms
+        following = bisect_right(self.schedule, start_ms)
+        is_scheduled = following > 0 and self.schedule[following - 1] == start_ms
+        if is_scheduled and following < len(self.schedule):
+            return min(end_ms, self.schedule[following])
+        return end_ms
 
     def first_without_capacity(self) -> int | None:
-        """Return the first key of `unbooked` that lacks only capacity."""
+        """Return the key in `unbooked` of the earliest window that was rejected for capacity."""
         return min(
             (key for key, code in self.unbooked.items() if code == NO_CAPACITY), default=None
         )
@@ -67,7 +73,9 @@ class Templates:
     def all_watched(self) -> list[tuple[str, str, WatchedWorkflow]]:
         """Return each watched workflow with its ID and tenant."""
         return [
-            (name, *each) for name, by_tenant in self.watched.items() for each in by_tenant.items()
+            (workflow_id, tenant, workflow)
+            for workflow_id, by_tenant in self.watched.items()
+            for tenant, workflow in by_tenant.items()
         ]
 
     def add(self, template: Template, measure: Callable[[str, str], WatchedWorkflow]) -> None:
