@@ -34,13 +34,9 @@ from raftalloc.core.model.records import DONE, GRANTED, QUEUED, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.restores import was_issued
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.scheduler.admission import (
-    check_agent_type,
-    ensure_quota,
-    start_members,
-)
+from raftalloc.core.scheduler.admission import start_members
 from raftalloc.core.scheduler.attribution import attribute
-from raftalloc.core.scheduler.backfill.held import check_held
+from raftalloc.core.scheduler.backfill.blocking_plan import check_held
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
     build_rejection,
@@ -49,6 +45,7 @@ from raftalloc.core.scheduler.feasibility import (
     compile_request,
     quota_blocker,
 )
+from raftalloc.core.scheduler.grants import check_agent_type, ensure_quota
 from raftalloc.core.scheduler.reservations.draws import named_draws, sharing
 from raftalloc.core.state.queue import buckets, pending
 from raftalloc.core.state.quotas.tenancy import check_not_deleted, tenant_of

@@ -36,8 +36,8 @@ from raftalloc.core.preemption.roles import RolesCapacity, RolesSelection
 from raftalloc.core.preemption.selection import Selection
 from raftalloc.core.preemption.trial import Trial
 from raftalloc.core.scheduler.backfill.planning import build_planned_start_event
+from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import known_options
-from raftalloc.core.scheduler.order.ranking import ProtectedStarts
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.planned_starts import PlannedStart

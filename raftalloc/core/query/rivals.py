@@ -27,6 +27,7 @@ from raftalloc.core.query.explain import PROMISED
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import feasibility
 from raftalloc.core.scheduler.backfill import planning
+from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
@@ -250,7 +251,7 @@ class _Contest:
             return False
         capacity = FreeCapacity(state)
         extra = tuple(map(build_planned_start, plans))
-        capacity.planned_starts = ranking.ProtectedStarts(state, queued, extra)
+        capacity.planned_starts = ProtectedStarts(state, queued, extra)
         end_ms = feasibility.end_time_ms(state, queued)
         fits = feasibility.place_members(state, capacity, queued, self._demand, end_ms, members)
         return not fits or bool(np.isin(owners, leaving).any())

@@ -13,8 +13,7 @@ from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.scheduler.feasibility import Blocked, compile_request, try_start
 from raftalloc.core.state.fleet.matrix import Column
-from raftalloc.core.state.queue import buckets as queue_buckets
-from raftalloc.core.state.queue.buckets import NO_DURATION, SlotMask
+from raftalloc.core.state.queue.buckets import CAPACITY, NO_DURATION, UNKNOWN, SlotMask
 from raftalloc.core.state.root import State
 
 GROUP_MIN = 16
@@ -32,7 +31,7 @@ def prune_oversized(state: State, candidates: SlotMask) -> None:
     most_free = fleet.matrix.free[np.flatnonzero(fleet.is_ready)].max(axis=0, initial=0)
     fitting = buckets.filter_fitting(most_free, candidates.copy())
     slots = np.flatnonzero(candidates & ~fitting & (buckets.has_alternatives == 0))
-    buckets.block(slots, queue_buckets.CAPACITY, -1)
+    buckets.block(slots, CAPACITY, -1)
     candidates[slots] = False
 
 
@@ -86,4 +85,4 @@ def _common_blocker(state: State, smallest: Queued, slots: Column) -> tuple[int,
         if not isinstance(result, Blocked):
             return None
         found.append((result.status, result.quota_row))
-    return found[0] if found[0] == found[-1] else (queue_buckets.UNKNOWN, -1)
+    return found[0] if found[0] == found[-1] else (UNKNOWN, -1)

@@ -14,7 +14,7 @@ from __future__ import annotations
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.saved_request import RequeueSpec, decode_saved_request
-from raftalloc.core.state.queue import pending as queue
+from raftalloc.core.state.queue import pending
 from raftalloc.core.state.quotas.tenancy import allocation_tenant
 from raftalloc.core.state.root import State
 
@@ -50,7 +50,7 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
     allocations = state.allocations
     names = state.strings
     spec_id = allocations.get(row, "again")
-    if not spec_id or state.pending_count() >= queue.PENDING_MAX:
+    if not spec_id or state.pending_count() >= pending.PENDING_MAX:
         return None
     replacement = allocations.row(allocations.get(row, "replacement"))
     if replacement >= 0 and state.is_uncharged(replacement):

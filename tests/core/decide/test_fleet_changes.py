@@ -159,7 +159,7 @@ def test_repeated_ten_year_extensions_do_not_overflow(harness):
 
 
 def test_reservations_under_new_agent_types_stop_at_the_quota_count_limit(harness, monkeypatch):
-    monkeypatch.setattr("raftalloc.core.scheduler.admission.QUOTAS_MAX", 4)
+    monkeypatch.setattr("raftalloc.core.scheduler.grants.QUOTAS_MAX", 4)
     harness.submit_at(1000, node("n1", cpu=8000))
     for number in range(2):
         window = reserve(f"t{number}", cpu=1, start_ms=9000, duration_ms=10)

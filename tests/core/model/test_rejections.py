@@ -19,8 +19,8 @@ from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.recovery import PauseScheduling
 from raftalloc.core.model.rejections import CODES, Rejection, describe, suggest_remedy
 from raftalloc.core.model.reservation_templates import FireTrigger
-from raftalloc.core.scheduler import admission
-from raftalloc.core.scheduler.reservations.booking import search as booking
+from raftalloc.core.scheduler import grants
+from raftalloc.core.scheduler.reservations.booking import search
 from raftalloc.core.state.queue import pending as queue
 from tests.core.support.budgets import set_prices, set_quota
 from tests.core.support.commands import allocate, node, provider, quota, reserve
@@ -370,14 +370,14 @@ LIMITS = {
     "kinds": (kinds, "KINDS_MAX", 9, node("n3", disk__x=1), ("capacity", "kinds")),
     "nodes": (nodes, "ROWS_MAX", 3, node("n3", cpu=1), ("node_id", "nodes")),
     "quotas": (quotas, "QUOTAS_MAX", 2, quota("new"), ("agent_type", "quotas")),
-    "quotas by a request": (admission, "QUOTAS_MAX", 2, allocate("new", cpu=1), ("agent_type", "quotas")),
+    "quotas by a request": (grants, "QUOTAS_MAX", 2, allocate("new", cpu=1), ("agent_type", "quotas")),
     "levels of quotas": (quotas, "QUOTA_DEPTH_MAX", 1, quota("new"), ("parent", "levels of quotas")),
     "sessions": (sessions, "SESSIONS_MAX", 1, commands.OpenSession(), ("session", "sessions")),
     "waiting requests": (
         queue, "PENDING_MAX", 0, allocate("a", cpu=3500, wait_ms=9), ("wait_ms", "waiting requests"),
     ),
     "reservations": (
-        booking, "RESERVATIONS_MAX", 1, reserve("a", cpu=1, start_ms=9000, duration_ms=1),
+        search, "RESERVATIONS_MAX", 1, reserve("a", cpu=1, start_ms=9000, duration_ms=1),
         ("workflow_id", "reservations"),
     ),
     "cpu": (nodes, "FLEET_AMOUNT_MAX", 6000, node("n3", cpu=3000), ("capacity.cpu", "cpu")),

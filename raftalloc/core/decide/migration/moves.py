@@ -39,7 +39,6 @@ from raftalloc.core.model.saved_request import (
 )
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import Placement
-from raftalloc.core.scheduler.admission import build_grant
 from raftalloc.core.scheduler.capacity_waits.replacements import (
     build_replacement_request,
     load_saved_request,
@@ -52,6 +51,7 @@ from raftalloc.core.scheduler.feasibility import (
     compile_request,
     try_relocate,
 )
+from raftalloc.core.scheduler.grants import build_grant
 from raftalloc.core.scheduler.rejections import capacity_rejection
 from raftalloc.core.scheduler.reservations.booking.elastic import lift_imposed_end
 from raftalloc.core.scheduler.reservations.draws.draw_plans import (

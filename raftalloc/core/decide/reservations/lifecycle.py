@@ -42,8 +42,8 @@ from raftalloc.core.placement.reservations import (
     window_capacity,
 )
 from raftalloc.core.preemption.for_reservation import evictable_rows
-from raftalloc.core.scheduler.admission import ensure_quota
 from raftalloc.core.scheduler.backfill.planning import plan_starts_ahead
+from raftalloc.core.scheduler.grants import ensure_quota
 from raftalloc.core.scheduler.order.overdue import overdue_slots
 from raftalloc.core.scheduler.reservations.booking.search import (
     Plan,

@@ -45,8 +45,8 @@ from raftalloc.core.model.reservation_templates import (
     SeriesExtended,
 )
 from raftalloc.core.model.waits import CapacityAwaited
-from raftalloc.core.scheduler.admission import check_agent_type
 from raftalloc.core.scheduler.capacity_waits import wait_turns, waits
+from raftalloc.core.scheduler.grants import check_agent_type
 from raftalloc.core.scheduler.reservations.booking.search import Plan, Planner
 from raftalloc.core.state.quotas.tenancy import check_not_deleted, tenant_of
 from raftalloc.core.state.reservations.bookings import FOREVER_MS

@@ -28,14 +28,10 @@ from itertools import chain, islice
 from raftalloc.core import work
 from raftalloc.core.fairshare.drf import ranking_quota
 from raftalloc.core.fairshare.hierarchy import is_flat
-from raftalloc.core.model.commands import CRITICAL, NO_BACKFILL
-from raftalloc.core.model.events import Event, Promised, PromiseDropped, Queued, Unpromised
-from raftalloc.core.placement import timeline
-from raftalloc.core.placement.demand import Demand
+from raftalloc.core.model.commands import NO_BACKFILL
+from raftalloc.core.model.events import Promised, Queued, Unpromised
 from raftalloc.core.placement.free_capacity import Placement
-from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.pressure import is_throttled_everywhere
-from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler.backfill.forecast import ReleaseForecast
 from raftalloc.core.scheduler.backfill.planned_quota import bounded_quotas
@@ -43,7 +39,6 @@ from raftalloc.core.scheduler.backfill.precedence import short_run_ms
 from raftalloc.core.scheduler.backfill.start_search import Start, earliest_start, known_start
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
-    compile_request,
     end_time_ms,
     known_options,
     options_within_quota,
@@ -51,7 +46,7 @@ from raftalloc.core.scheduler.feasibility import (
     role_requests,
 )
 from raftalloc.core.scheduler.order import overdue, ranking
-from raftalloc.core.state.queue import buckets as queue_buckets
+from raftalloc.core.state.queue.buckets import CAPACITY, QUOTA
 from raftalloc.core.state.queue.planned_starts import (
     PLANNED_STARTS_MAX,
     PlannedStart,
@@ -63,9 +58,6 @@ REPLAN_INTERVAL_MS = 15_000
 """Minimum delay before repeating a failed search."""
 BUCKET_SCAN_MAX = 128
 """Maximum buckets scanned for requests that need a plan."""
-
-
-# Planning
 
 
 def plan_starts_ahead(
@@ -180,14 +172,14 @@ def unplanned_heads(
     slots = buckets.all_slots() & (buckets.next_plan_ms <= state.now_ms)
     slots &= ~overdue.overdue_slots(state)
     if not state.rules.planned_quota:
-        slots &= buckets.status != queue_buckets.QUOTA
+        slots &= buckets.status != QUOTA
     for slot in work.counted(filter(slots.item, slots_within(depth)) if slots.any() else (), 10):
         head = state.queue.requests[buckets.at(slot).head].queued
         if not _needs_plan(state, head.request_id) or _is_throttled(state, head):
             continue
-        if buckets.status[slot] == queue_buckets.QUOTA:
+        if buckets.status[slot] == QUOTA:
             yield head, [buckets.quota_row.item(slot)]
-        elif buckets.status[slot] == queue_buckets.CAPACITY or _quota_allows(state, head):
+        elif buckets.status[slot] == CAPACITY or _quota_allows(state, head):
             yield head, None
         elif state.rules.planned_quota:
             # A new request blocked by quota stays blocked until something is released.
@@ -208,7 +200,7 @@ def always_counts(state: State, slot: int) -> bool:
     return not (
         queued.terms.budget
         or bounded_quotas(state, queued.agent_type)
-        or overdue.is_overdue(state, head)
+        or ranking.is_overdue(state, head)
         or _is_throttled(state, queued)
     )
 
@@ -239,7 +231,7 @@ def _needs_plan(state: State, request_id: int) -> bool:
     """Return whether a request within the backfill depth is due for a search."""
     pending = state.queue.requests[request_id]
     plan = state.planned_starts.by_id.get(request_id)
-    if pending.next_plan_ms > state.now_ms or overdue.is_overdue(state, pending):
+    if pending.next_plan_ms > state.now_ms or ranking.is_overdue(state, pending):
         return False
     if state.queue.settings.backfill == NO_BACKFILL:
         return plan is None or overdue.is_outdated(state, plan)
@@ -271,12 +263,10 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
         if head.queued.request_id == queued.request_id or not rank.is_behind(head):
             return
         if head.queued.request_id not in state.planned_starts.by_id:
-            is_cached = buckets.status[slot] == queue_buckets.QUOTA and not _quota_was_freed(
-                state, slot
-            )
+            is_cached = buckets.status[slot] == QUOTA and not _quota_was_freed(state, slot)
             if is_cached and not (quota_depth and buckets.quota_row.item(slot) in path):
                 continue
-            if overdue.is_overdue(state, head) or _is_throttled(state, head.queued):
+            if ranking.is_overdue(state, head) or _is_throttled(state, head.queued):
                 continue
             if not _quota_allows(state, head.queued):
                 if quota_depth and any(row in path for row in _blocking_quotas(state, head.queued)):
@@ -350,90 +340,3 @@ def build_planned_start_event(
         ),
         roles=queued.terms.roles,
     )
-
-
-# Invalidation
-
-
-def drop_infeasible_starts(state: State) -> Iterator[Event]:
-    """Drop planned starts made infeasible by changes to their rows."""
-    while state.planned_starts.unchecked:
-        request_id = min(
-            state.planned_starts.unchecked
-        )  # Insertion order differs between replicas.
-        planned = state.planned_starts.by_id[request_id]
-        if not _is_feasible(state, planned):
-            yield PromiseDropped(request_id)
-        state.planned_starts.unchecked.pop(request_id, None)
-
-
-def drop_missed_starts(state: State) -> Iterator[Event]:
-    """Drop expired holds, and starts that were missed because of a quota or an earlier request."""
-    for request_id, planned in state.planned_starts.by_id.items():
-        pending = state.queue.requests[request_id]
-        is_disabled = planned.is_overdue_hold and not overdue.may_hold(state, pending)
-        is_missed = planned.missed_ms <= state.now_ms and not _is_claim_in_progress(
-            state, request_id
-        )
-        if is_disabled or is_missed:
-            yield PromiseDropped(request_id)
-
-
-def _is_claim_in_progress(state: State, request_id: int) -> bool:
-    """Return whether a claim's victims or members may be left over for the next `settle`."""
-    return state.has_firm_claim(request_id) and (
-        state.freed.any() or state.deadlines.due(state.now_ms) is not None
-    )
-
-
-def _may_supply(state: State, queued: Queued, row: int, planned: PlannedStart) -> bool:
-    """Return whether a ready row's pool, attributes and taints admit a request."""
-    demand = compile_request(state, queued)
-    assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
-    node_id = state.fleet.ids[row]
-    if state.fleet.is_node[row]:
-        nodes = iter(planned.event.nodes)
-        here = [role for role, count in demand.roles if node_id in list(islice(nodes, count))]
-        return all(eligible_nodes(state, each)[row] for each in here or [demand])
-    kinds = planned.amounts[node_id]
-    return all(row in usable_providers(state, demand, state.kinds.column(kind)) for kind in kinds)
-
-
-def _is_feasible(state: State, planned: PlannedStart) -> bool:
-    """Return whether a plan's rows still accept its request and will have capacity for it."""
-    event = planned.event
-    start_ms = max(event.start_ms, state.now_ms)
-    queued = state.queue.requests[event.request_id].queued
-    for node_id, amounts in planned.amounts.items():
-        row = state.fleet.row(node_id)
-        if row < 0 or not state.fleet.is_ready[row]:
-            return False
-        # The load may come from the allocations that a hold waits for.
-        if (
-            row in state.fleet.throttled
-            and queued.priority < CRITICAL
-            and not planned.is_overdue_hold
-        ):
-            return False
-        if state.rules.pools and not _may_supply(state, queued, row, planned):
-            return False
-        if planned.is_overdue_hold:
-            # The awaited capacity is in use, so only the row's size can rule the hold out.
-            sizes = state.fleet.matrix.capacity[row]
-            if any(sizes[state.kinds.column(kind)] < amount for kind, amount in amounts.items()):
-                return False
-            continue
-        starts = [r.event.start_ms for r in state.reservations.upcoming_on(node_id)]
-        ahead = [t for t in starts if t > start_ms and (not event.end_ms or t < event.end_ms)]
-        devices = planned.devices.get(node_id, {})
-        for time_ms in (start_ms, *ahead):
-            free, device_free = timeline.project_row_cached(
-                state, row, time_ms, victims=planned.is_claim
-            )
-            for kind, amount in amounts.items():
-                if free.item(state.kinds.column(kind)) < amount:
-                    return False
-            for device, units in devices.items():
-                if device_free.item(device) < units:
-                    return False
-    return True

@@ -12,8 +12,9 @@ from raftalloc.core.model.commands import CONSERVATIVE, EASY, FIFO
 from raftalloc.core.model.events import Promised, Queued
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.backfill.precedence import could_evict
+from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
-from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.order import overdue
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
@@ -67,7 +68,7 @@ def find_shorter(
 
 def _is_backfill(state: State, queued: Queued, node_id: str) -> bool:
     """Return whether a request ahead of this one has a plan on the node, or is about to get one."""
-    plans = ranking.ProtectedStarts(state, queued).on_supplier(node_id)
+    plans = ProtectedStarts(state, queued).on_supplier(node_id)
     return any(not plan.is_claim for plan in plans) or any(
         isinstance(event, Promised) and node_id in event.nodes
         for event in planning.plan_starts_ahead(state, queued)

@@ -40,6 +40,7 @@ from raftalloc.core.scheduler.backfill.planned_quota import (
     bounded_quotas,
 )
 from raftalloc.core.scheduler.backfill.planned_topology import repelling_rules
+from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts, planned_starts_ahead
 from raftalloc.core.scheduler.feasibility import (
     build_charge,
     end_time_ms,
@@ -48,7 +49,7 @@ from raftalloc.core.scheduler.feasibility import (
     place_members,
     required_members,
 )
-from raftalloc.core.scheduler.order import overdue, ranking
+from raftalloc.core.scheduler.order import overdue
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, PendingRequest
 from raftalloc.core.state.root import State
@@ -112,7 +113,7 @@ def known_start(
 
 
 def _plans_ahead(state: State, queued: Queued, extra_starts: EarlierStarts) -> EarlierStarts:
-    plans = (*ranking.planned_starts_ahead(state, queued), *extra_starts)
+    plans = (*planned_starts_ahead(state, queued), *extra_starts)
     return tuple({plan.event.request_id: plan for plan in plans}.values())
 
 
@@ -171,7 +172,7 @@ def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
     ((option, demand),) = known_options(state, start.option)
     hold_ms = state.queue.hold_ms(pending)
     capacity = FreeCapacity(state)
-    capacity.planned_starts = ranking.ProtectedStarts(state, option)
+    capacity.planned_starts = ProtectedStarts(state, option)
     end_ms = end_time_ms(state, option)
     members = start.members
     lacks_only_quota = not any(options_within_quota(state, pending.queued)) and (

@@ -96,7 +96,7 @@ def plans_ahead(state: State, priority: int, owner_id: int) -> list[PlannedStart
     ]
 
 
-def plans_binding_migration(state: State, allocation_id: int) -> list[PlannedStart]:
+def plans_ahead_of_migration(state: State, allocation_id: int) -> list[PlannedStart]:
     """Return the plans that a replacement respects: all of them, unless it has had to wait."""
     wait = state.waits.by_id.get(allocation_id)
     if wait is None:

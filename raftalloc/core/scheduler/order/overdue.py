@@ -18,7 +18,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.scheduler.feasibility import compile_pending, options_within_quota
 from raftalloc.core.scheduler.order import ranking
-from raftalloc.core.scheduler.order.ranking import is_overdue as is_overdue
+from raftalloc.core.scheduler.order.ranking import is_overdue
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, OVERDUE, PendingRequest

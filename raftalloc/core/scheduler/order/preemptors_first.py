@@ -9,7 +9,7 @@ from raftalloc.core.model.commands import NO_PREEMPTION, NO_RECLAIM
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.backfill.precedence import could_evict
 from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
-from raftalloc.core.scheduler.order import overdue
+from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.state.queue.buckets import SlotMask
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.root import State
@@ -28,7 +28,7 @@ def is_at_risk(state: State, pending: PendingRequest) -> bool:
         and not 0 < queued.duration_ms <= settings.min_run_ms + settings.grace_ms
         and queued.request_id not in state.planned_starts.claims
         # Its minimum run time may be all that it needs, so yielding could starve it.
-        and not (settings.min_run_ms and overdue.is_overdue(state, pending))
+        and not (settings.min_run_ms and ranking.is_overdue(state, pending))
     )
 
 

@@ -10,8 +10,8 @@ from raftalloc.core.model.commands import Reserve
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.quota.checks import Charge
+from raftalloc.core.scheduler.backfill.blocking_plan import held_rejection
 from raftalloc.core.scheduler.backfill.forecast import subtract_plan
-from raftalloc.core.scheduler.backfill.held import held_rejection
 from raftalloc.core.scheduler.backfill.planned_quota import find_conflict
 from raftalloc.core.scheduler.capacity_waits import waits
 from raftalloc.core.scheduler.order.overdue import is_overdue

@@ -34,8 +34,8 @@ from raftalloc.core.placement.reservations import (
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.placement.windows import improving_runs, possible_starts
 from raftalloc.core.quota import checks
-from raftalloc.core.scheduler.admission import check_agent_type
 from raftalloc.core.scheduler.capacity_waits.waits import Slot, expected_to_end
+from raftalloc.core.scheduler.grants import check_agent_type
 from raftalloc.core.scheduler.rejections import (
     capacity_rejection,
     unsatisfiable_rejection,

@@ -23,6 +23,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.quota import checks
+from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import compile_pending
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.scheduler.rejections import capacity_rejection
@@ -145,7 +146,7 @@ def place_unreserved(
 ) -> DrawPlan | Rejection:
     """Add the unreserved kinds to a plan. A member's node resources all come from one node."""
     capacity = FreeCapacity(state).copy()
-    capacity.planned_starts = ranking.ProtectedStarts(state, queued)
+    capacity.planned_starts = ProtectedStarts(state, queued)
     if plan.reserved.node_parts:  # The node is already chosen.
         extra = replace(extra, spec=replace(extra.spec, spread=(), affinity=()), throttleable=False)
     placements = []

@@ -20,9 +20,10 @@ from raftalloc.core.model.events import (
     Withdrawn,
 )
 from raftalloc.core.model.rejections import HELD_FOR, NO_CAPACITY, NUMBER_MAX, Rejection
-from raftalloc.core.scheduler.admission import ADMITTED_MAX, build_grant, check_agent_type
+from raftalloc.core.scheduler.admission import ADMITTED_MAX
 from raftalloc.core.scheduler.backfill import planning
 from raftalloc.core.scheduler.feasibility import check_satisfiable, compile_pending
+from raftalloc.core.scheduler.grants import build_grant, check_agent_type
 from raftalloc.core.scheduler.reservations.draws import draw_plans, sharing
 from raftalloc.core.scheduler.reservations.draws.draw_plans import DrawPlan, next_members, rank
 from raftalloc.core.state.reservations.access import may_draw

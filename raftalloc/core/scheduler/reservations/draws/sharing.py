@@ -15,8 +15,9 @@ from raftalloc.core import work
 from raftalloc.core.model.events import GANG_REDUCED, Event, Queued, Withdrawn
 from raftalloc.core.model.rejections import HELD_FOR, NO_CAPACITY, Rejection
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.scheduler.admission import ADMITTED_MAX, build_grant
+from raftalloc.core.scheduler.admission import ADMITTED_MAX
 from raftalloc.core.scheduler.feasibility import request_options, required_members
+from raftalloc.core.scheduler.grants import build_grant
 from raftalloc.core.scheduler.reservations.draws.draw_plans import kept_for_draw
 from raftalloc.core.scheduler.reservations.draws.from_reservation import (
     assign_members,

@@ -25,7 +25,7 @@ from raftalloc.core.model.commands import CRITICAL, WEIGHT_ONE
 from raftalloc.core.model.events import Queued
 from raftalloc.core.scheduler.order import ranking
 from raftalloc.core.state.fleet.matrix import Column
-from raftalloc.core.state.queue import buckets as queue_buckets
+from raftalloc.core.state.queue.buckets import EMPTY, SlotMask
 from raftalloc.core.state.queue.pending import OVERDUE, PendingRequest
 from raftalloc.core.state.reservations.table import Group
 from raftalloc.core.state.root import State
@@ -75,11 +75,11 @@ class WaitingMembers:
         work.spend(40 + len(self._slots) // 10)
         limits = [amounts.get(kind, 0) for kind in self._state.kinds.names]
         slots: Column = self._slots[(self._needs <= limits).all(axis=1)]
-        slots = slots[self._state.queue.buckets.status[slots] != queue_buckets.EMPTY]
+        slots = slots[self._state.queue.buckets.status[slots] != EMPTY]
         own: Column = slots[self._is_member(slots, group.first.event.shared_with)]
         return own
 
-    def _is_member(self, slots: Column, tenants: Iterable[str]) -> queue_buckets.SlotMask:
+    def _is_member(self, slots: Column, tenants: Iterable[str]) -> SlotMask:
         numbers = [number for name in tenants for number in self.tenants.get(name, ())]
         return np.isin(self._state.queue.buckets.agent_type[slots], numbers)
 
@@ -241,7 +241,7 @@ class Turns:
         request_id, slot = self._lines[self._current].heads[0]
         queue = self._state.queue
         if request_id not in queue.requests:
-            if queue.buckets.status[slot] == queue_buckets.EMPTY:
+            if queue.buckets.status[slot] == EMPTY:
                 request_id = 0
             elif slot in self._cursors:
                 request_id = self._next_short_enough(slot)

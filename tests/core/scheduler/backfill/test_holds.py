@@ -19,7 +19,7 @@ from raftalloc.core.query import views
 from raftalloc.core.query.explain import explain
 from raftalloc.core.scheduler import admission
 from raftalloc.core.scheduler.backfill import planning
-from raftalloc.core.scheduler.order import overdue
+from raftalloc.core.scheduler.order import cursors, overdue
 from raftalloc.server.convert.responses import blocker_to_proto
 from tests.core.support.commands import allocate, node, quota, vector
 from tests.core.support.harness import HOUR, MINUTE, Harness
@@ -201,10 +201,12 @@ def test_release_does_not_try_every_bucket(harness, monkeypatch):
     harness.advance_and_submit(
         0, *[allocate(cpu=1, memory=999 - n, wait_ms=WEEK) for n in range(200)]
     )
-    attempts, try_start = [], admission.try_start
-    monkeypatch.setattr(
-        admission, "try_start", lambda *args: attempts.append(1) or try_start(*args)
-    )
+    attempts = []
+    try_start = admission.try_start
+    for module in (admission, cursors):
+        monkeypatch.setattr(
+            module, "try_start", lambda *args: attempts.append(1) or try_start(*args)
+        )
     harness.advance_and_submit(HOUR, Release(1, 1, "a"))
     assert harness.state.live_count() == 1
     assert len(attempts) < 10

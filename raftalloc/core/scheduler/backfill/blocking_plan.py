@@ -10,8 +10,8 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.quota.checks import Shortfall
+from raftalloc.core.scheduler.backfill.protected_starts import ProtectedStarts
 from raftalloc.core.scheduler.feasibility import Blocked, try_around
-from raftalloc.core.scheduler.order.ranking import ProtectedStarts
 from raftalloc.core.state.queue.planned_starts import PlannedStart, PlannedStarts
 from raftalloc.core.state.root import State
 

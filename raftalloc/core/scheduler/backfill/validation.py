@@ -1,0 +1,105 @@
+"""Drop the plans that can no longer be kept."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from raftalloc.core.model.commands import CRITICAL
+from raftalloc.core.model.events import Event, PromiseDropped, Queued
+from raftalloc.core.placement import timeline
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.pools import usable_providers
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.scheduler.feasibility import (
+    compile_request,
+)
+from raftalloc.core.scheduler.order import overdue
+from raftalloc.core.state.queue.planned_starts import (
+    PlannedStart,
+)
+from raftalloc.core.state.root import State
+
+
+def drop_infeasible_starts(state: State) -> Iterator[Event]:
+    """Drop planned starts made infeasible by changes to their rows."""
+    while state.planned_starts.unchecked:
+        request_id = min(
+            state.planned_starts.unchecked
+        )  # Insertion order differs between replicas.
+        planned = state.planned_starts.by_id[request_id]
+        if not _is_feasible(state, planned):
+            yield PromiseDropped(request_id)
+        state.planned_starts.unchecked.pop(request_id, None)
+
+
+def drop_missed_starts(state: State) -> Iterator[Event]:
+    """Drop expired holds, and starts that were missed because of a quota or an earlier request."""
+    for request_id, planned in state.planned_starts.by_id.items():
+        pending = state.queue.requests[request_id]
+        is_disabled = planned.is_overdue_hold and not overdue.may_hold(state, pending)
+        is_missed = planned.missed_ms <= state.now_ms and not _is_claim_in_progress(
+            state, request_id
+        )
+        if is_disabled or is_missed:
+            yield PromiseDropped(request_id)
+
+
+def _is_claim_in_progress(state: State, request_id: int) -> bool:
+    """Return whether a claim's victims or members may be left over for the next `settle`."""
+    return state.has_firm_claim(request_id) and (
+        state.freed.any() or state.deadlines.due(state.now_ms) is not None
+    )
+
+
+def _may_supply(state: State, queued: Queued, row: int, planned: PlannedStart) -> bool:
+    """Return whether a ready row's pool, attributes and taints admit a request."""
+    demand = compile_request(state, queued)
+    assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
+    node_id = state.fleet.ids[row]
+    if state.fleet.is_node[row]:
+        nodes = iter(planned.event.nodes)
+        here = [role for role, count in demand.roles if node_id in list(islice(nodes, count))]
+        return all(eligible_nodes(state, each)[row] for each in here or [demand])
+    kinds = planned.amounts[node_id]
+    return all(row in usable_providers(state, demand, state.kinds.column(kind)) for kind in kinds)
+
+
+def _is_feasible(state: State, planned: PlannedStart) -> bool:
+    """Return whether a plan's rows still accept its request and will have capacity for it."""
+    event = planned.event
+    start_ms = max(event.start_ms, state.now_ms)
+    queued = state.queue.requests[event.request_id].queued
+    for node_id, amounts in planned.amounts.items():
+        row = state.fleet.row(node_id)
+        if row < 0 or not state.fleet.is_ready[row]:
+            return False
+        # The load may come from the allocations that a hold waits for.
+        if (
+            row in state.fleet.throttled
+            and queued.priority < CRITICAL
+            and not planned.is_overdue_hold
+        ):
+            return False
+        if state.rules.pools and not _may_supply(state, queued, row, planned):
+            return False
+        if planned.is_overdue_hold:
+            # The awaited capacity is in use, so only the row's size can rule the hold out.
+            sizes = state.fleet.matrix.capacity[row]
+            if any(sizes[state.kinds.column(kind)] < amount for kind, amount in amounts.items()):
+                return False
+            continue
+        starts = [r.event.start_ms for r in state.reservations.upcoming_on(node_id)]
+        ahead = [t for t in starts if t > start_ms and (not event.end_ms or t < event.end_ms)]
+        devices = planned.devices.get(node_id, {})
+        for time_ms in (start_ms, *ahead):
+            free, device_free = timeline.project_row_cached(
+                state, row, time_ms, victims=planned.is_claim
+            )
+            for kind, amount in amounts.items():
+                if free.item(state.kinds.column(kind)) < amount:
+                    return False
+            for device, units in devices.items():
+                if device_free.item(device) < units:
+                    return False
+    return True

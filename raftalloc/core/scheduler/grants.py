@@ -1,0 +1,99 @@
+"""Build the `Granted` event, and the events that create the records which it depends on."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import replace
+
+from raftalloc.core.model import rejections
+from raftalloc.core.model.bindings import UNPLACED
+from raftalloc.core.model.events import (
+    Event,
+    Granted,
+    Queued,
+    QuotaSet,
+    WorkloadSet,
+)
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.saved_request import NO_REQUEUE, build_saved_request
+from raftalloc.core.placement.fragmentation import typical_shapes
+from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.scheduler.feasibility import (
+    end_time_ms,
+    role_request,
+)
+from raftalloc.core.scheduler.requeue import build_requeue_spec
+from raftalloc.core.state.allocations.table import earlier_deadline
+from raftalloc.core.state.quotas.tree import DEFAULT, QUOTAS_MAX
+from raftalloc.core.state.root import State
+
+
+def check_agent_type(state: State, agent_type: str) -> Rejection | None:
+    """Reject an unconfigured agent type if those are disallowed or the quota tree is full."""
+    if state.quotas.specs and state.quotas.rejects_unknown():
+        row = state.quotas.row(agent_type)
+        if row < 0 or state.quotas.implicit[row]:
+            return Rejection(rejections.UNKNOWN_QUOTA, "agent_type.unknown", agent_type)
+    if state.quotas.row(agent_type) >= 0 or state.quotas.count() < QUOTAS_MAX:
+        return None
+    return Rejection(rejections.LIMIT_REACHED, "agent_type", "quotas", (("limit", QUOTAS_MAX),))
+
+
+def ensure_quota(state: State, agent_type: str) -> Generator[Event, None, None]:
+    """Create the implicit quota for a new agent type."""
+    if state.quotas.row(agent_type) < 0:
+        yield QuotaSet(agent_type, DEFAULT, (), implicit=True)
+
+
+def ensure_workload(state: State) -> Generator[Event, None, None]:
+    """Recompute the typical workload if it is stale."""
+    if state.demand_mix.is_stale(state.live_count()):
+        yield WorkloadSet(state.live_count(), typical_shapes(state))
+
+
+def build_grant(
+    state: State, queued: Queued, placement: Placement, member: int, waited_ms: int
+) -> Granted:
+    """Build the `Granted` event for one member."""
+    end_ms = placement.end_ms or end_time_ms(state, queued)
+    if queued.reservation_id:
+        window_end = state.reservations.by_id[queued.reservation_id].event.end_ms
+        end_ms = earlier_deadline(end_ms, window_end)
+    expires_ms = state.now_ms + queued.lease_ttl_ms if queued.lease_ttl_ms else 0
+    role = role_request(queued, placement.role)
+    ids = state.fleet.ids
+    demand = role.demand
+    models = role.gpu_models
+    if placement.alternative:
+        chosen = queued.terms.alternatives[placement.alternative - 1]
+        demand = chosen.demand
+        models = chosen.gpu_models
+    saved = build_saved_request(models, role.constraints, queued.policy, role.terms)
+    if queued.gang and state.rules.gang_identity:
+        saved = replace(saved, gang_id=queued.request_id, gang_size=queued.count)
+    suppliers = tuple(placement.supplier_id(state, state.kinds.column(kind)) for kind, _ in demand)
+    without_node = UNPLACED if UNPLACED in suppliers else ""
+    return Granted(
+        allocation_id=queued.request_id + member,
+        request_id=queued.request_id,
+        agent_id=queued.agent_id,
+        agent_type=queued.agent_type,
+        workflow_id=queued.workflow_id,
+        principal=queued.principal,
+        priority=queued.priority,
+        demand=demand,
+        node_id=ids[placement.node] if placement.node >= 0 else without_node,
+        suppliers=suppliers,
+        devices=tuple((str(device), amount) for device, amount in placement.devices),
+        token=state.token + 1,
+        expires_ms=min(expires_ms, end_ms) if expires_ms and end_ms else expires_ms,
+        ends_ms=end_ms,
+        lease_ttl_ms=queued.lease_ttl_ms,
+        reservation_id=queued.reservation_id,
+        waited_ms=waited_ms,
+        protected=queued.protected,
+        labels=queued.terms.labels,
+        alternative=placement.alternative,
+        again=build_requeue_spec(state, queued, waited_ms) if queued.requeue else NO_REQUEUE,
+        wish=saved,
+    )
