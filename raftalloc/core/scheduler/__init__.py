@@ -1,5 +1,13 @@
-"""Decide when requests start.
+"""Decide when requests start. `docs/internals/scheduling-cycle.md` shows how the parts fit.
 
-Start with `admission`, the scheduling loop. It takes requests in the order given by `ordering`,
-checks quota and capacity with `feasibility`, and protects earlier requests with `backfill`.
+Start with `admission`, the scheduling loop, and `feasibility`, which checks one request.
+
+    order/            which pending request goes first
+    backfill/         plans that keep capacity for blocked requests, and what may overtake them
+    reservations/     booking capacity for a window, and allocating from it
+    capacity_waits/   migrations and reservations that compete with requests for capacity
+    pools/            how many nodes each elastic pool should have
+
+`grants`, `rejections` and `attribution` describe the outcome of an attempt, and `requeue` turns a
+victim back into a request. `pruning` only saves work. `refill_wait` serves rules 1 and 2 alone.
 """

@@ -46,7 +46,7 @@ def ensure_quota(state: State, agent_type: str) -> Generator[Event, None, None]:
 
 
 def ensure_workload(state: State) -> Generator[Event, None, None]:
-    """Recompute the typical workload if it is stale."""
+    """Recompute the typical request shapes, which fragmentation scoring uses, if they are stale."""
     if state.demand_mix.is_stale(state.live_count()):
         yield WorkloadSet(state.live_count(), typical_shapes(state))
 
@@ -61,7 +61,8 @@ def build_grant(
         end_ms = earlier_deadline(end_ms, window_end)
     expires_ms = state.now_ms + queued.lease_ttl_ms if queued.lease_ttl_ms else 0
     role = role_request(queued, placement.role)
-    ids = state.fleet.ids
+    if expires_ms and end_ms:
+        expires_ms = min(expires_ms, end_ms)
     demand = role.demand
     models = role.gpu_models
     if placement.alternative:
@@ -72,7 +73,12 @@ def build_grant(
     if queued.gang and state.rules.gang_identity:
         saved = replace(saved, gang_id=queued.request_id, gang_size=queued.count)
     suppliers = tuple(placement.supplier_id(state, state.kinds.column(kind)) for kind, _ in demand)
-    without_node = UNPLACED if UNPLACED in suppliers else ""
+    if placement.node >= 0:
+        node_id = state.fleet.ids[placement.node]
+    elif UNPLACED in suppliers:
+        node_id = UNPLACED  # An external scheduler chooses the node later.
+    else:
+        node_id = ""  # Providers supply everything.
     return Granted(
         allocation_id=queued.request_id + member,
         request_id=queued.request_id,
@@ -82,11 +88,11 @@ def build_grant(
         principal=queued.principal,
         priority=queued.priority,
         demand=demand,
-        node_id=ids[placement.node] if placement.node >= 0 else without_node,
+        node_id=node_id,
         suppliers=suppliers,
         devices=tuple((str(device), amount) for device, amount in placement.devices),
         token=state.token + 1,
-        expires_ms=min(expires_ms, end_ms) if expires_ms and end_ms else expires_ms,
+        expires_ms=expires_ms,
         ends_ms=end_ms,
         lease_ttl_ms=queued.lease_ttl_ms,
         reservation_id=queued.reservation_id,

@@ -1,6 +1,7 @@
 """Rule out many queue buckets at once, so that an admission pass need not try each of them.
 
 Pruning never changes a decision. It removes only buckets that an attempt would find blocked.
+A *family* is the buckets that differ only in the amounts that they request.
 """
 
 from __future__ import annotations
@@ -10,8 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 from raftalloc.core.model.events import Queued
-from raftalloc.core.placement.demand import Demand
-from raftalloc.core.scheduler.feasibility import Blocked, compile_request, try_start
+from raftalloc.core.scheduler.feasibility import Blocked, compile_pending, try_start
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.queue.buckets import CAPACITY, NO_DURATION, UNKNOWN, SlotMask
 from raftalloc.core.state.root import State
@@ -50,7 +50,9 @@ def prune_family(state: State, candidates: SlotMask, failed: Queued, keep: list[
         return  # The rank is borrowed, or greedy placement may fail where a larger gang succeeds.
     requests = state.queue.requests
     family = candidates & (buckets.family == buckets.family[requests[failed.request_id].slot])
-    family[keep + [requests[owner].slot for owner in state.planned_starts.by_id]] = False
+    # A request may use what its own plan keeps, which the probe cannot.
+    planned_slots = [requests[owner].slot for owner in state.planned_starts.by_id]
+    family[keep + planned_slots] = False
     kinds = [kind for kind, _ in failed.demand]
     groups = [np.flatnonzero(family)]
     for _ in range(PROBES_MAX):
@@ -58,31 +60,34 @@ def prune_family(state: State, candidates: SlotMask, failed: Queued, keep: list[
             return
         slots = groups.pop(0)
         needs = buckets.needs(slots, [state.kinds.column(kind) for kind in kinds])
-        smallest = replace(
-            failed, demand=tuple(zip(kinds, needs.min(axis=0).tolist(), strict=True))
-        )
+        least = needs.min(axis=0)
+        smallest = replace(failed, demand=tuple(zip(kinds, least.tolist(), strict=True)))
         blocker = _common_blocker(state, smallest, slots)
         if blocker is not None:
             buckets.block(slots, *blocker)
             candidates[slots] = False
         else:
-            widest = (needs.max(axis=0) // needs.min(axis=0)).argmax()
-            groups += np.array_split(slots[needs[:, widest].argsort(kind="stable")], 2)
+            # Split along the kind whose amounts differ by the largest factor.
+            widest = (needs.max(axis=0) // least).argmax()
+            by_amount = slots[needs[:, widest].argsort(kind="stable")]
+            groups += np.array_split(by_amount, 2)
 
 
 def _common_blocker(state: State, smallest: Queued, slots: Column) -> tuple[int, int] | None:
     """Return a status and quota row if `smallest` is blocked for every duration in the slots."""
     buckets = state.queue.buckets
-    demand = compile_request(state, smallest)
-    assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
+    demand = compile_pending(state, smallest)
     shortest_ms = int(buckets.shortest_ms[slots].min())
     # Budgets and reservations can admit a request without a duration but no request with one.
-    durations = [0] if buckets.has_open_ended[slots].any() else []
-    durations += [shortest_ms] if shortest_ms != NO_DURATION else []
-    found = []
+    durations = []
+    if buckets.has_open_ended[slots].any():
+        durations.append(0)
+    if shortest_ms != NO_DURATION:
+        durations.append(shortest_ms)
+    blockers = []
     for duration_ms in durations:
         result = try_start(state, replace(smallest, duration_ms=duration_ms), demand)
         if not isinstance(result, Blocked):
             return None
-        found.append((result.status, result.quota_row))
-    return found[0] if found[0] == found[-1] else (UNKNOWN, -1)
+        blockers.append((result.status, result.quota_row))
+    return blockers[0] if blockers[0] == blockers[-1] else (UNKNOWN, -1)

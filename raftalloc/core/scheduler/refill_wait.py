@@ -25,18 +25,26 @@ from raftalloc.core.state.root import State
 
 
 def restore_blockers(state: State) -> None:
-    """Block the buckets that could start on refilled burst time, since a retry would have started them."""
+    """Block each bucket that could start now only on partly refilled burst time.
+
+    Such a bucket cannot have been retried since the refill, or it would have started.
+    """
     quotas = state.quotas
     buckets = state.queue.buckets
-    rows = [
-        row for row, each in quotas.bursts.items() if each.full_ms and not _is_retry_due(state, row)
+    refilling = [
+        row
+        for row, record in quotas.bursts.items()
+        if record.full_ms and not _is_retry_due(state, row)
     ]
+    if not refilling:
+        return
     blockers: dict[int, tuple[int, int]] = {}
-    for bucket in work.counted(buckets.by_key.values() if rows else (), 20):
+    for bucket in work.counted(buckets.by_key.values(), 20):
         queued = state.queue.requests[bucket.head].queued
         _, demand = next(known_options(state, queued))
         exceeded = exceeded_limits(state, queued, demand, required_members(state, queued))
-        if limit := next((each for each in exceeded if each.row in rows), None):
+        limit = next((shortfall for shortfall in exceeded if shortfall.row in refilling), None)
+        if limit:
             result = try_start(state, queued, demand)
             is_waiting = not isinstance(result, Blocked) and not result[0].alternative
             blockers[bucket.slot] = (QUOTA, limit.row) if is_waiting else (UNKNOWN, -1)
@@ -62,4 +70,5 @@ def _is_retry_due(state: State, row: int) -> bool:
     if reasons[-1:] == [PREEMPTED] and not state.queue.settings.grace_ms:
         return True  # Without a grace period, a victim can end in the entry's final `settle`.
     by_timer = bool(reasons) and reasons[-1] in (DURATION_ENDED, LEASE_EXPIRED, PREEMPTED)
-    return not (by_timer or (len(reasons) > 1 and not state.quotas.allocations[row]))
+    by_earlier_release = len(reasons) > 1 and not state.quotas.allocations[row]
+    return not (by_timer or by_earlier_release)

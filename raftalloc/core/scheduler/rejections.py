@@ -100,7 +100,7 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
 def _dedicated_pool_in_the_way(state: State, demand: Demand, members: int) -> str:
     """Return a closed pool that the demand names, or that it needs in order to fit."""
     pools = state.pools.by_name.values() if state.pools.by_tenant else ()
-    closed = [each.name for each in pools if each.dedicated_to and each.name not in demand.admitted]
+    closed = [pool.name for pool in pools if pool.dedicated_to and pool.name not in demand.admitted]
     if demand.spec.pool in closed:
         return demand.spec.pool
 
@@ -108,6 +108,7 @@ def _dedicated_pool_in_the_way(state: State, demand: Demand, members: int) -> st
         admitted = tuple(sorted((*demand.admitted, *closed[:count])))
         return max_members_when_empty(state, replace(demand, admitted=admitted)) >= members
 
+    # Open the closed pools one after another, and blame the one with which the demand first fits.
     needed = bisect_left(range(len(closed) + 1), x=True, lo=1, key=fits_with)
     return closed[needed - 1] if needed <= len(closed) else ""
 
@@ -156,11 +157,9 @@ def capacity_rejection(
     The code is `NODE_THROTTLED` instead if throttled nodes have the missing capacity.
     """
     fleet = state.fleet
-    ready = (
-        eligible_nodes(state, demand)
-        if allowed_nodes is None
-        else eligible_nodes(state, demand) & allowed_nodes
-    )
+    ready = eligible_nodes(state, demand)
+    if allowed_nodes is not None:
+        ready = ready & allowed_nodes
     nodes = np.flatnonzero(ready)
     counts = (("members", members), ("nodes_ready", len(nodes)))
     for column, amount in demand.supplied_parts:
@@ -189,8 +188,12 @@ def capacity_rejection(
     feasible_count = int(fleet.is_ready[list(fleet.providers())].sum())
     if demand.node_parts:
         feasible_count = int((feasible_nodes(state, FreeCapacity(state), demand) & ready).sum())
-    field = "count" if members > 1 else "duration_ms"
-    field = field if feasible_count else "resources"
+    if not feasible_count:
+        field = "resources"
+    elif members > 1:
+        field = "count"
+    else:
+        field = "duration_ms"
     return Rejection(rejections.NO_CAPACITY, field, "", (*counts, ("nodes_able", feasible_count)))
 
 

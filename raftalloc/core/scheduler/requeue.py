@@ -3,7 +3,7 @@
 An allocation saves its original request only if it opted into requeueing. The new request has the
 original demand, full duration and wait timeout. Its age restarts; otherwise it would return overdue
 and overtake every request made since. It never ranks ahead of its pending preemptor (see
-`ordering`).
+`order.ranking`).
 
 Only victims ended at their grace deadline are requeued. A release during the grace period means
 that the work is finished.
@@ -33,16 +33,21 @@ def build_requeue_spec(state: State, queued: Queued, waited_ms: int) -> RequeueS
 
 
 def _members_to_requeue(state: State, row: int) -> int:
-    """Return 1, unless a whole gang is ending. Its last member then requeues all of it."""
+    """Return how many members to requeue when this allocation ends.
+
+    That is 1, unless its whole gang is being preempted. The last member to end then requeues the
+    gang, and the others return 0.
+    """
     columns = state.allocations.table.columns
     saved_id = state.allocations.get(row, "wish")
-    size = decode_saved_request(state.strings.text(saved_id)).gang_size
-    if not size:
+    gang_size = decode_saved_request(state.strings.text(saved_id)).gang_size
+    if not gang_size:
         return 1
-    notices = columns["preempt_ms"][columns["wish"] == saved_id]
-    if not notices.all():
+    # The saved request (`wish`) names the gang, so its members share one string ID.
+    preempt_times = columns["preempt_ms"][columns["wish"] == saved_id]
+    if not preempt_times.all():
         return 1
-    return size if len(notices) == 1 else 0
+    return gang_size if len(preempt_times) == 1 else 0
 
 
 def build_requeued_request(state: State, row: int) -> Queued | None:

@@ -1,4 +1,8 @@
-"""Name the pending request for which the resources that block another are kept."""
+"""Name the plan that blocks a request which would otherwise fit, for rejections and `explain`.
+
+Adding a plan only takes resources away, so bisection finds the shortest prefix of the plans that
+blocks the request. The last plan of that prefix is reported.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,7 @@ def check_held(
     with_quota = protected.without_claims()
 
     def blocker_through(last: int) -> Blocked | None:
+        """Try the request around only the plans up to index `last`."""
         capacity = FreeCapacity(state)
         subset = PlannedStarts()
         for plan in plans[: last + 1]:
@@ -44,6 +49,7 @@ def check_held(
     last = bisect_left(range(len(plans)), True, key=lambda index: bool(blocker_through(index)))
     blocker = blocker_through(last)
     if blocker is None:
+        # No request's plan is in the way, which leaves the holds of capacity waits.
         return KEPT_FOR_WAIT if state.waits.holds else None
     return held_rejection(state, plans[last], blocker.shortfall if blocker.held_for else None)
 
@@ -54,6 +60,7 @@ def held_rejection(state: State, plan: PlannedStart, rule: Shortfall | None = No
     field = rejections.HELD_FOR
     numbers: tuple[tuple[str, int], ...] = (("request", event.request_id),)
     if not plan.is_claim and event.start_ms > state.now_ms:
+        # A shorter request could still run before the plan starts.
         field = "duration_ms"
         numbers += (("starts_in_ms", event.start_ms - state.now_ms),)
     if rule is None:

@@ -1,4 +1,9 @@
-"""Forecast the fleet's free capacity for a start search."""
+"""Forecast the fleet's free capacity for a start search.
+
+A projection to some time is the capacity free now, plus what ends by then, minus the reservations
+and earlier plans in force then. It falls only where a reservation or plan starts. The capacity free
+throughout an interval is therefore the minimum over its start and those times within it.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +16,7 @@ from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import ReleaseSchedule
 from raftalloc.core.state.fleet.matrix import Column, score_rows
-from raftalloc.core.state.queue.planned_starts import (
-    PlannedStart,
-)
+from raftalloc.core.state.queue.planned_starts import PlannedStart
 from raftalloc.core.state.root import State
 
 _PROJECTIONS_MAX = 32
@@ -33,8 +36,8 @@ class ReleaseForecast:
     def end_times(self) -> Column:
         """Return the distinct future end times of allocations, sorted."""
         if self._ends is None:
-            buckets = self.state.allocations.table
-            ends = buckets.columns["ends_ms"][: buckets.high_water]
+            table = self.state.allocations.table
+            ends = table.columns["ends_ms"][: table.high_water]
             self._ends = _sorted_unique(ends[ends > self.state.now_ms])
         return self._ends
 
@@ -56,9 +59,10 @@ def known_ends(forecast: ReleaseForecast, ahead: EarlierStarts) -> Column:
     """Return the sorted future times at which capacity is released."""
     state = forecast.state
     ends = forecast.end_times()
-    others = [r.event.end_ms for r in state.reservations.by_id.values()]
+    others = [reservation.event.end_ms for reservation in state.reservations.by_id.values()]
     others += [planned.event.end_ms for planned in ahead]
-    more = _sorted_unique(np.array([t for t in others if t > state.now_ms], np.int64))
+    more = _sorted_unique(np.array([at_ms for at_ms in others if at_ms > state.now_ms], np.int64))
+    # Merge instead of sorting again. The appended 0 is compared with times past the last end.
     indexes = np.searchsorted(ends, more)
     is_new = np.append(ends, 0)[indexes] != more
     return np.insert(ends, indexes[is_new], more[is_new])
@@ -75,11 +79,14 @@ class IntervalCapacity:
         self._forecast = forecast
         self._ahead = ahead
         self._awaited = awaited
-        self._returned = _held_by(forecast.state, awaited) if len(awaited) else None
-        windows = forecast.state.reservations.upcoming()
-        starts = [r.event.start_ms for r in windows] + [planned.event.start_ms for planned in ahead]
+        self._awaited_totals = _total_resources(forecast.state, awaited) if len(awaited) else None
+        upcoming = forecast.state.reservations.upcoming()
+        starts = [reservation.event.start_ms for reservation in upcoming]
+        starts += [planned.event.start_ms for planned in ahead]
         self._starts = dict.fromkeys(starts)
-        self._held = dict.fromkeys(planned.event.start_ms for planned in ahead if planned.is_claim)
+        self._claim_starts = dict.fromkeys(
+            planned.event.start_ms for planned in ahead if planned.is_claim
+        )
         self._cache: dict[int, tuple[Column, Column]] = {}
 
     def free_during(self, start_ms: int, end_ms: int) -> FreeCapacity:
@@ -108,7 +115,8 @@ class IntervalCapacity:
         """Count a tenant's allocations with a label that remain on each node at `at_ms`."""
         state = self._forecast.state
         rows = rows_with_label(state, label, tenant)
-        nodes = state.allocations.table.columns["node"][rows[~np.isin(rows, self.ended_by(at_ms))]]
+        remaining = rows[~np.isin(rows, self.ended_by(at_ms))]
+        nodes = state.allocations.table.columns["node"][remaining]
         return np.bincount(nodes[nodes >= 0], minlength=len(state.fleet.is_node))
 
     def _wrap(self, free: Column, device_free: Column) -> FreeCapacity:
@@ -120,15 +128,18 @@ class IntervalCapacity:
         capacity.device_free = device_free
         capacity.score = score_rows(capacity.free, capacity.weights)
         capacity.planned_starts = None
-        if self._returned is not None:
-            capacity.free += self._returned[0]
-            capacity.device_free += self._returned[1]
+        if self._awaited_totals is not None:
+            amounts, device_units = self._awaited_totals
+            capacity.free += amounts
+            capacity.device_free += device_units
             # Best fit then prefers the nodes on which the least has yet to end.
-            capacity.score = score_rows(self._returned[0], capacity.weights)
+            capacity.score = score_rows(amounts, capacity.weights)
         return capacity
 
     def _project(self, time_ms: int) -> tuple[Column, Column]:
-        releases = self._forecast.schedule(victims=time_ms in self._held)
+        """Return the amounts and device units that are free at one time."""
+        # A claim starts on what its victims free, so count them as gone at its start.
+        releases = self._forecast.schedule(victims=time_ms in self._claim_starts)
         free, device_free = timeline.project_fleet(releases, time_ms)
         for planned in self._ahead:
             if planned.is_active(time_ms):
@@ -137,6 +148,7 @@ class IntervalCapacity:
 
 
 def subtract_plan(state: State, planned: PlannedStart, free: Column, device_free: Column) -> None:
+    """Subtract a plan's amounts and device units from the arrays, in place."""
     for node_id, amounts in planned.amounts.items():
         row = state.fleet.row(node_id)
         for kind, amount in amounts.items():
@@ -149,23 +161,25 @@ def open_ended_rows(state: State, since_ms: int, request_id: int) -> Column:
     """Return other requests' allocations, granted from `since_ms` on, that have no known end."""
     rows = state.allocations.live_rows()
     columns = state.allocations.table.columns
-    is_open = (state.allocations.known_ends()[rows] == 0) & (
-        columns["request_id"][rows] != request_id
-    )
-    found: Column = rows[is_open & (columns["granted_ms"][rows] >= since_ms)]
-    return found
+    is_open_ended = state.allocations.known_ends()[rows] == 0
+    is_of_others = columns["request_id"][rows] != request_id
+    is_recent = columns["granted_ms"][rows] >= since_ms
+    selected: Column = rows[is_open_ended & is_of_others & is_recent]
+    return selected
 
 
-def _held_by(state: State, rows: Column) -> tuple[Column, Column]:
+def _total_resources(state: State, rows: Column) -> tuple[Column, Column]:
     """Total the allocations' resources as `(rows, kinds)` and `(rows, devices)`."""
     work.spend(len(rows) // 5)
     columns = state.allocations.table.columns
     amounts = np.zeros_like(state.fleet.matrix.free)
     units = np.zeros_like(state.fleet.device_free)
+    # Each row has a fixed number of entries for kinds, of which the first `kind_count` are in use.
     used = np.arange(columns["kinds"].shape[1]) < columns["kind_count"][rows, None]
     cells = columns["suppliers"][rows][used], columns["kinds"][rows][used]
     np.add.at(amounts, cells, columns["amounts"][rows][used])
     rows = rows[columns["devices"][rows] != 0]
+    # Unpack each row's bit mask of devices.
     on_device = (columns["devices"][rows, None] >> np.arange(units.shape[1])) & 1
     np.add.at(units, columns["node"][rows], on_device * columns["device_amount"][rows, None])
     return amounts, units

@@ -32,7 +32,9 @@ class QuotaForecast:
     """Quota usage at `at_ms`, when the allocations in rows `ended` are gone."""
 
     def __init__(self, state: State, at_ms: int, ended: Column = _NO_ROWS) -> None:
-        self._state, self._at_ms, self._ended = state, max(at_ms, state.now_ms), ended
+        self._state = state
+        self._at_ms = max(at_ms, state.now_ms)
+        self._ended = ended
         self._released: dict[tuple[int, Agent | None], dict[int, int]] = {}
 
     def allows(self, charge: Charge, others: Sequence[Charge]) -> bool:
@@ -46,9 +48,13 @@ class QuotaForecast:
     def conflict(
         self, planned: Charge, others: Sequence[Charge], new: Sequence[Charge]
     ) -> Shortfall | None:
-        """Return a rule under which `new` takes headroom that `planned` needs, as it was before."""
+        """Return a rule under which `new` takes headroom that `planned` needs, or None.
+
+        The result shows the headroom without `new`. A rule that `planned` violates anyway counts only
+        if `new` lowers its headroom further.
+        """
         with_new = list(self.rules(planned, [*others, *new]))
-        if all(each.free >= each.requested for each in with_new):
+        if all(rule.free >= rule.requested for rule in with_new):
             return None
         for before, after in zip(self.rules(planned, others), with_new, strict=True):
             if after.free < min(after.requested, before.free):
@@ -65,6 +71,7 @@ class QuotaForecast:
             return booked + self._change(row, column, others, agent)
 
         def position(rule: Shortfall) -> int:
+            """Order limits from the leaf up, and all other rules after them."""
             is_by_quota = rule.rule in (checks.LIMIT, checks.ALLOCATIONS)
             return chain.index(rule.row) if is_by_quota else len(chain)
 
@@ -73,6 +80,7 @@ class QuotaForecast:
             checks.rule_headroom(state, charge, chain, change, bounds), key=position
         ):
             if rule.rule == checks.LIMIT and rule.requested > rule.limit:
+                # A charge above the limit can start only in a burst, so use the burst's limit.
                 limit = burst.max_limit(state, charge.priority, rule.row, rule.column)
                 yield replace(rule, free=rule.free + limit - rule.limit, limit=limit)
             else:
@@ -81,11 +89,13 @@ class QuotaForecast:
     def _borrowing(
         self, charge: Charge, others: Sequence[Charge], chain: list[int], column: int
     ) -> Iterator[Headroom]:
+        """Yield the headroom under each borrowing bound, on a copy of the loads with the changes."""
         state = self._state
         if next(state.quotas.lending.bounds(chain, column), None) is None:
             return
         lending = copy(state.quotas.lending)
-        load = lending.load = lending.load.copy()
+        load = lending.load.copy()
+        lending.load = load
         for leaf, amount in self._changes(column, others):
             change = amount
             for row in state.quotas.chain(leaf):
@@ -119,6 +129,7 @@ class QuotaForecast:
                 yield self._state.quotas.charged_row(other.agent_type), _total(other, column)
 
     def _sum_released(self, column: int, agent: Agent | None) -> dict[int, int]:
+        """Total by quota row what the ended allocations and reservations no longer use."""
         state = self._state
         rows = self._ended
         if rows is _NO_ROWS:
@@ -134,10 +145,11 @@ class QuotaForecast:
         else:
             amounts = np.where(columns["kinds"][rows] == column, columns["amounts"][rows], 0)
             np.add.at(totals, columns["quota"][rows], amounts.sum(axis=1))
-            for each in () if agent else state.reservations.by_id.values():
-                if each.open and each.until_ms <= self._at_ms:
-                    amount = dict(each.event.demand).get(state.kinds.names[column], 0)
-                    totals[state.quotas.row(each.event.agent_type)] += amount
+            reservations = () if agent else state.reservations.by_id.values()
+            for reservation in reservations:
+                if reservation.open and reservation.until_ms <= self._at_ms:
+                    amount = dict(reservation.event.demand).get(state.kinds.names[column], 0)
+                    totals[state.quotas.row(reservation.event.agent_type)] += amount
         return {leaf: totals.item(leaf) for leaf in np.flatnonzero(totals).tolist()}
 
 
@@ -189,11 +201,15 @@ def find_conflict(
     charges = [(plan, planned_charge(state, plan)) for plan in plans]
     for plan, planned in work.counted(charges):
         start_ms = plan.event.start_ms
-        is_shared = quotas.in_subtree(quotas.charged_row(planned.agent_type), bounded[-1])
-        if not is_shared or 0 < charge.until_ms <= start_ms:
+        # The two compete only if the plan is under the charge's highest bounded quota.
+        shares_quota = quotas.in_subtree(quotas.charged_row(planned.agent_type), bounded[-1])
+        ends_in_time = 0 < charge.until_ms <= start_ms
+        if not shares_quota or ends_in_time:
             continue
         others = [
-            each for other, each in charges if other is not plan and other.is_active(start_ms)
+            other_charge
+            for other, other_charge in charges
+            if other is not plan and other.is_active(start_ms)
         ]
         # The first forecast counts no releases, which usually saves a pass over all allocations.
         if QuotaForecast(state, start_ms).conflict(planned, others, new):

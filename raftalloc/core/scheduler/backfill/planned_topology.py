@@ -1,4 +1,8 @@
-"""Keep new allocations from breaking the topology rules of a request with a planned start."""
+"""Keep new allocations from breaking the topology rules of a request with a plan.
+
+For example, a planned request must not share a rack with the label `app=db`. A request with that
+label is kept out of the racks of the planned nodes, unless it ends before the plan starts.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,9 @@ def repelling_rules(spec: PlacementSpec) -> list[Spread | Affinity]:
 def _claims_ahead(state: State, queued: Queued) -> list[PlannedStart]:
     """Return the claims that precede the request's own, so that no two block each other."""
     plans = state.planned_starts
-    claims = [plans.by_id[each] for each in plans.claims if state.has_firm_claim(each)]
+    claims = [
+        plans.by_id[request_id] for request_id in plans.claims if state.has_firm_claim(request_id)
+    ]
     claims.sort(key=lambda claim: (claim.event.start_ms, claim.event.request_id))
     return list(takewhile(lambda claim: claim.event.request_id != queued.request_id, claims))
 
@@ -38,8 +44,8 @@ def exclude_planned_domains(
     """
     if not (plans or state.planned_starts.claims) or not state.queue.buckets.topology_request_count:
         return None
-    values = (queued.agent_id, queued.agent_type, queued.workflow_id)
-    labels = (*queued.terms.labels, *zip(IMPLIED_LABELS, values, strict=True))
+    implied_values = (queued.agent_id, queued.agent_type, queued.workflow_id)
+    labels = (*queued.terms.labels, *zip(IMPLIED_LABELS, implied_values, strict=True))
     narrowed: FreeCapacity | None = None
     for plan in (*plans, *_claims_ahead(state, queued)):
         if 0 < queued.duration_ms <= plan.event.start_ms - state.now_ms:

@@ -2,13 +2,17 @@
 
 Planning is lazy. When a request would overtake blocked ones, each of them first gets its earliest
 known start time and placement, and the request is retried around those plans. A plan lasts until
-its request starts or leaves, or until it becomes infeasible.
+its request starts or leaves, or until it becomes infeasible (`validation`).
+
+For example, a node has 8 cores, of which 6 are in use until 10:00, and a request for 8 is pending.
+At 9:00, a request for 2 cores arrives. The pending one is planned for 10:00, so the new one starts
+only if its duration is at most an hour.
 
 - The heads of the first `depth` blocked buckets are protected. This is conservative backfill with
   bounded depth, as in Slurm's backfill.c. Depth 1 is EASY backfill.
 - A request blocked by a quota is planned only when overtaken from within that quota.
 - Plans rely on known end times (`start_search`). An overdue request is protected at any depth
-  (`overdue`), and gets a hold if it must wait for allocations that have no end time.
+  (`order.overdue`), and gets an overdue hold if it must wait for allocations without an end time.
 - Short work passes a hold until only known end times stand in the way of its request.
 - An overdue request's plan is searched again at intervals, and replaced if it can start earlier.
 - A request that needs a throttled node gets no plan until it is overdue, because the node's future
@@ -76,30 +80,42 @@ def plan_starts_ahead(
     forecast = ReleaseForecast(state)
     events: list[Promised | Unpromised] = []
     new_starts: list[PlannedStart] = []
+    # Both generators read `new_starts` as it grows, so each new plan counts against their limits.
     for head in chain(
         overdue.unplanned(state, queued, new_starts), _unplanned_ahead(state, queued, new_starts)
     ):
         start = earliest_start(forecast, head, tuple(new_starts))
-        plan = state.planned_starts.by_id.get(head.request_id)
-        is_review = plan is not None and not overdue.is_outdated(state, plan)
-        if plan and is_review and (start is None or start.start_ms >= plan.event.start_ms):
-            # Record the attempt without deferring the next, in case the plan is dropped.
-            events.append(Unpromised(head.request_id, state.now_ms))
-        elif start is not None:
-            event = _to_event(state, start)
+        event = _search_outcome(state, head.request_id, start)
+        if event is not None:
             events.append(event)
+        if isinstance(event, Promised):
             new_starts.append(build_planned_start(event))
-        elif overdue.may_hold(state, pending := state.queue.requests[head.request_id]):
-            delay_ms = min(REPLAN_INTERVAL_MS, state.queue.hold_ms(pending))
-            events.append(Unpromised(head.request_id, state.now_ms + delay_ms))
-        elif head.request_id not in state.caches.unplannable:
-            # Emit nothing for a request that can never fit: a restored replica lacks that cache and
-            # must emit the same events.
-            events.append(Unpromised(head.request_id, state.now_ms + REPLAN_INTERVAL_MS))
     if 0 < duration_ms <= short_run_ms(state):
         events += _close_holds(forecast, queued, state.now_ms + duration_ms, new_starts)
-        events = list({event.request_id: event for event in events}.values())
+        last_by_request = {event.request_id: event for event in events}
+        events = list(last_by_request.values())
     return events
+
+
+def _search_outcome(
+    state: State, request_id: int, start: Start | None
+) -> Promised | Unpromised | None:
+    """Return the event that records a search, which found `start` or nothing."""
+    plan = state.planned_starts.by_id.get(request_id)
+    has_valid_plan = plan is not None and not overdue.is_outdated(state, plan)
+    if plan and has_valid_plan and (start is None or start.start_ms >= plan.event.start_ms):
+        # The plan stays. Record the attempt without deferring the next, in case it is dropped.
+        return Unpromised(request_id, state.now_ms)
+    if start is not None:
+        return _to_event(state, start)
+    pending = state.queue.requests[request_id]
+    if overdue.may_hold(state, pending):
+        delay_ms = min(REPLAN_INTERVAL_MS, state.queue.hold_ms(pending))
+        return Unpromised(request_id, state.now_ms + delay_ms)
+    if request_id in state.caches.unplannable:
+        # A restored replica lacks this cache and repeats the search, but must emit the same events.
+        return None
+    return Unpromised(request_id, state.now_ms + REPLAN_INTERVAL_MS)
 
 
 def _close_holds(
@@ -111,10 +127,11 @@ def _close_holds(
     for request_id, plan in sorted(plans.items()):
         pending = state.queue.requests[request_id]
         if plan.is_overdue_hold and request_id != queued.request_id:
-            earlier = tuple(each for each in new_starts if each.event.request_id < request_id)
+            earlier = tuple(other for other in new_starts if other.event.request_id < request_id)
             start = known_start(forecast, pending, earlier)
             if start is not None and start.start_ms < end_ms:
-                yield (event := _to_event(state, start))
+                event = _to_event(state, start)
+                yield event
                 new_starts.append(build_planned_start(event))
 
 
@@ -134,20 +151,22 @@ def _unplanned_ahead(
     if not depth or not _can_plan(state):
         return
     key = _order_key(state)
+    # Skip the scan if every protected head had a plan and the order has not changed since. A change
+    # to a watched quota's share empties `watched`.
     if state.caches.backfill_key == key and (
         state.caches.shares.watched or not _shares_matter(state)
     ):
         return
-    exempt = len(plans.claims) if state.rules.firm_claims else 0
+    exempt_count = len(plans.claims) if state.rules.firm_claims else 0
     for head in _blocked_ahead(state, queued, depth):
-        below_limit = len(plans.by_id) - exempt + len(new_starts) < PLANNED_STARTS_MAX
+        plan_count = len(plans.by_id) - exempt_count + len(new_starts)
         if (
-            below_limit
+            plan_count < PLANNED_STARTS_MAX
             and _needs_plan(state, head.request_id)
             and not overdue.must_wait_for_turn(state, head, new_starts)
         ):
             yield head
-    # Under `none`, any release can outdate a hold.
+    # With backfill off, any release can outdate a hold, so the result cannot be cached.
     if state.queue.settings.backfill != NO_BACKFILL and _all_heads_planned(state, depth):
         state.caches.backfill_key = key
         names = state.queue.buckets.agent_types(state.queue.buckets.all_slots())
@@ -173,7 +192,9 @@ def unplanned_heads(
     slots &= ~overdue.overdue_slots(state)
     if not state.rules.planned_quota:
         slots &= buckets.status != QUOTA
-    for slot in work.counted(filter(slots.item, slots_within(depth)) if slots.any() else (), 10):
+    if not slots.any():
+        return
+    for slot in work.counted(filter(slots.item, slots_within(depth)), 10):
         head = state.queue.requests[buckets.at(slot).head].queued
         if not _needs_plan(state, head.request_id) or _is_throttled(state, head):
             continue
@@ -192,11 +213,16 @@ def lacks_end_times(state: State) -> bool:
 
 
 def always_counts(state: State, slot: int) -> bool:
-    """Return whether a bucket takes one of the `depth` places at its own rank, under any usage."""
+    """Return whether a bucket counts towards the backfill depth, however the usage changes.
+
+    `_blocked_ahead` passes over the other buckets in some states, or finds them at another rank.
+    """
     head = state.queue.requests[state.queue.buckets.at(slot).head]
     queued = head.queued
-    if queued.behind or queued.request_id in state.planned_starts.by_id:
-        return not queued.behind
+    if queued.behind:
+        return False  # Its rank depends on its preemptor.
+    if queued.request_id in state.planned_starts.by_id:
+        return True
     return not (
         queued.terms.budget
         or bounded_quotas(state, queued.agent_type)
@@ -212,6 +238,7 @@ def _all_heads_planned(state: State, depth: int) -> bool:
 
 
 def _shares_matter(state: State) -> bool:
+    """Return whether a change in usage can reorder the queue."""
     queue = state.queue
     return queue.uses_shares() and (queue.buckets.agent_type_count() > 1 or not is_flat(state))
 
@@ -255,22 +282,26 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
     quotas = state.quotas
     count = 0
     rank = ranking.QueueRank(state, queued)
-    quota_depth = depth if state.rules.planned_quota else 0
-    path = list(quotas.chain(quotas.charged_row(queued.agent_type)))
+    quota_rivals_left = depth if state.rules.planned_quota else 0
+    quota_path = list(quotas.chain(quotas.charged_row(queued.agent_type)))
     for slot in islice(ranking.slots_in_order(state, BUCKET_SCAN_MAX), BUCKET_SCAN_MAX):
         work.spend(20)
         head = requests[buckets.at(slot).head]
         if head.queued.request_id == queued.request_id or not rank.is_behind(head):
             return
         if head.queued.request_id not in state.planned_starts.by_id:
-            is_cached = buckets.status[slot] == QUOTA and not _quota_was_freed(state, slot)
-            if is_cached and not (quota_depth and buckets.quota_row.item(slot) in path):
-                continue
+            if buckets.status[slot] == QUOTA and not _quota_was_freed(state, slot):
+                # The recorded blocker still holds, which saves the quota check below.
+                is_rival = quota_rivals_left and buckets.quota_row.item(slot) in quota_path
+                if not is_rival:
+                    continue
             if ranking.is_overdue(state, head) or _is_throttled(state, head.queued):
                 continue
             if not _quota_allows(state, head.queued):
-                if quota_depth and any(row in path for row in _blocking_quotas(state, head.queued)):
-                    quota_depth -= 1
+                if quota_rivals_left and any(
+                    row in quota_path for row in _blocking_quotas(state, head.queued)
+                ):
+                    quota_rivals_left -= 1
                     yield head.queued
                 continue
         yield head.queued
@@ -287,7 +318,9 @@ def _blocking_quotas(state: State, queued: Queued) -> list[int]:
         members = required_members(state, option)
         charge = build_charge(option, demand, members, end_time_ms(state, option))
         blocking = [shortfall.row for shortfall in checks.find_shortfalls(state, charge)]
-        rows += [row for row in path if row in blocking][:1]
+        nearest = next((row for row in path if row in blocking), None)
+        if nearest is not None:
+            rows.append(nearest)
     return rows
 
 
@@ -319,11 +352,18 @@ def build_planned_start_event(
     *,
     held: bool,
 ) -> Promised:
-    """Build the `Promised` event, converting fleet rows to node IDs."""
-    ids = state.fleet.ids
-    columns = [
-        [state.kinds.column(kind) for kind, _ in each.demand] for each in role_requests(queued)
+    """Build the `Promised` event, converting fleet rows to node IDs. `held` marks a claim."""
+    columns_by_role = [
+        [state.kinds.column(kind) for kind, _ in role.demand] for role in role_requests(queued)
     ]
+    nodes: list[str] = []
+    suppliers: list[str] = []
+    devices: list[tuple[str, int]] = []
+    for placement in placements:
+        nodes.append(state.fleet.ids[placement.node] if placement.node >= 0 else "")
+        columns = columns_by_role[placement.role]
+        suppliers += [placement.supplier_id(state, column) for column in columns]
+        devices += [(str(device), units) for device, units in placement.devices]
     return Promised(
         request_id=queued.request_id,
         start_ms=start_ms,
@@ -331,12 +371,8 @@ def build_planned_start_event(
         held=held,
         members=len(placements),
         demand=queued.demand,
-        nodes=tuple(ids[placement.node] if placement.node >= 0 else "" for placement in placements),
-        suppliers=tuple(
-            each.supplier_id(state, c) for each in placements for c in columns[each.role]
-        ),
-        devices=tuple(
-            (str(d), units) for placement in placements for d, units in placement.devices
-        ),
+        nodes=tuple(nodes),
+        suppliers=tuple(suppliers),
+        devices=tuple(devices),
         roles=queued.terms.roles,
     )

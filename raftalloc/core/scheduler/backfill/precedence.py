@@ -1,4 +1,10 @@
-"""Resources are not kept from short work, nor from work that could preempt or reclaim them."""
+"""Decide when one request may use the resources that are kept for another.
+
+Keeping resources idle is pointless in two cases. Short work delays an overdue hold only a little.
+And a request that could preempt or reclaim from the plan's owner would take them back anyway.
+
+These checks compare two requests. `core.preemption` chooses the actual victims.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +22,9 @@ from raftalloc.core.state.queue.planned_starts import PlannedStart
 from raftalloc.core.state.root import State
 
 SHORT_RUN_MS_MAX = 300_000
+"""No longer duration counts as short, whatever the ageing interval."""
 SHORT_RUNS_PER_INTERVAL = 12
+"""A duration is short if it fits into an ageing interval this many times."""
 
 
 def short_run_ms(state: State) -> int:
@@ -40,7 +48,7 @@ def may_pass(state: State, queued: Queued, plan: PlannedStart) -> bool:
     if settings.reclaim == NO_RECLAIM or not state.quotas.lending.active:
         return False
     return _is_within_nominal(state, queued, owner) and not any(
-        _is_guaranteed(state, row, plan.event.total())
+        _fits_nominal(state, row, plan.event.total())
         for row in _separate_quotas(state, owner, queued)
     )
 
@@ -66,38 +74,46 @@ def could_evict(state: State, preemptor: Queued, victim: Queued) -> bool:
 
 def _has_lower_share(state: State, preemptor: Queued, victim: Queued) -> bool:
     """Return whether fair reclaim would favour the preemptor once the victim had started."""
-    own, other = (state.quotas.charged_row(each.agent_type) for each in (preemptor, victim))
-    if own == other:
+    preemptor_row = state.quotas.charged_row(preemptor.agent_type)
+    victim_row = state.quotas.charged_row(victim.agent_type)
+    if preemptor_row == victim_row:
         return False
     work.spend(100)
     overlay = BorrowingOverlay(state)
-    split = common_prefix_length(overlay.path(own), overlay.path(other))
-    own_side = overlay.path(own)[split]
-    other_side = overlay.path(other)[split]
-    without_victim = overlay.share(other_side)
-    for row, queued in ((own, preemptor), (other, victim)):
-        amounts = state.kinds.columns(_total(queued)).items()
+    # Compare the two sibling quotas below the nearest common ancestor.
+    split = common_prefix_length(overlay.path(preemptor_row), overlay.path(victim_row))
+    preemptor_side = overlay.path(preemptor_row)[split]
+    victim_side = overlay.path(victim_row)[split]
+    without_victim = overlay.share(victim_side)
+    for row, queued in ((preemptor_row, preemptor), (victim_row, victim)):
+        amounts = state.kinds.columns(_minimum_demand(queued)).items()
         overlay.charge(row, list(amounts), +1)
-    return is_fair_preemption(overlay.share(own_side), overlay.share(other_side), without_victim)
+    return is_fair_preemption(
+        overlay.share(preemptor_side), overlay.share(victim_side), without_victim
+    )
 
 
-def _total(queued: Queued) -> Vector:
-    return queued.total((queued.terms.gang_min or queued.count) if queued.gang else 1)
+def _minimum_demand(queued: Queued) -> Vector:
+    """Return the total demand of the fewest members with which a request can start."""
+    if not queued.gang:
+        return queued.total(1)
+    return queued.total(queued.terms.gang_min or queued.count)
 
 
 def _is_within_nominal(state: State, queued: Queued, other: Queued) -> bool:
-    """Return whether a quota that `other` is not under guarantees the request."""
+    """Return whether a request fits the nominal amounts of a quota that `other` is not under."""
     rows = _separate_quotas(state, queued, other)
-    return any(_is_guaranteed(state, row, _total(queued)) for row in rows)
+    return any(_fits_nominal(state, row, _minimum_demand(queued)) for row in rows)
 
 
 def _separate_quotas(state: State, queued: Queued, other: Queued) -> list[int]:
+    """Return the quota rows on a request's path that are not on the other's."""
     quotas = state.quotas
     shared = list(quotas.chain(quotas.charged_row(other.agent_type)))
     return [row for row in quotas.chain(quotas.charged_row(queued.agent_type)) if row not in shared]
 
 
-def _is_guaranteed(state: State, row: int, demand: Vector) -> bool:
+def _fits_nominal(state: State, row: int, demand: Vector) -> bool:
     """Return whether a quota has a nominal amount of some requested kind, and enough of each."""
     lending = state.quotas.lending
     within = [

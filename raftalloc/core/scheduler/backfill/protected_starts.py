@@ -1,4 +1,10 @@
-"""Select the plans that a request must not delay."""
+"""Select the plans that a request must not delay.
+
+A request respects the claims of all other preemptors, the other plans of requests that rank ahead
+of it, and the capacity kept for migrations and reservations that it does not outrank. There are two
+exceptions: a preemptor with a claim respects only claims, and `precedence` lets some requests pass
+an overdue hold.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +18,13 @@ from raftalloc.core.state.root import State
 
 
 def planned_starts_ahead(state: State, queued: Queued) -> tuple[PlannedStart, ...]:
-    """Return the planned starts of higher-ranked requests and of all other preemptors."""
+    """Return the plans of higher-ranked requests and of all other preemptors."""
     ahead = ProtectedStarts(state, queued)
-    return tuple(
-        planned for planned in state.planned_starts.by_id.values() if ahead.includes(planned)
-    )
+    return tuple(filter(ahead.includes, state.planned_starts.by_id.values()))
 
 
 class ProtectedStarts:
-    """The planned starts that a request must not delay, looked up lazily by node.
+    """The plans that a request must not delay, looked up lazily by node.
 
     `extra_starts` adds plans, or replaces those of the same requests. The state must not change
     during use.
@@ -37,15 +41,17 @@ class ProtectedStarts:
 
     def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
         """Return the protected starts that use a node or provider."""
-        found = self._by_node.get(node_id)
-        if found is None:
-            on_node = list(self._state.planned_starts.on_supplier(node_id))
-            on_node += [planned for planned in self._extra_starts if node_id in planned.amounts]
-            found = self._by_node[node_id] = [each for each in on_node if self.includes(each)]
-            found += self._holds_on(node_id)
-        return found
+        protected = self._by_node.get(node_id)
+        if protected is None:
+            plans = list(self._state.planned_starts.on_supplier(node_id))
+            plans += [plan for plan in self._extra_starts if node_id in plan.amounts]
+            protected = [plan for plan in plans if self.includes(plan)]
+            protected += self._wait_holds_on(node_id)
+            self._by_node[node_id] = protected
+        return protected
 
-    def _holds_on(self, node_id: str) -> list[PlannedStart]:
+    def _wait_holds_on(self, node_id: str) -> list[PlannedStart]:
+        """Return what a supplier keeps for the migrations and reservations that go first."""
         state = self._state
         queued = self._queued
         if not state.waits.holds or queued.request_id in state.planned_starts.claims:
@@ -60,26 +66,25 @@ class ProtectedStarts:
         """Return the protected starts whose quota and topology rules must be respected too."""
         state = self._state
         return [
-            planned
-            for planned in (*state.planned_starts.by_id.values(), *self._extra_starts)
-            if not planned.is_claim
-            and self.includes(planned)
-            and not may_pass(state, self._queued, planned)
+            plan
+            for plan in (*state.planned_starts.by_id.values(), *self._extra_starts)
+            if not plan.is_claim and self.includes(plan) and not may_pass(state, self._queued, plan)
         ]
 
-    def includes(self, planned: PlannedStart) -> bool:
-        """Return whether the request must respect this planned start."""
-        request_id = planned.event.request_id
+    def includes(self, plan: PlannedStart) -> bool:
+        """Return whether the request must respect this plan."""
+        request_id = plan.event.request_id
         for extra in self._extra_starts:
-            if extra.event.request_id == request_id and extra is not planned:
-                return False
-        if request_id == self._queued.request_id or planned.is_claim:
-            return request_id != self._queued.request_id
+            if extra.event.request_id == request_id and extra is not plan:
+                return False  # A newer plan replaces it.
+        if request_id == self._queued.request_id:
+            return False
+        if plan.is_claim:
+            return True
         if self._state.rules.firm_claims:
-            has_claim = self._queued.request_id in self._state.planned_starts.claims
-            if has_claim or (
-                planned.is_overdue_hold and may_pass(self._state, self._queued, planned)
-            ):
+            if self._queued.request_id in self._state.planned_starts.claims:
+                return False
+            if plan.is_overdue_hold and may_pass(self._state, self._queued, plan):
                 return False
         if self._rank is None:
             self._rank = QueueRank(self._state, self._queued)

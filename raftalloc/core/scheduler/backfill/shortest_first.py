@@ -39,7 +39,10 @@ def may_yield(state: State, pending: PendingRequest) -> bool:
 def find_shorter(
     state: State, pending: PendingRequest, candidates: SlotMask
 ) -> PendingRequest | None:
-    """Return the bucket head that takes the turn of `pending`, if that would be backfilled."""
+    """Return a shorter bucket head to start instead of `pending`, or None.
+
+    There is one only if `pending` could start now, on a node where an earlier request has a plan.
+    """
     queued = pending.queued
     buckets = state.queue.buckets
     slots = (buckets.duration_ms > 0) & (buckets.duration_ms < queued.duration_ms)
@@ -48,20 +51,23 @@ def find_shorter(
     if not (slots & candidates).any():
         return None
     placements = try_start(state, queued, compile_pending(state, queued))
-    if isinstance(placements, Blocked) or (node := placements[0].node) < 0:
+    if isinstance(placements, Blocked):
         return None
-    if not _is_backfill(state, queued, state.fleet.ids[node]):
+    node = placements[0].node
+    if node < 0 or not _is_backfill(state, queued, state.fleet.ids[node]):
         return None
-    found = np.flatnonzero(buckets.filter_fitting(state.fleet.matrix.free[node], slots))
-    work.spend(len(found) // 10)
+    shorter = np.flatnonzero(buckets.filter_fitting(state.fleet.matrix.free[node], slots))
+    work.spend(len(shorter) // 10)
     # Truncate before filtering, because the candidates differ between replicas.
-    found = found[np.lexsort((buckets.head[found], buckets.duration_ms[found]))][:HEADS_MAX]
-    for slot in work.counted(found[candidates[found]].tolist()):
+    order = np.lexsort((buckets.head[shorter], buckets.duration_ms[shorter]))
+    shorter = shorter[order][:HEADS_MAX]
+    for slot in work.counted(shorter[candidates[shorter]].tolist()):
         head = state.queue.requests[buckets.at(slot).head]
         other = head.queued
-        if not (other.behind or could_evict(state, queued, other)) and not isinstance(
-            try_start(state, other, compile_pending(state, other)), Blocked
-        ):
+        if other.behind or could_evict(state, queued, other):
+            continue  # It must follow its preemptor, or `pending` could preempt it.
+        result = try_start(state, other, compile_pending(state, other))
+        if not isinstance(result, Blocked):
             return head
     return None
 

@@ -1,14 +1,19 @@
 """Find the earliest time at which a pending request has both capacity and quota.
 
-A search relies on the end times of allocations, reservations and earlier plans. For an overdue
-request it may also assume that open-ended allocations end. The result is then a hold, which keeps
-freed resources for the request until it expires.
+Resources are freed only when an allocation, a reservation or an earlier plan ends, so those ends
+are the candidate start times. Ignoring reservations and plans, free resources never decrease with
+time, so bisection finds the first candidate that may work. The search then tries candidates in
+order, against what stays free throughout the request's run.
 
-Allocations that outlast a hold are not awaited again, so one that never ends idles resources once.
-The request's next hold is twice as long, so one of them eventually outlasts any finite run time.
+An allocation without an end time is *open-ended*. For an overdue request, the search may *await*
+such allocations: it assumes that they have ended. The result is then an overdue hold, which keeps
+freed resources for the request until it expires. Three rules keep holds useful:
 
-Only the head of a bucket has a plan, so its hold also covers the overdue members and requests behind
-it. Otherwise each of those would wait for another generation of holders.
+- Allocations that outlast a hold are not awaited again, so one that never ends idles resources
+  only once.
+- A request's next hold is twice as long, so one of them eventually outlasts any finite run time.
+- Only the head of a bucket has a plan, so its hold also covers the overdue members and requests
+  behind it. Otherwise each of those would wait for another set of allocations to end.
 """
 
 from __future__ import annotations
@@ -55,17 +60,25 @@ from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, PendingRequest
 from raftalloc.core.state.root import State
 
 SCAN_MAX = 32
-"""Consecutive start times tried per search. Rules 2 then go on in doubling steps."""
+"""Consecutive start times tried per search. From rules 2, it then goes on in doubling steps."""
 MEMBERS_MAX = 1_024
 """A hold for several gangs has at most this many members."""
 NARROW_HOLD_FACTOR = 3
 """A hold on few nodes lasts longer: expiry wastes the time for which they have been emptying."""
 _NEVER_MS = 1 << 62
+_NOTHING_AWAITED: Column = np.zeros(0, np.int64)
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """A possible start of one option. A hold has `expires_ms`, and no placements if only on quota."""
+    """A possible start of a request.
+
+    Attributes:
+        option: The request with its primary demand or one of its alternatives.
+        placements: One per member. Empty for a hold that keeps only quota.
+        end_ms: The end of the run, or 0 for none.
+        expires_ms: Nonzero for an overdue hold.
+    """
 
     option: Queued
     members: int
@@ -80,25 +93,33 @@ def earliest_start(
 ) -> Start | None:
     """Find a request's earliest start that respects the plans ahead of it, if any."""
     state = forecast.state
-    pending = forecast.state.queue.requests[queued.request_id]
+    pending = state.queue.requests[queued.request_id]
     ahead = _plans_ahead(state, queued, extra_starts)
-    best = _Search(forecast, pending, ahead, np.zeros(0, np.int64)).run()
+    best = _Search(forecast, pending, ahead, _NOTHING_AWAITED).run()
     if not overdue.may_hold(state, pending):
         return best
     hold_ms = state.queue.hold_ms(pending)
+
+    def is_soon_enough(certain: Start, hoped_ms: int) -> bool:
+        # A more certain start is worth waiting for, but not for longer than a hold would last.
+        return certain.start_ms < min(hoped_ms + hold_ms, queued.deadline_ms)
+
     for awaited in _awaitable(state, pending):
-        if best and best.start_ms < min(state.now_ms + hold_ms, queued.deadline_ms):
+        if best and is_soon_enough(best, state.now_ms):
             break
         start = _Search(forecast, pending, ahead, awaited).run()
         if start is None or (best and best.start_ms <= start.start_ms):
             continue
-        # A more certain start is worth waiting for, but not for longer than the hold would last.
-        if best is None or best.start_ms >= min(start.start_ms + hold_ms, queued.deadline_ms):
+        if best is None or not is_soon_enough(best, start.start_ms):
             best = _to_hold(state, pending, start)
     best = best or _hold_on_throttled_nodes(forecast, pending, ahead)
-    if best is not None and (count := overdue.waiting_starts(state, pending)) > 1:
+    if best is None:
+        return None
+    count = overdue.waiting_starts(state, pending)
+    if count > 1:
         best = _cover_bucket(forecast, pending, ahead, best, count)
-    if best is not None and state.queue.settings.backfill == NO_BACKFILL:
+    if state.queue.settings.backfill == NO_BACKFILL:
+        # Nothing may run before the start, so the resources are kept from now on.
         hold = best if best.expires_ms else _to_hold(state, pending, best)
         return replace(hold, start_ms=state.now_ms)
     return best
@@ -109,10 +130,11 @@ def known_start(
 ) -> Start | None:
     """Find a request's earliest start that depends only on known end times."""
     ahead = _plans_ahead(forecast.state, pending.queued, extra_starts)
-    return _Search(forecast, pending, ahead, np.zeros(0, np.int64)).run()
+    return _Search(forecast, pending, ahead, _NOTHING_AWAITED).run()
 
 
 def _plans_ahead(state: State, queued: Queued, extra_starts: EarlierStarts) -> EarlierStarts:
+    """Return the plans to respect. One in `extra_starts` replaces the same request's stored plan."""
     plans = (*planned_starts_ahead(state, queued), *extra_starts)
     return tuple({plan.event.request_id: plan for plan in plans}.values())
 
@@ -126,7 +148,7 @@ def _hold_on_throttled_nodes(
         return None
     awaited = _all_awaitable(state, pending)
     start = _Search(forecast, pending, ahead, awaited, awaits_throttled=True).run()
-    return start and _to_hold(state, pending, start)
+    return _to_hold(state, pending, start) if start else None
 
 
 def _cover_bucket(
@@ -149,6 +171,7 @@ def _cover_bucket(
 
 
 def _all_awaitable(state: State, pending: PendingRequest) -> Column:
+    """Return the rows of the open-ended allocations that are not known to outlast a hold."""
     is_first = pending.long_running_ms == NOT_OVERDUE_YET
     since_ms = state.queue.long_running_ms if is_first else pending.long_running_ms
     if pending.started:  # Each member that starts renews the hold, which may thus never expire.
@@ -171,15 +194,8 @@ def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
     """Extend a start into a hold. It keeps no capacity if only quota is short."""
     ((option, demand),) = known_options(state, start.option)
     hold_ms = state.queue.hold_ms(pending)
-    capacity = FreeCapacity(state)
-    capacity.planned_starts = ProtectedStarts(state, option)
-    end_ms = end_time_ms(state, option)
-    members = start.members
-    lacks_only_quota = not any(options_within_quota(state, pending.queued)) and (
-        place_gang(state, capacity, demand, members, members, end_ms)
-        if (option.gang or members > 1) and not demand.roles
-        else place_members(state, capacity, option, demand, end_ms)
-    )
+    has_quota = any(options_within_quota(state, pending.queued))
+    lacks_only_quota = not has_quota and _has_capacity_now(state, option, demand, start.members)
     if not lacks_only_quota and _is_narrow(state, demand, start):
         hold_ms *= NARROW_HOLD_FACTOR
     return replace(
@@ -190,15 +206,26 @@ def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
     )
 
 
+def _has_capacity_now(state: State, option: Queued, demand: Demand, members: int) -> bool:
+    """Return whether all members could be placed now, around the plans ahead of them."""
+    capacity = FreeCapacity(state)
+    capacity.planned_starts = ProtectedStarts(state, option)
+    end_ms = end_time_ms(state, option)
+    if (option.gang or members > 1) and not demand.roles:
+        return bool(place_gang(state, capacity, demand, members, members, end_ms))
+    return bool(place_members(state, capacity, option, demand, end_ms))
+
+
 def _is_narrow(state: State, demand: Demand, start: Start) -> bool:
     """Return whether a hold takes at most a quarter of its request's nodes, and no provider."""
     if not state.rules.bounded_holds or demand.provider_parts:
         return False
-    held = dict.fromkeys(placement.node for placement in start.placements)
-    return 4 * len(held) <= int(overdue.usable_nodes(state, demand).sum())
+    held_nodes = dict.fromkeys(placement.node for placement in start.placements)
+    return 4 * len(held_nodes) <= int(overdue.usable_nodes(state, demand).sum())
 
 
 def _best_fit(demand: Demand) -> Demand:
+    """Switch a demand to best fit, with which a hold prefers the nodes that have least to free."""
     roles = tuple((_best_fit(role), count) for role, count in demand.roles)
     return replace(demand, policy=BEST_FIT, spec=replace(demand.spec, scorers=()), roles=roles)
 
@@ -215,12 +242,16 @@ class _Search:
         *,
         awaits_throttled: bool = False,
     ) -> None:
-        state = self._state = forecast.state
+        state = forecast.state
+        self._state = state
         self._throttled = sorted(state.fleet.throttled) if awaits_throttled else []
-        self._queued, self._ahead, self._is_hold = pending.queued, ahead, len(awaited) > 0
+        self._queued = pending.queued
+        self._ahead = ahead
+        self._is_hold = len(awaited) > 0
         self._capacity = IntervalCapacity(forecast, ahead, awaited)
         self._times = known_ends(forecast, ahead)
         if self._is_hold:
+            # An awaited allocation may end at any moment.
             self._times = np.insert(self._times, 0, state.now_ms)
         self._plans_quota = state.rules.planned_quota and bool(
             bounded_quotas(state, pending.queued.agent_type)
@@ -229,8 +260,9 @@ class _Search:
     def run(self) -> Start | None:
         """Return the earliest start of any option. The first listed wins a tie."""
         state = self._state
-        options = known_options if state.rules.planned_quota else options_within_quota
-        starts = (self._plan_option(*each) for each in options(state, self._queued))
+        list_options = known_options if state.rules.planned_quota else options_within_quota
+        options = list_options(state, self._queued)
+        starts = (self._plan_option(option, demand) for option, demand in options)
         return min(filter(None, starts), key=lambda start: start.start_ms, default=None)
 
     def add_members(self, first: Start, members: int, until_ms: int) -> list[Placement]:
@@ -239,31 +271,37 @@ class _Search:
         demand = _best_fit(demand)
         placements = list(first.placements)
         later = self._times[(self._times > first.start_ms) & (self._times < until_ms)]
-        steps = [(1 << power) - 1 for power in range(len(later).bit_length())]
-        for at_ms in dict.fromkeys((first.start_ms, *later[steps].tolist(), *later[-1:].tolist())):
+        # Try the 1st, 2nd, 4th, ... and the last of the later times, which bounds the work.
+        indexes = [(1 << power) - 1 for power in range(len(later).bit_length())]
+        sampled = (first.start_ms, *later[indexes].tolist(), *later[-1:].tolist())
+        for at_ms in dict.fromkeys(sampled):
             for end_ms in self._possible_ends(option, at_ms):
                 has_quota = partial(self._has_quota, option, demand, at_ms, end_ms, self._ahead)
                 capacity = self._capacity.free_during(at_ms, end_ms)
-                found: list[Placement] | None = placements
-                while found is not None:
-                    for placement in found:
+                # The capacity is fresh, so first subtract all members placed so far.
+                newly_placed: list[Placement] | None = placements
+                while newly_placed is not None:
+                    for placement in newly_placed:
                         capacity.take(demand, placement)
                     total = len(placements) + first.members
                     if total > members:
                         return placements
                     if not has_quota(total):
                         break
-                    found = self._place(capacity, option, demand, at_ms, first.members)
-                    placements += found or ()
+                    newly_placed = self._place(capacity, option, demand, at_ms, first.members)
+                    placements += newly_placed or ()
         return placements
 
     def _plan_option(self, option: Queued, demand: Demand) -> Start | None:
+        """Return the earliest start of one option, if any."""
         state = self._state
         times = self._times
         if self._is_hold:
             demand = _best_fit(demand)
         if self._throttled:
-            roles = tuple((replace(role, throttleable=False), n) for role, n in demand.roles)
+            roles = tuple(
+                (replace(role, throttleable=False), count) for role, count in demand.roles
+            )
             demand = replace(demand, throttleable=False, roles=roles)
 
         def has_capacity(at_ms: int) -> bool:
@@ -271,9 +309,7 @@ class _Search:
 
         # A placement spec can add topology rules or alternatives, so do not cache its failure.
         if self._queued.terms == NO_PLACEMENT_SPEC and not has_capacity(_NEVER_MS):
-            state.caches.unplannable[option.request_id] = (
-                None  # Until long-term capacity increases.
-            )
+            state.caches.unplannable[option.request_id] = None
             return None
         if self._lacks_budget(option, demand):
             return None
@@ -282,7 +318,8 @@ class _Search:
             at_ms = times.item(index)
             return self._has_quota(option, demand, at_ms, at_ms + 1, ()) and has_capacity(at_ms)
 
-        for index in self._indexes_from(bisect_left(range(len(times)), True, key=may_fit)):
+        first_possible = bisect_left(range(len(times)), True, key=may_fit)
+        for index in self._indexes_from(first_possible):
             start_ms = times.item(index)
             for end_ms in self._possible_ends(option, start_ms):
                 if not self._has_quota(option, demand, start_ms, end_ms, self._ahead):
@@ -293,6 +330,7 @@ class _Search:
         return None
 
     def _indexes_from(self, first: int) -> Iterator[int]:
+        """Yield `SCAN_MAX` consecutive indexes of start times, and then ever sparser ones."""
         last = len(self._times) - 1
         yield from range(first, min(first + SCAN_MAX, last + 1))
         index = first + SCAN_MAX - 1
@@ -312,6 +350,7 @@ class _Search:
     def _place(
         self, capacity: FreeCapacity, option: Queued, demand: Demand, at_ms: int, members: int = 0
     ) -> list[Placement] | None:
+        """Place the option on forecast capacity. A nonzero `members` caps the gang size."""
         state = self._state
         if rows := self._throttled:  # A node stays throttled unless an allocation on it ends.
             is_unchanged = (capacity.free[rows] <= state.fleet.matrix.free[rows]).all(axis=1)
@@ -350,9 +389,11 @@ class _Search:
         )
 
     def _lacks_budget(self, option: Queued, demand: Demand) -> bool:
+        """Return whether a budget blocks the option. No release can change that."""
         state = self._state
         members = required_members(state, option)
         charge = build_charge(option, demand, members, end_time_ms(state, option))
         return any(
-            each.rule in checks.BUDGET_RULES for each in checks.find_shortfalls(state, charge)
+            shortfall.rule in checks.BUDGET_RULES
+            for shortfall in checks.find_shortfalls(state, charge)
         )

@@ -15,27 +15,31 @@ from raftalloc.core.state.root import State
 
 
 def may_enable_plan(state: State, rows: Column) -> Mask:
-    """Select the allocations whose release, with that of the others, may allow such a plan."""
-    allocations = state.allocations
+    """Select the allocations whose release, with that of the others, may make a request plannable.
+
+    The mask may have false positives, which only cost a search.
+    """
     buckets = state.queue.buckets
     requests = state.queue.requests
-    columns = allocations.table.columns
+    columns = state.allocations.table.columns
     # Include victims, since the search does not always count on those of an exceeded quota.
-    enables: Mask = columns["ends_ms"][rows] == 0
-    ending = rows[enables]
+    may_enable: Mask = columns["ends_ms"][rows] == 0
+    ending = rows[may_enable]
     if not len(ending):
-        return enables
-    slots = np.array([requests[each].slot for each in state.caches.unplannable if each in requests])
+        return may_enable
+    unplannable = filter(None, map(requests.get, state.caches.unplannable))
+    slots = np.array([pending.slot for pending in unplannable])
     if not len(slots) or buckets.provider_needs(slots).any():
-        return enables
-    nodes, places = np.unique(columns["node"][ending], return_inverse=True)
+        return may_enable  # The check below covers only the demand on nodes.
+    nodes, node_indexes = np.unique(columns["node"][ending], return_inverse=True)
     free = _long_term_free(state, nodes, ending)
     fits = np.zeros(len(nodes), np.bool_)
     for need in work.counted(buckets.node_needs(slots), 5 + len(nodes) // 50):
-        kinds = need.nonzero()[0]
+        kinds = np.flatnonzero(need)
         fits |= (free[:, kinds] >= need[kinds]).all(axis=1)
-    enables[enables] = (fits & (nodes >= 0))[places]
-    return enables
+    fits &= nodes >= 0
+    may_enable[may_enable] = fits[node_indexes]
+    return may_enable
 
 
 def _is_open_ended(state: State, rows: Column) -> Mask:
@@ -49,7 +53,9 @@ def _long_term_free(state: State, nodes: Column, ending: Column) -> Column:
     allocations = state.allocations
     gone = dict.fromkeys(ending.tolist())
     on_nodes = map(allocations.supplier_index.rows, work.counted(nodes.tolist(), 5))
-    rows = np.array([row for found in on_nodes for row in found if row not in gone], np.int64)
+    rows = np.array(
+        [row for node_rows in on_nodes for row in node_rows if row not in gone], np.int64
+    )
     is_draw = allocations.table.columns["reservation_id"][rows] != 0
     _, kinds, amounts, suppliers, _ = allocations.all_parts(
         rows[_is_open_ended(state, rows) & ~is_draw]

@@ -1,4 +1,8 @@
-"""Drop the plans that can no longer be kept."""
+"""Drop the plans that can no longer be kept, so that they stop blocking other requests.
+
+A change to a node or provider marks the plans on it as `unchecked`, and `settle` checks them here.
+A request that loses its plan stays in the queue, and can get a new one.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +12,10 @@ from itertools import islice
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import Event, PromiseDropped, Queued
 from raftalloc.core.placement import timeline
-from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.pools import usable_providers
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.scheduler.feasibility import (
-    compile_request,
+    compile_pending,
 )
 from raftalloc.core.scheduler.order import overdue
 from raftalloc.core.state.queue.planned_starts import (
@@ -24,9 +27,8 @@ from raftalloc.core.state.root import State
 def drop_infeasible_starts(state: State) -> Iterator[Event]:
     """Drop planned starts made infeasible by changes to their rows."""
     while state.planned_starts.unchecked:
-        request_id = min(
-            state.planned_starts.unchecked
-        )  # Insertion order differs between replicas.
+        # Take the lowest ID, because insertion order differs between replicas.
+        request_id = min(state.planned_starts.unchecked)
         planned = state.planned_starts.by_id[request_id]
         if not _is_feasible(state, planned):
             yield PromiseDropped(request_id)
@@ -38,9 +40,8 @@ def drop_missed_starts(state: State) -> Iterator[Event]:
     for request_id, planned in state.planned_starts.by_id.items():
         pending = state.queue.requests[request_id]
         is_disabled = planned.is_overdue_hold and not overdue.may_hold(state, pending)
-        is_missed = planned.missed_ms <= state.now_ms and not _is_claim_in_progress(
-            state, request_id
-        )
+        is_late = planned.missed_ms <= state.now_ms
+        is_missed = is_late and not _is_claim_in_progress(state, request_id)
         if is_disabled or is_missed:
             yield PromiseDropped(request_id)
 
@@ -54,22 +55,22 @@ def _is_claim_in_progress(state: State, request_id: int) -> bool:
 
 def _may_supply(state: State, queued: Queued, row: int, planned: PlannedStart) -> bool:
     """Return whether a ready row's pool, attributes and taints admit a request."""
-    demand = compile_request(state, queued)
-    assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
+    demand = compile_pending(state, queued)
     node_id = state.fleet.ids[row]
     if state.fleet.is_node[row]:
+        # The plan lists the members' nodes role by role.
         nodes = iter(planned.event.nodes)
-        here = [role for role, count in demand.roles if node_id in list(islice(nodes, count))]
-        return all(eligible_nodes(state, each)[row] for each in here or [demand])
+        roles_on_node = [
+            role for role, count in demand.roles if node_id in list(islice(nodes, count))
+        ]
+        return all(eligible_nodes(state, needed)[row] for needed in roles_on_node or [demand])
     kinds = planned.amounts[node_id]
     return all(row in usable_providers(state, demand, state.kinds.column(kind)) for kind in kinds)
 
 
 def _is_feasible(state: State, planned: PlannedStart) -> bool:
     """Return whether a plan's rows still accept its request and will have capacity for it."""
-    event = planned.event
-    start_ms = max(event.start_ms, state.now_ms)
-    queued = state.queue.requests[event.request_id].queued
+    queued = state.queue.requests[planned.event.request_id].queued
     for node_id, amounts in planned.amounts.items():
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_ready[row]:
@@ -88,18 +89,27 @@ def _is_feasible(state: State, planned: PlannedStart) -> bool:
             sizes = state.fleet.matrix.capacity[row]
             if any(sizes[state.kinds.column(kind)] < amount for kind, amount in amounts.items()):
                 return False
-            continue
-        starts = [r.event.start_ms for r in state.reservations.upcoming_on(node_id)]
-        ahead = [t for t in starts if t > start_ms and (not event.end_ms or t < event.end_ms)]
-        devices = planned.devices.get(node_id, {})
-        for time_ms in (start_ms, *ahead):
-            free, device_free = timeline.project_row_cached(
-                state, row, time_ms, victims=planned.is_claim
-            )
-            for kind, amount in amounts.items():
-                if free.item(state.kinds.column(kind)) < amount:
-                    return False
-            for device, units in devices.items():
-                if device_free.item(device) < units:
-                    return False
+        elif not _will_have_capacity(state, planned, node_id, row):
+            return False
+    return True
+
+
+def _will_have_capacity(state: State, planned: PlannedStart, node_id: str, row: int) -> bool:
+    """Check one supplier at the plan's start, and at each reservation that opens during its run."""
+    event = planned.event
+    start_ms = max(event.start_ms, state.now_ms)
+    openings = [booked.event.start_ms for booked in state.reservations.upcoming_on(node_id)]
+    during_run = [
+        at_ms
+        for at_ms in openings
+        if at_ms > start_ms and (not event.end_ms or at_ms < event.end_ms)
+    ]
+    for at_ms in (start_ms, *during_run):
+        free, device_free = timeline.project_row_cached(state, row, at_ms, victims=planned.is_claim)
+        for kind, amount in planned.amounts[node_id].items():
+            if free.item(state.kinds.column(kind)) < amount:
+                return False
+        for device, units in planned.devices.get(node_id, {}).items():
+            if device_free.item(device) < units:
+                return False
     return True

@@ -53,6 +53,7 @@ def build_replacement_request(state: State, row: int) -> Replacement:
 
 
 def load_saved_request(state: State, row: int) -> SavedRequest:
+    """Return the placement requirements with which an allocation was granted."""
     text = state.strings.text(state.allocations.get(row, "wish"))
     return decode_saved_request(text) if text else NO_SAVED_REQUEST
 
@@ -80,18 +81,16 @@ def build_moving_request(state: State, row: int) -> Replacement:
 
 
 def competes(state: State, row: int, deadline_ms: int) -> bool:
-    """Return whether an allocation that must leave by a deadline (0 for none) competes for a place.
-
-    One that ends in time does not, and neither does a draw, whose reservation competes for it.
-    """
+    """Return whether an allocation that must leave by a deadline (0 for none) competes for a place."""
     get = state.allocations.get
-    return (
-        state.rules.capacity_waits
-        and not any(
-            get(row, name) for name in ("reservation_id", "preempt_ms", "replacement", "replaces")
-        )
-        and not 0 < deadline_ms <= state.now_ms
-        and not 0
-        < get(row, "ends_ms")
-        <= (deadline_ms or state.now_ms + state.queue.settings.grace_ms)
-    )
+    if not state.rules.capacity_waits:
+        return False
+    if get(row, "reservation_id"):
+        return False  # Its reservation competes for it.
+    if get(row, "preempt_ms") or get(row, "replacement") or get(row, "replaces"):
+        return False  # It is a victim, or already part of a migration.
+    if 0 < deadline_ms <= state.now_ms:
+        return False
+    leave_by_ms = deadline_ms or state.now_ms + state.queue.settings.grace_ms
+    ends_in_time = 0 < get(row, "ends_ms") <= leave_by_ms
+    return not ends_in_time

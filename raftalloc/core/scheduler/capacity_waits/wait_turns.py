@@ -1,7 +1,8 @@
 """Let higher priorities go first when a waiting migration or reservation fits.
 
-Its timer fires before the queue is served. If a rival may want the same capacity, it therefore only
-keeps that from lower priorities, and takes what is left a moment later.
+Timers fire before the queue is served, so a wait would otherwise take freed capacity ahead of every
+request. If a rival may want the same capacity, the wait instead gets a hold for `DELAY_MS`. That
+keeps out lower priorities, and the wait then takes what its rivals have left.
 """
 
 from __future__ import annotations
@@ -28,16 +29,20 @@ def give_way(
 ) -> CapacityAwaited | None:
     """Return a brief hold on these slots, or None if the owner may take them now."""
     old = state.waits.by_id.get(need.owner_id)
-    if old.claim_id if old else not waits.may_begin(state, need.priority):
+    if old is None and not waits.may_begin(state, need.priority):
         return None
+    if old is not None and old.claim_id:
+        return None  # Its own victims freed the capacity.
     if _is_higher_wait_due(state, need) or _can_rival_start(state, need.priority, slots):
         return waits.with_hold(state, need, slots, state.now_ms + DELAY_MS)
     return None
 
 
 def _is_higher_wait_due(state: State, need: CapacityAwaited) -> bool:
+    """Return whether a wait of higher priority, unless from the same node, is about to be retried."""
     for other in work.counted(state.waits.by_id.values(), 2):
-        if other.priority > need.priority and not (need.node_id and other.node_id == need.node_id):
+        leaves_same_node = need.node_id and other.node_id == need.node_id
+        if other.priority > need.priority and not leaves_same_node:
             times = (
                 state.current_deadline(TimerType.DRAIN_RETRY, other.node_id),
                 state.current_deadline(TimerType.POOL_EVICTION, other.node_id),
@@ -49,12 +54,16 @@ def _is_higher_wait_due(state: State, need: CapacityAwaited) -> bool:
 
 
 def _can_rival_start(state: State, priority: int, slots: list[waits.Slot]) -> bool:
+    """Return whether a request that outranks the wait, and wants one of its kinds, could start."""
     buckets = state.queue.buckets
-    found = np.flatnonzero(buckets.all_slots() & (buckets.priority >= priority))
-    work.spend(10 + len(found) // 10)
-    found = found[np.lexsort((buckets.head[found], -buckets.priority[found]))][:RIVALS_MAX]
-    kinds = {state.kinds.names[column]: None for _, each in slots for column in each.suppliers}
-    heads = (state.queue.requests[head].queued for head in buckets.head[found].tolist())
+    rivals = np.flatnonzero(buckets.all_slots() & (buckets.priority >= priority))
+    work.spend(10 + len(rivals) // 10)
+    order = np.lexsort((buckets.head[rivals], -buckets.priority[rivals]))
+    rivals = rivals[order][:RIVALS_MAX]
+    kinds = {
+        state.kinds.names[column]: None for _, placement in slots for column in placement.suppliers
+    }
+    heads = (state.queue.requests[head].queued for head in buckets.head[rivals].tolist())
     return any(
         outranks_wait(state, head, priority)
         and any(kind in kinds for kind, _ in head.total(head.count))

@@ -1,8 +1,12 @@
 """Rank the migrations and reservations that wait for capacity, and choose what is kept for them.
 
-A wait's *hold* acts like a planned start for the requests that do not outrank it, so that small
-releases add up. It goes where room is expected soonest. Work without an end is expected to run as
-long again as it has so far, which steers holds away from services.
+A *wait hold* keeps capacity on chosen nodes from the requests that do not outrank the wait, so that
+small releases add up. It acts like a planned start.
+
+The hold goes where room is expected soonest. `keep_waiting` supposes that the work expected to end
+within a horizon has ended, and takes the shortest horizon at which the owner fits. Work without an
+end is expected to run as long again as it has so far, which steers holds away from services: a job
+that started 10 minutes ago counts at the 15-minute horizon, and a day-old service at none.
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ def is_current(state: State, wait: CapacityAwaited) -> bool:
     """Return whether a wait's owner still lacks a place."""
     if template := state.templates.by_id.get(wait.owner_id):
         return bool(template.unbooked)
+    # Only the wait of a migration names a node: the one that its allocation must leave.
     if not wait.node_id:
         return wait.owner_id in state.reservations.at_risk
     row = state.allocations.row(wait.owner_id)
@@ -54,11 +59,13 @@ def is_current(state: State, wait: CapacityAwaited) -> bool:
 
 
 def end_outdated(state: State) -> list[CapacityWaitEnded]:
+    """End the waits whose owner has found a place or is gone."""
     waits = work.counted(state.waits.by_id.values(), 2)
-    return [CapacityWaitEnded(each.owner_id) for each in waits if not is_current(state, each)]
+    return [CapacityWaitEnded(wait.owner_id) for wait in waits if not is_current(state, wait)]
 
 
 def end_wait(state: State, owner_id: int) -> Iterator[CapacityWaitEnded]:
+    """End an owner's wait, if it has one."""
     if owner_id in state.waits.by_id:
         yield CapacityWaitEnded(owner_id)
 
@@ -77,14 +84,16 @@ def awaited_start_ms(state: State, template: Template) -> int:
 
 def holds_ahead(state: State, priority: int, owner_id: int) -> list[PlannedStart]:
     """Return the others' claims, and the holds of higher priority or of the same and an older owner."""
-    return [
-        hold
-        for other, hold in work.counted(state.waits.holds.items(), 3)
-        if other != owner_id
-        and (hold.is_claim or (-state.waits.by_id[other].priority, other) < (-priority, owner_id))
-        # A drain is recorded only after its first attempt.
-        and (state.waits.by_id[other].node_id or is_current(state, state.waits.by_id[other]))
-    ]
+    ahead = []
+    for other_id, hold in work.counted(state.waits.holds.items(), 3):
+        if other_id == owner_id:
+            continue
+        other = state.waits.by_id[other_id]
+        goes_first = hold.is_claim or (-other.priority, other_id) < (-priority, owner_id)
+        # A drain is recorded only after its first attempt, so its waits may not look current yet.
+        if goes_first and (other.node_id or is_current(state, other)):
+            ahead.append(hold)
+    return ahead
 
 
 def plans_ahead(state: State, priority: int, owner_id: int) -> list[PlannedStart]:
@@ -134,7 +143,9 @@ def keep_waiting(
     `place` returns all its slots, or none, supposing that some allocation rows have ended.
     """
     old = state.waits.by_id.get(need.owner_id)
-    if _stays_in_place(state, old, need) if old else not may_begin(state, need.priority):
+    if old is None and not may_begin(state, need.priority):
+        return
+    if old is not None and _stays_in_place(state, old, need):
         return
 
     @cache
@@ -142,19 +153,23 @@ def keep_waiting(
         return place(expected_to_end(state, horizon_ms, until_ms))
 
     if attempt(horizons_ms[-1]):
-        first = bisect_left(horizons_ms, True, key=lambda each: bool(attempt(each)))
-        term_ms = max(REVIEW_MS_MIN, state.now_ms - old.since_ms if old else 0)
+        first = bisect_left(horizons_ms, True, key=lambda span_ms: bool(attempt(span_ms)))
+        waited_ms = state.now_ms - old.since_ms if old else 0
+        term_ms = max(REVIEW_MS_MIN, waited_ms)
         yield with_hold(state, need, attempt(horizons_ms[first]), state.now_ms + term_ms)
     elif old is None or old.suppliers or (old.demand, old.end_ms) != (need.demand, need.end_ms):
+        # No room is expected within any horizon, so record the wait without a hold.
         yield replace(need, since_ms=state.now_ms)
 
 
 def may_begin(state: State, priority: int) -> bool:
+    """Return whether fewer than `WAITS_MAX` waits have at least this priority."""
     waits = work.counted(state.waits.by_id.values(), 1)
-    return sum(each.priority >= priority for each in waits) < WAITS_MAX
+    return sum(wait.priority >= priority for wait in waits) < WAITS_MAX
 
 
 def _stays_in_place(state: State, old: CapacityAwaited, need: CapacityAwaited) -> bool:
+    """Return whether a wait's hold still matches its need, and is not due for review."""
     if not old.suppliers or need.demand not in ((), old.demand):
         return False
     if not _has_ready_suppliers(state, state.waits.holds[old.owner_id]):
@@ -172,23 +187,36 @@ def expected_to_end(state: State, horizon_ms: int, until_ms: int) -> Column:
     rows = rows[columns["reservation_id"][rows] == 0]
     ends = release_times(state, rows, victims=True)
     is_young = (ends == FOREVER_MS) & (state.now_ms - columns["granted_ms"][rows] < horizon_ms)
-    found: Column = rows[is_young | (ends < min(state.now_ms + horizon_ms, until_ms))]
-    return found
+    ends_in_time = ends < min(state.now_ms + horizon_ms, until_ms)
+    expected: Column = rows[is_young | ends_in_time]
+    return expected
 
 
 def with_hold(
     state: State, need: CapacityAwaited, slots: list[Slot], review_ms: int
 ) -> CapacityAwaited:
-    """Return a wait that keeps these slots. Whole nodes, which can differ, all count as the largest."""
+    """Return a wait whose hold keeps these slots."""
     old = state.waits.by_id.get(need.owner_id)
-    demand = need.demand or tuple(dict(sorted(pair for each, _ in slots for pair in each)).items())
-    members = [placement_ids(state, demand, placement) for _, placement in work.counted(slots, 5)]
+    demand = need.demand
+    if not demand:
+        # The owner needs whole nodes. They can differ, so take the largest amount of each kind.
+        ascending = sorted(pair for resources, _ in slots for pair in resources)
+        demand = tuple(dict(ascending).items())
+    nodes: list[str] = []
+    suppliers: list[str] = []
+    devices: list[tuple[str, int]] = []
+    for _, placement in work.counted(slots, 5):
+        node_id, supplier_ids, device_units = placement_ids(state, demand, placement)
+        nodes.append(node_id)
+        suppliers += [supplier_id or node_id for supplier_id in supplier_ids]
+        if need.demand:
+            devices += device_units
     return replace(
         need,
         demand=demand,
-        nodes=tuple(node_id for node_id, _, _ in members),
-        suppliers=tuple(each or node_id for node_id, suppliers, _ in members for each in suppliers),
-        devices=tuple(each for _, _, devices in members for each in devices if need.demand),
+        nodes=tuple(nodes),
+        suppliers=tuple(suppliers),
+        devices=tuple(devices),
         since_ms=old.since_ms if old and old.suppliers else state.now_ms,
         review_ms=review_ms,
     )

@@ -1,4 +1,12 @@
-"""Track the request to try next in each queue bucket during one admission pass."""
+"""Track the request to try next in each queue bucket during one admission pass.
+
+A bucket is first come, first served, unless a reservation, plan or budget blocks only its longer
+requests. A cursor then moves to the next request that is shorter than all blocked ones, and the
+bucket takes that request's place in the queue order.
+
+For example, a bucket has requests for 3, 4, 2 and 1 hours, and a reservation needs the node in 90
+minutes. The cursor fails at 3, skips 4, fails at 2, and reaches 1, which starts.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +32,14 @@ _MIXED_BLOCKERS = Blocked(UNKNOWN, 1)
 
 @dataclass(slots=True)
 class _Cursor:
-    """A position in one bucket. `shortest_ms` is the shortest duration blocked so far."""
+    """A position in one bucket.
+
+    Attributes:
+        request_id: The request to try.
+        remaining: The IDs of the requests behind it.
+        shortest_ms: The shortest duration blocked so far.
+        is_open_ended_blocked: Whether a request without a duration has been blocked.
+    """
 
     bucket: QueueBucket
     request_id: int
@@ -50,14 +65,14 @@ class BucketCursors:
     ) -> Blocked | None:
         """Record an attempt. Return the bucket's blocker, or None to keep trying it."""
         cursor = self._cursors.get(bucket.slot)
-        if blocker is None and cursor is None:
-            return None
-        if blocker is not None and cursor is None:
+        if cursor is None:
+            if blocker is None:
+                return None
             bucket_blocker = self._probe_shortest_run(bucket, queued, demand, blocker)
             if bucket_blocker is not None:
                 return bucket_blocker
-            cursor = self._cursors[bucket.slot] = self._new_cursor(bucket, queued)
-        assert cursor is not None, "the bucket has no cursor"
+            cursor = self._new_cursor(bucket, queued)
+            self._cursors[bucket.slot] = cursor
         if blocker is not None:
             cursor.shortest_ms = min(cursor.shortest_ms, _duration_ms(queued))
             cursor.is_open_ended_blocked |= not queued.duration_ms
@@ -82,16 +97,19 @@ class BucketCursors:
         duration_matters = state.reservations.any_upcoming() or state.has_plans or state.has_budgets
         if len(bucket.requests) == 1 or not duration_matters:
             return blocker
-        claims = (each for each in state.planned_starts.claims if each in bucket.requests)
-        if queued.request_id not in state.planned_starts.claims and any(
-            map(state.has_firm_claim, claims)
-        ):
+        claims = state.planned_starts.claims
+        claimants = (request_id for request_id in claims if request_id in bucket.requests)
+        if queued.request_id not in claims and any(map(state.has_firm_claim, claimants)):
             return None  # The probe cannot use the capacity that a shorter request has claimed.
         probe = try_start(state, replace(queued, duration_ms=1), demand)
         if not isinstance(probe, Blocked):
             return None
-        same = (probe.reason, probe.quota_row) == (blocker.reason, blocker.quota_row)
-        return blocker if same and probe.held_for == blocker.held_for else _MIXED_BLOCKERS
+        has_same_cause = (
+            probe.reason == blocker.reason
+            and probe.quota_row == blocker.quota_row
+            and probe.held_for == blocker.held_for
+        )
+        return blocker if has_same_cause else _MIXED_BLOCKERS
 
     def _new_cursor(self, bucket: QueueBucket, queued: Queued) -> _Cursor:
         remaining = iter(
@@ -100,9 +118,11 @@ class BucketCursors:
         return _Cursor(bucket, queued.request_id, remaining, _FOREVER + 1)
 
     def _next_shorter(self, cursor: _Cursor) -> Blocked | None:
+        """Move to the next request that may fit, or return a blocker at the end of the bucket."""
         requests = self._state.queue.requests
         for request_id in cursor.remaining:
             queued = requests[request_id].queued
+            # A request without a duration may fit too, by running only until a reservation.
             if _duration_ms(queued) < cursor.shortest_ms or (
                 not cursor.is_open_ended_blocked and imposed_end.applies(self._state, queued)
             ):

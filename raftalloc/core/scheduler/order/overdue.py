@@ -1,7 +1,16 @@
 """Select the overdue requests whose start must be planned before another request overtakes them.
 
-Unlike backfill, this looks at the whole queue, so requests that cannot be planned hide no others.
-Work is bounded by limiting the plans ahead of a request and the rate of failed searches.
+A request is overdue once it has aged past every priority (`ranking.is_overdue`). Ordinary backfill
+looks only at the first few buckets. This module looks at the whole queue, so that requests which
+cannot be planned hide no others.
+
+Plans leave capacity idle and searches cost time, so both are limited:
+
+- A request waits for its plan while earlier overdue requests have too many plans, in total or of
+  its agent type, or while their plans cover too much of the nodes that it can use.
+- Searches pause while too many have recently failed.
+
+The limits on plans count only earlier requests, so they never hold back the oldest.
 """
 
 from __future__ import annotations
@@ -40,6 +49,7 @@ LONG_OVERDUE_INTERVALS = 48
 
 
 def is_long_overdue(state: State, pending: PendingRequest) -> bool:
+    """Return whether a request has waited for `LONG_OVERDUE_INTERVALS` ageing intervals."""
     ageing_ms = state.queue.settings.ageing_ms
     return 0 < LONG_OVERDUE_INTERVALS * ageing_ms <= state.now_ms - pending.queued_ms
 
@@ -72,8 +82,10 @@ def waiting_starts(state: State, head: PendingRequest) -> int:
     for request_id in islice(queue.buckets.at(head.slot).requests, STARTS_MAX):
         pending = queue.requests[request_id]
         # Only the head is aged, so use the level that the others have earned.
-        earned = queue.base_class(pending.queued.priority) + queue.level_at(pending, state.now_ms)
-        if earned == OVERDUE and state.now_ms - pending.queued_ms >= queue.settings.ageing_ms:
+        level = queue.level_at(pending, state.now_ms)
+        queue_class = queue.base_class(pending.queued.priority) + level
+        waited_ms = state.now_ms - pending.queued_ms
+        if queue_class == OVERDUE and waited_ms >= queue.settings.ageing_ms:
             count += 1 if pending.queued.gang else pending.remaining
     return min(count, STARTS_MAX)
 
@@ -93,36 +105,48 @@ def unplanned(
         return
     deferred = slots & (buckets.next_plan_ms > state.now_ms)
     slots &= ~deferred
-    own = queue.requests.get(overtaker.request_id) if overtaker else None
-    if own and ranking.priority_class(state, own.queued.priority, own) == OVERDUE:
-        slots &= buckets.head < own.queued.request_id
+    pending = queue.requests.get(overtaker.request_id) if overtaker else None
+    if pending and ranking.priority_class(state, pending.queued.priority, pending) == OVERDUE:
+        slots &= buckets.head < pending.queued.request_id  # Arrival orders the overdue class.
     plans = state.planned_starts.by_id
     for request_id, plan in plans.items():
         slot = queue.requests[request_id].slot
         if slots[slot] and buckets.head[slot] == request_id:
             slots[slot] = is_outdated(state, plan) or _is_review_due(state, plan)
-    searches = FAILURES_MAX - np.count_nonzero(deferred)
-    waiting = 0
-    while searches > 0:
+    searches_left = FAILURES_MAX - np.count_nonzero(deferred)
+    passed_over = 0
+    while searches_left > 0:
         _apply_plan_limits(state, slots, [*plans.values(), *new_starts])
-        found = np.flatnonzero(slots)
-        if not len(found):
+        head = _least_recently_tried(state, slots)
+        if head is None:
             return
-        tried_ms = np.maximum(buckets.next_plan_ms[found], buckets.queued_ms[found])
-        head = queue.requests[int(buckets.head[found[tried_ms == tried_ms.min()]].min())]
         slots[head.slot] = False
         if must_wait_for_turn(state, head.queued, new_starts):
-            waiting += 1
-            if waiting >= PLANS_MAX:
+            passed_over += 1
+            if passed_over >= PLANS_MAX:  # Bound the scan: consider only older requests from now.
                 slots &= buckets.head < head.queued.request_id
             continue
-        searches -= 1
+        searches_left -= 1
         if overtaker is None or ranking.is_ahead(state, head, overtaker):
             yield head.queued
 
 
+def _least_recently_tried(state: State, slots: SlotMask) -> PendingRequest | None:
+    """Return the bucket head that has been due for a search longest. The oldest wins a tie."""
+    buckets = state.queue.buckets
+    selected = np.flatnonzero(slots)
+    if not len(selected):
+        return None
+    due_ms = np.maximum(buckets.next_plan_ms[selected], buckets.queued_ms[selected])
+    tied = selected[due_ms == due_ms.min()]
+    return state.queue.requests[int(buckets.head[tied].min())]
+
+
 def is_outdated(state: State, plan: PlannedStart) -> bool:
-    """Return whether a plan predates the right to a hold, or holds only quota that is now free."""
+    """Return whether the plan of a request that `may_hold` must be replaced.
+
+    That is so if it keeps only quota which is now free, or was made before a hold was allowed.
+    """
     pending = state.queue.requests[plan.event.request_id]
     if plan.is_claim:
         return False
@@ -139,7 +163,7 @@ def _is_review_due(state: State, plan: PlannedStart) -> bool:
 
 
 def must_wait_for_turn(state: State, queued: Queued, new_starts: Sequence[PlannedStart]) -> bool:
-    """Return whether earlier overdue requests already idle enough of the nodes that one can use."""
+    """Return whether earlier overdue plans cover `PLANNED_PERCENT_MAX` of what a request can use."""
     request_id = queued.request_id
     requests = state.queue.requests
     fleet = state.fleet
@@ -165,11 +189,15 @@ def must_wait_for_turn(state: State, queued: Queued, new_starts: Sequence[Planne
         for node_id, amounts in work.counted(plan.amounts.items(), 1)
         if (row := fleet.row(node_id)) >= 0 and usable[row]
     ]
-    return bool(planned) and any(
-        100 * sum(amounts.get(state.kinds.names[column], 0) for amounts in planned)
-        >= PLANNED_PERCENT_MAX * int(capacity[usable, column].sum())
-        for column, _ in demand.node_parts
-    )
+    if not planned:
+        return False
+    for column, _ in demand.node_parts:
+        kind = state.kinds.names[column]
+        planned_amount = sum(amounts.get(kind, 0) for amounts in planned)
+        usable_amount = int(capacity[usable, column].sum())
+        if 100 * planned_amount >= PLANNED_PERCENT_MAX * usable_amount:
+            return True
+    return False
 
 
 def usable_nodes(state: State, demand: Demand) -> Mask:
@@ -187,8 +215,9 @@ def _apply_plan_limits(state: State, slots: SlotMask, plans: list[PlannedStart])
     """Clear the slots behind `PLANS_MAX` overdue plans, or behind `depth` of their agent type."""
     queue = state.queue
     buckets = state.queue.buckets
-    ids = sorted({plan.event.request_id: None for plan in plans if not plan.is_claim})
-    owners = [queue.requests[each] for each in ids if is_overdue(state, queue.requests[each])]
+    request_ids = sorted({plan.event.request_id: None for plan in plans if not plan.is_claim})
+    planned = (queue.requests[request_id] for request_id in request_ids)
+    owners = [pending for pending in planned if is_overdue(state, pending)]
     if len(owners) >= PLANS_MAX:
         slots &= buckets.head <= owners[PLANS_MAX - 1].queued.request_id
     counts: dict[int, int] = {}

@@ -1,4 +1,8 @@
-"""Give a pending request's turn to a later one that would otherwise preempt it after its start."""
+"""Give a pending request's turn to a later one that would otherwise preempt it after its start.
+
+The queue order and the preemption rules can disagree. An aged request of low priority ranks first,
+but a newer one of high priority may still preempt it. Starting the first would waste its work.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,16 @@ def is_at_risk(state: State, pending: PendingRequest) -> bool:
     """Return whether a request must let its preemptors go first."""
     settings = state.queue.settings
     queued = pending.queued
-    return (
-        state.rules.preemptors_first
-        and (settings.preemption != NO_PREEMPTION or settings.reclaim != NO_RECLAIM)
-        and not 0 < queued.duration_ms <= settings.min_run_ms + settings.grace_ms
-        and queued.request_id not in state.planned_starts.claims
-        # Its minimum run time may be all that it needs, so yielding could starve it.
-        and not (settings.min_run_ms and ranking.is_overdue(state, pending))
-    )
+    if not state.rules.preemptors_first:
+        return False
+    if settings.preemption == NO_PREEMPTION and settings.reclaim == NO_RECLAIM:
+        return False
+    if 0 < queued.duration_ms <= settings.min_run_ms + settings.grace_ms:
+        return False  # It ends before a preemption could end it.
+    if queued.request_id in state.planned_starts.claims:
+        return False
+    # An overdue request may need no more than its minimum run time, so yielding could starve it.
+    return not (settings.min_run_ms and ranking.is_overdue(state, pending))
 
 
 def find_preemptor(
@@ -42,13 +48,15 @@ def find_preemptor(
         slots = slots & buckets.above(pending.queued)
     if not (slots & candidates).any() or not _can_start(state, pending.queued):
         return None
-    found = np.flatnonzero(slots)
-    work.spend(len(found) // 10)
+    rivals = np.flatnonzero(slots)
+    work.spend(len(rivals) // 10)
     # Truncate before filtering, because the candidates differ between replicas.
-    keys = buckets.head[found], -buckets.subpriority[found], -buckets.priority[found]
-    found = found[np.lexsort(keys)][:HEADS_MAX]
+    order = np.lexsort(
+        (buckets.head[rivals], -buckets.subpriority[rivals], -buckets.priority[rivals])
+    )
+    rivals = rivals[order][:HEADS_MAX]
     chosen = pending
-    for slot in work.counted(found[candidates[found]].tolist(), 20):
+    for slot in work.counted(rivals[candidates[rivals]].tolist(), 20):
         head = state.queue.requests[buckets.at(slot).head]
         if could_evict(state, head.queued, chosen.queued) and _can_start(state, head.queued):
             chosen = head

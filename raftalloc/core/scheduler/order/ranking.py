@@ -15,6 +15,15 @@ ageing_ms`, no later request ranks ahead.
 Where priorities count, a higher subpriority goes first within a class, before shares do.
 
 Only the head of each bucket is aged. Its successor catches up when it reaches the front.
+
+A requeued victim never ranks ahead of its pending preemptor (`Queued.behind`), or it would take
+back the capacity that it has just freed.
+
+The order is computed in three forms, which a change to the policy must all follow:
+
+    of buckets, for admission and backfill   `next_slot`, `take_in_order`, `slots_in_order`
+    of all requests, for queries             `sort_keys`, `ordered_request_ids`, `position`
+    of two requests                          `QueueRank`, `is_ahead`
 """
 
 from __future__ import annotations
@@ -38,6 +47,9 @@ from raftalloc.core.state.root import State
 SortKey = tuple[int, int, int]
 """`(-class, share rank, request ID)`. The lowest key is served first."""
 RANKS_PER_CLASS = 1 << 32
+"""Exceeds every rank within a class, so that one integer can hold both."""
+_Urgency = tuple[int, int]
+"""`(class, subpriority)`. The highest is served first."""
 _SELECTED_MAX = 4
 """Slots that `take_in_order` selects one by one before it sorts the rest."""
 
@@ -50,9 +62,10 @@ def next_slot(state: State, slots: SlotMask) -> int:
         rest = slots.copy()
         rest[slot] = False
         other = _best_slot(state, rest)
-        if other < 0 or not is_ahead(
-            state, _current_request(state, other), _current_request(state, slot).queued
-        ):
+        if other < 0:
+            break
+        victim = _current_request(state, slot).queued
+        if not is_ahead(state, _current_request(state, other), victim):
             break
         slots = rest
         slot = other
@@ -69,8 +82,10 @@ def depends_on_blocked_slots(state: State) -> bool:
         return False
     fields = state.queue.columns.fields()
     work.spend(20 + len(fields.slot) // 50)
-    slots = fields.slot[(fields.behind > 0) & np.isin(fields.behind, fields.request_id)]
-    return bool((slots != slots[:1]).any())
+    follows_preemptor = (fields.behind > 0) & np.isin(fields.behind, fields.request_id)
+    victim_slots = fields.slot[follows_preemptor]
+    spans_several_buckets = (victim_slots != victim_slots[:1]).any()
+    return bool(spans_several_buckets)
 
 
 def take_in_order(state: State, slots: SlotMask) -> Iterator[int]:
@@ -78,22 +93,26 @@ def take_in_order(state: State, slots: SlotMask) -> Iterator[int]:
 
     The caller clears each slot that it is given, and may clear others. The order must not change.
     """
+    # The caller stops at its first grant, so selecting a few slots often saves the sort.
     for _ in range(_SELECTED_MAX):
         if (slot := next_slot(state, slots)) < 0:
             return
         yield slot
     for slot in _sorted_slots(state, slots):
         while slots[slot]:
-            yield slot if _pending_preemptor(state, slot) is None else next_slot(state, slots)
+            if _pending_preemptor(state, slot) is None:
+                yield slot
+            else:
+                yield next_slot(state, slots)  # The sort ignores that a victim must follow.
 
 
 def _sorted_slots(state: State, slots: SlotMask) -> list[int]:
-    found = np.flatnonzero(slots)
-    classes = slot_classes(state)[found]
-    ranks = np.where(classes < OVERDUE, _ranks_in_class(state, slots, found), 0)
-    work.spend(len(found))
-    order = np.lexsort((state.queue.buckets.candidate[found], ranks, -classes))
-    return list(found[order].tolist())
+    selected = np.flatnonzero(slots)
+    classes = slot_classes(state)[selected]
+    ranks = np.where(classes < OVERDUE, _ranks_in_class(state, slots, selected), 0)
+    work.spend(len(selected))
+    order = np.lexsort((state.queue.buckets.candidate[selected], ranks, -classes))
+    return list(selected[order].tolist())
 
 
 def _ranks_in_class(state: State, mask: SlotMask, slots: Column) -> Column:
@@ -101,8 +120,11 @@ def _ranks_in_class(state: State, mask: SlotMask, slots: Column) -> Column:
     ranks = _share_ranks(state, mask, slots)
     if not state.queue.has_subpriorities():
         return ranks
-    keys = ranks - state.queue.buckets.subpriority[slots] * (ranks.max(initial=0) + 1)
-    return np.unique(keys, return_inverse=True)[1]
+    # One step of subpriority outweighs any difference in share.
+    step = ranks.max(initial=0) + 1
+    keys = ranks - state.queue.buckets.subpriority[slots] * step
+    _, dense_ranks = np.unique(keys, return_inverse=True)
+    return dense_ranks
 
 
 def _share_ranks(state: State, mask: SlotMask, slots: Column) -> Column:
@@ -110,12 +132,13 @@ def _share_ranks(state: State, mask: SlotMask, slots: Column) -> Column:
     if not state.queue.uses_shares():
         return np.zeros(len(slots), np.int64)
     numbers = requester_numbers(state, mask)[slots]
-    ranks = np.bincount(numbers)
-    distinct = np.flatnonzero(ranks)
-    requesters = [decode_requester(state, each) for each in work.counted(distinct.tolist(), 10)]
+    counts = np.bincount(numbers)
+    distinct = np.flatnonzero(counts)
+    requesters = [decode_requester(state, number) for number in work.counted(distinct.tolist(), 10)]
     by_requester = drf.rank_requesters(state, requesters)
-    ranks[distinct] = [by_requester[each] for each in requesters]
-    return ranks[numbers]
+    rank_by_number = np.zeros(len(counts), np.int64)
+    rank_by_number[distinct] = [by_requester[requester] for requester in requesters]
+    return rank_by_number[numbers]
 
 
 def slot_classes(state: State) -> Column:
@@ -175,13 +198,14 @@ def slots_in_order(state: State, count: int) -> Iterator[int]:
             continue
         front = _top_ranked(state, remaining)
         remaining = remaining & ~front
-        found = np.flatnonzero(front)
-        request_ids = buckets.candidate[found]
-        if len(found) > count:
-            found = found[request_ids <= np.sort(request_ids)[count]]
-            request_ids = buckets.candidate[found]
-        yield from found[request_ids.argsort(kind="stable")].tolist()
-        count -= len(found)
+        tied = np.flatnonzero(front)
+        request_ids = buckets.candidate[tied]
+        # Drop the requests beyond `count` before sorting the slots.
+        if len(tied) > count:
+            tied = tied[request_ids <= np.sort(request_ids)[count]]
+            request_ids = buckets.candidate[tied]
+        yield from tied[request_ids.argsort(kind="stable")].tolist()
+        count -= len(tied)
 
 
 def _lowest_share_slots(state: State, slots: SlotMask) -> SlotMask:
@@ -229,7 +253,10 @@ def _cache_dominant_kinds(state: State, slots: SlotMask) -> None:
 
 
 def _tiers(state: State) -> Column:
-    """Combine class and share rank into one number for each row of `Queue.columns`."""
+    """Combine class and share rank into one number for each row of `Queue.columns`.
+
+    A lower tier goes first, and arrival orders the requests within a tier.
+    """
     queue = state.queue
     fields = state.queue.columns.fields()
     rows = state.queue.columns.rows
@@ -242,9 +269,11 @@ def _tiers(state: State) -> Column:
     tiers[classes == OVERDUE] = 0
     tiers -= classes * RANKS_PER_CLASS
     requeued = fields.request_id[fields.behind > 0].tolist()
-    for request_id in work.counted(sorted(requeued), 1):  # A preemptor has a lower ID.
+    # A preemptor has a lower ID than its requeued victim, so one ascending pass settles chains.
+    for request_id in work.counted(sorted(requeued), 1):
         row = rows[request_id]
-        tiers[row] = max(tiers[row], tiers[rows.get(fields.behind.item(row), row)])
+        preemptor_row = rows.get(fields.behind.item(row), row)
+        tiers[row] = max(tiers[row], tiers[preemptor_row])
     return tiers
 
 
@@ -281,7 +310,9 @@ def ahead_of(state: State, request_id: int) -> Mask:
     columns = state.queue.columns
     tiers = _tiers(state)
     is_earlier = columns.fields().request_id < request_id
-    return tiers - is_earlier < int(tiers[columns.rows[request_id]])
+    own_tier = int(tiers[columns.rows[request_id]])
+    ahead: Mask = (tiers < own_tier) | ((tiers == own_tier) & is_earlier)
+    return ahead
 
 
 def is_ahead(state: State, pending: PendingRequest, queued: Queued) -> bool:
@@ -295,53 +326,57 @@ class QueueRank:
     def __init__(self, state: State, queued: Queued) -> None:
         self._state = state
         self._queued = queued
-        self._class, self._requester = _effective_rank(state, queued)
+        self._urgency, self._requester = _effective_rank(state, queued)
 
     def is_behind(self, pending: PendingRequest) -> bool:
         """Return whether this request ranks after `pending`."""
         state = self._state
-        own_class = self._class
         if pending.queued.behind:
-            other_class, other = _effective_rank(state, pending.queued)
+            other_urgency, other_requester = _effective_rank(state, pending.queued)
         else:
-            other_class = _request_class(state, pending.queued)
-            other = None
-        if own_class != other_class:
-            return other_class > own_class
-        if own_class[0] < OVERDUE and state.queue.uses_shares():
-            other = other or requester_key(state, pending.queued)
-            if other != self._requester and (order := self._compare(other)):
-                return order < 0
+            other_urgency = _urgency(state, pending.queued)
+            other_requester = None  # Computed only if the shares decide.
+        if other_urgency != self._urgency:
+            return other_urgency > self._urgency
+        queue_class, _ = self._urgency
+        if queue_class < OVERDUE and state.queue.uses_shares():
+            other_requester = other_requester or requester_key(state, pending.queued)
+            if other_requester != self._requester:
+                order = _compare_shares(state, other_requester, self._requester)
+                if order:
+                    return order < 0
         return pending.queued.request_id < self._queued.request_id
 
-    def _compare(self, other: drf.Requester) -> int:
-        levels = drf.share_levels
-        return compare_share_paths(levels(self._state, other), levels(self._state, self._requester))
+
+def _compare_shares(state: State, first: drf.Requester, second: drf.Requester) -> int:
+    """Return a negative number if `first` has the lower share, and 0 for a tie."""
+    return compare_share_paths(drf.share_levels(state, first), drf.share_levels(state, second))
 
 
-def _effective_rank(state: State, queued: Queued) -> tuple[tuple[int, int], drf.Requester]:
-    """Return the class and fair-share key, or the preemptor's if those rank later."""
-    queue_class = _request_class(state, queued)
+def _effective_rank(state: State, queued: Queued) -> tuple[_Urgency, drf.Requester]:
+    """Return the urgency and fair-share key, or the preemptor's if those rank later."""
+    urgency = _urgency(state, queued)
     requester = requester_key(state, queued)
     while preemptor := state.queue.requests.get(queued.behind):
         queued = preemptor.queued
-        other_class = _request_class(state, queued)
-        other = requester_key(state, queued)
-        order = compare_share_paths(
-            drf.share_levels(state, requester), drf.share_levels(state, other)
-        )
-        if other_class < queue_class or (other_class == queue_class and order < 0):
-            queue_class = other_class
-            requester = other
-    return queue_class, requester
+        preemptor_urgency = _urgency(state, queued)
+        preemptor_key = requester_key(state, queued)
+        has_lower_share = _compare_shares(state, requester, preemptor_key) < 0
+        if preemptor_urgency < urgency or (preemptor_urgency == urgency and has_lower_share):
+            urgency = preemptor_urgency
+            requester = preemptor_key
+    return urgency, requester
 
 
-def _request_class(state: State, queued: Queued) -> tuple[int, int]:
+def _urgency(state: State, queued: Queued) -> _Urgency:
     """Return a request's class, which it shares with its bucket's head, and its subpriority."""
     # Look up by ID, because `queued` may be just one alternative of the request.
-    found = priority_class(state, queued.priority, state.queue.requests.get(queued.request_id))
-    counts = queued.terms.subpriority and found < OVERDUE and state.queue.uses_priorities()
-    return found, queued.terms.subpriority if counts else 0
+    pending = state.queue.requests.get(queued.request_id)
+    queue_class = priority_class(state, queued.priority, pending)
+    subpriority = queued.terms.subpriority
+    if subpriority and queue_class < OVERDUE and state.queue.uses_priorities():
+        return queue_class, subpriority
+    return queue_class, 0
 
 
 def priority_class(state: State, priority: int, pending: PendingRequest | None) -> int:

@@ -2,6 +2,8 @@
 
 This is a fallback for a request that cannot run indefinitely anywhere. It gets the latest end that
 fits. Only reservations impose an end: to planned starts and budgets, the request still has none.
+
+The possible ends, or *cutoffs*, are the starts of reservations at least `DISTANT_MS` away.
 """
 
 from __future__ import annotations
@@ -46,9 +48,10 @@ def shortest_run(state: State, queued: Queued) -> Queued:
 def likely_run(
     state: State, capacity: FreeCapacity, queued: Queued, demand: Demand
 ) -> Queued | None:
-    """Return a run that is the longest if it fits at all, or None. This saves the bisection.
+    """Guess the longest run: until the latest time that some suitable node stays unbooked.
 
-    It needs a request that fits until every earlier end too, which a gang or plan may prevent.
+    If the guess fits, it saves the bisection in `longest_run`. Both agree only if the request also
+    fits until every earlier cutoff. A gang or a plan may prevent that, so those get None.
     """
     if queued.gang or queued.terms.alternatives or not demand.node_parts:
         return None
