@@ -1,1 +1,14 @@
-"""Elastic pool sizing: how many nodes each pool should have."""
+"""Elastic pool sizing: how many nodes each pool should have.
+
+A pool's *node template* describes the nodes that it can add. Here a pool is usually an index into
+`node_templates`, so that arrays can hold sets of pools. A *spare* node is an empty one that a pool
+has, has ordered or may still order.
+
+Start with `sizes`, which packs waiting work onto spare nodes.
+
+    what waits        `demand`, in units of `batch`, less what `turnover` expects to start anyway
+    what exists       `nodes`
+    which pool grows  `ranking`, or `spread` under a spread rule
+
+These modules only compute. `decide.pools.scaling` orders and retires nodes.
+"""

@@ -14,6 +14,7 @@ from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 Shares = tuple[tuple[Column, int], ...]
+"""`(pools, members)` for each topology domain."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,9 +50,10 @@ class Batch:
         """Return the members that each of its pools could hold on this many empty nodes."""
         per_node = node_templates(state).members_per_node(self.demand)[self.pools]
         per_node = np.minimum(per_node, 1 if self.apart else COUNT_MAX)
-        room: Column = per_node // self.together * self.together * nodes
+        per_node = per_node // self.together * self.together  # Round down to whole sets.
+        room: Column = per_node * nodes
         return np.minimum(room, 1) if self.one_per_pool else room
 
     def startable(self, room: int) -> int:
-        """Return how many members could start if at most `room` did."""
+        """Return how many members could start in this much room, counting only whole gangs."""
         return min(self.members, room) // self.gang_size * self.gang_size

@@ -1,8 +1,12 @@
-"""Select the pending members, migrations and unbooked reservations for which elastic pools should grow.
+"""Select the requests, migrations and unbooked reservations for which elastic pools should grow.
 
-Only members that quotas and providers allow count, in the order of priority and arrival. A request
-with alternatives counts with the first one for which some pool has room. An elastic gang counts with
-its minimum, because it starts as soon as that many members fit.
+A new node helps only work that lacks nothing else. Members therefore count only as far as quotas and
+providers allow, and each batch uses up its part of those. For example, 100 pending members of 1 core
+count as 8 if their quota has 8 cores left.
+
+Requests count in the order of priority and arrival. One with alternatives counts with the first for
+which some pool has room. An elastic gang counts with its minimum, because it starts as soon as that
+many members fit.
 """
 
 from __future__ import annotations
@@ -65,21 +69,27 @@ class PendingDemand:
     """Walks the queue, and sets aside quota and provider capacity for each batch that it yields."""
 
     def __init__(self, state: State, census: NodeCensus) -> None:
-        self._state, self._census, self._templates = state, census, node_templates(state)
+        self._state = state
+        self._census = census
+        self._templates = node_templates(state)
         self._balancer = DomainBalancer(state, census)
         self._forecast = QuotaForecast(state, state.now_ms)
-        self._charged = Counter[
-            tuple[int, int, Agent | None]
-        ]()  # By quota row, column and agent or "".
-        self._supplied = Counter[tuple[int, int]]()  # By provider row and column.
+        # By quota row, column and agent. The agent is None for the quota's total.
+        self._charged = Counter[tuple[int, int, Agent | None]]()
+        # By provider row and column.
+        self._supplied = Counter[tuple[int, int]]()
 
     def batches(self) -> Iterator[Batch]:
+        """Yield the work that needs new nodes. Earlier batches get scarce quota and providers first."""
         yield from self._unbooked_reservations()
         yield from self._migrations()
         yield from self._requests()
 
     def _unbooked_reservations(self) -> Iterator[Batch]:
-        """One that names an elastic pool is booked without a node instead, if that can grow."""
+        """Yield the reservations that failed to book, and that start within a pool's startup time.
+
+        One that names an elastic pool is left out: it is booked without a node if that can grow.
+        """
         state = self._state
         for template in work.counted(state.templates.by_id.values(), 2):
             event = template.event
@@ -90,11 +100,13 @@ class PendingDemand:
             assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
             if demand.node_parts and self._supply(demand, event.nodes) == event.nodes:
                 pools = self._suitable_pools(demand)
-                startup_ms = np.array([self._templates.pools[each].startup_ms for each in pools])
-                if len(pools := pools[startup_ms >= start_ms - state.now_ms]):
+                startup_ms = np.array([self._templates.pools[index].startup_ms for index in pools])
+                pools = pools[startup_ms >= start_ms - state.now_ms]
+                if len(pools):
                     yield Batch(demand, event.nodes, pools, apart=True)
 
     def _migrations(self) -> Iterator[Batch]:
+        """Yield the allocations that must move and have no victims, with identical ones together."""
         state = self._state
         allocations = self._state.allocations
         fleet = self._state.fleet
@@ -105,23 +117,24 @@ class PendingDemand:
             if competes(state, row, fleet.deadlines_ms[node])
         }
         rows |= {
-            allocations.row(each.owner_id): None
-            for each in state.waits.by_id.values()
-            if each.node_id
+            allocations.row(wait.owner_id): None
+            for wait in state.waits.by_id.values()
+            if wait.node_id
         }
         claimed = dict.fromkeys(state.waits.claims.values())
         alike: dict[Hashable, list[int]] = {}
         for owner_id, row in sorted((allocations.get(row, "id"), row) for row in rows if row >= 0):
             work.spend(10)
             if owner_id not in claimed and allocations.get(row, "node") >= 0:
-                terms = (allocations.get(row, name) for name in ("agent_type", "wish", "labels"))
-                alike.setdefault((*terms, *allocations.parts(row)), []).append(row)
+                identity = (allocations.get(row, name) for name in ("agent_type", "wish", "labels"))
+                alike.setdefault((*identity, *allocations.parts(row)), []).append(row)
         for group in work.counted(alike.values(), 100 + len(self._templates.pools) // 20):
             request = build_moving_request(state, group[0])
             if batch := self._select(request, compile_pending(state, request), len(group)):
                 yield batch
 
     def _requests(self) -> Iterator[Batch]:
+        """Yield the pending members of each queue bucket."""
         queue = self._state.queue
         buckets = work.counted(queue.buckets.by_key.values(), 2)
         heads = [queue.requests[bucket.head] for bucket in buckets]
@@ -129,7 +142,7 @@ class PendingDemand:
         heads.sort(key=lambda head: (-head.queued.priority, head.queued.request_id))
         for head in work.counted(heads, 100 + len(self._templates.pools) // 20):
             ids = work.counted(queue.buckets.at(head.slot).requests, 1)
-            members = sum(queue.requests[each].remaining for each in ids)
+            members = sum(queue.requests[request_id].remaining for request_id in ids)
             for option, demand in options_within_quota(self._state, head.queued):
                 if demand.roles:
                     yield from self._roles(option, members // option.count, head.queued_ms)
@@ -154,6 +167,7 @@ class PendingDemand:
     def _select(
         self, option: Queued, demand: Demand, members: int, since_ms: int = 0
     ) -> Batch | None:
+        """Return a batch of those members that new nodes would let start, or None."""
         pools = self._suitable_pools(demand)
         if not len(pools):
             return None
@@ -174,6 +188,7 @@ class PendingDemand:
         return self._accept(option, batch, batch.startable(room), existing)
 
     def _accept(self, option: Queued, batch: Batch, members: int, existing: int) -> Batch | None:
+        """Set aside quota and providers for `members` on new nodes and `existing` on old ones."""
         if not members:
             if option.gang:
                 self._census.keep_for_gang(self._templates.members_per_node(batch.demand) > 0)
@@ -192,10 +207,12 @@ class PendingDemand:
         for rule in rules:
             if not rule.soft:
                 values = self._domains(pools, rule.key)
-                passes = {each: self._passes(demand, rule, each) for each in dict.fromkeys(values)}
-                pools = pools[[passes[each] for each in values]]
+                passes = {
+                    value: self._passes(demand, rule, value) for value in dict.fromkeys(values)
+                }
+                pools = pools[[passes[value] for value in values]]
         if spec.gang_layout and spec.gang_key:
-            pools = pools[[each is not None for each in self._domains(pools, spec.gang_key)]]
+            pools = pools[[domain is not None for domain in self._domains(pools, spec.gang_key)]]
         return pools
 
     def _domains(self, pools: Column, key: str) -> list[str | None]:
@@ -208,7 +225,7 @@ class PendingDemand:
         state = self._state
         labels = demand.spec.labels
         if rule == balancing_rule(state, demand.spec):
-            return domain is not None
+            return domain is not None  # `DomainBalancer` applies this rule.
         is_affinity = isinstance(rule, Affinity) and not rule.anti
         if domain is not None:
             peers = state.fleet.constraint_mask((Constraint(rule.key, IN, (domain,)),))
@@ -224,10 +241,12 @@ class PendingDemand:
                 filters = topology_filters(state, FreeCapacity(state), only_rule, eligible)
                 return all(passing[peers].any() for _, passing in filters)
         elif rule.key:
+            # A node without the attribute satisfies only anti-affinity.
             return isinstance(rule, Affinity) and rule.anti
-        is_first = rule.label in labels and not len(
-            rows_with_label(state, rule.label, demand.tenant)
-        )
+        # The node would be in a new, empty domain. Affinity allows that only for the first
+        # allocation with the label.
+        is_labelled = rule.label in labels
+        is_first = is_labelled and not len(rows_with_label(state, rule.label, demand.tenant))
         return is_first or not is_affinity
 
     def _with_layout(self, option: Queued, batch: Batch) -> Batch:
@@ -241,17 +260,19 @@ class PendingDemand:
             batch,
             gang_size=required_members(state, option),
             apart=bool(keys),
-            one_per_pool=any(keys),
+            one_per_pool=any(keys),  # An empty key stands for the node itself.
         )
         if spec.gang_layout != GANG_STRICT_PACK:
             return batch
         if spec.gang_key:  # Pools may lie in different domains, so use only one.
             if state.rules.adaptive_scaling:
                 ranked = batch.pools[batch.rank(state, self._census, batch.gang_size)]
-                begun = np.argsort(-self._census.unused(ranked), kind="stable")
-                batch = replace(batch, pools=ranked[begun])
+                # Stay with the pool that already has the most nodes empty or on order.
+                order = np.argsort(-self._census.unused(ranked), kind="stable")
+                batch = replace(batch, pools=ranked[order])
             room = batch.room(state, self._census.spare(batch.pools))
-            return replace(batch, pools=batch.pools[[np.minimum(room, batch.gang_size).argmax()]])
+            best = np.minimum(room, batch.gang_size).argmax()
+            return replace(batch, pools=batch.pools[[best]])
         return replace(batch, together=batch.gang_size)
 
     def _room_on_existing_nodes(self, batch: Batch) -> int:
@@ -274,28 +295,28 @@ class PendingDemand:
     # Quota and providers
 
     def _bounded_quotas(self, option: Queued) -> list[int]:
-        return (
-            []
-            if isinstance(option, Replacement)
-            else bounded_quotas(self._state, option.agent_type)
-        )
+        if isinstance(option, Replacement):
+            return []  # The migrating allocation bears the charge.
+        return bounded_quotas(self._state, option.agent_type)
 
     def _within_quota(self, option: Queued, demand: Demand, members: int) -> int:
+        """Return how many of `members` fit the quota that earlier batches have left."""
         state = self._state
         if not self._bounded_quotas(option):
             return members
         charge = build_charge(option, demand, members, end_time_ms(state, option))
         allowed = members
         for rule in self._forecast.rules(charge, ()):
-            charged = self._charged[
-                rule.row, rule.column, checks.limited_agent(state, option, rule.rule)
-            ]
+            agent = checks.limited_agent(state, option, rule.rule)
+            charged = self._charged[rule.row, rule.column, agent]
             fitting = (rule.free - charged) * members // rule.requested
             # The quota check has passed for the first members, if only by bursting.
-            allowed = min(allowed, max(fitting, 0 if charged else required_members(state, option)))
+            at_least = 0 if charged else required_members(state, option)
+            allowed = min(allowed, max(fitting, at_least))
         return allowed
 
     def _supply(self, demand: Demand, members: int) -> int:
+        """Return how many of `members` fit the provider capacity that earlier batches have left."""
         for column, amount in demand.provider_parts:
             rows = work.counted(ready_providers(self._state, demand, column), 3)
             members = min(members, sum(self._free(row, column) // amount for row in rows))
@@ -305,6 +326,7 @@ class PendingDemand:
         return max(self._state.fleet.matrix.free.item(row, column) - self._supplied[row, column], 0)
 
     def _set_aside(self, option: Queued, demand: Demand, members: int) -> None:
+        """Count a batch against its quotas and providers."""
         tenants = ("", *self._state.tenant_names(option.agent_type))
         agents = [None, *(Agent(option.agent_id, tenant) for tenant in tenants)]
         for row in self._bounded_quotas(option):

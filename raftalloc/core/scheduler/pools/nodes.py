@@ -45,14 +45,21 @@ class NodeCounts:
 
 
 class NodeCensus:
-    """Counts a pool's nodes when they are first needed. Pools are indexes of `node_templates`."""
+    """Counts a pool's nodes when they are first needed. Pools are indexes of `node_templates`.
+
+    Attributes:
+        is_kept: Whether each pool keeps its idle nodes for an incomplete gang.
+    """
 
     def __init__(self, state: State) -> None:
-        self._state, self._pools = state, node_templates(state).pools
+        self._state = state
+        self._pools = node_templates(state).pools
         self._counts: dict[int, NodeCounts] = {}
+        # By pool. A `_spare` of -1 means that the pool has not been counted.
         self._spare = np.full(len(self._pools), -1, np.int64)
         self._unused = np.zeros(len(self._pools), np.int64)
         self.is_kept = np.zeros(len(self._pools), np.bool_)
+        # By fleet row: the pool in which the node counts as spare, or -1.
         self._spare_in = np.full(len(state.fleet.is_node), -1, np.int64)
 
     def counts(self, index: int) -> NodeCounts:
@@ -69,7 +76,7 @@ class NodeCensus:
 
     def unused(self, pools: Column) -> Column:
         """Return the part of `spare` that needs no new order."""
-        self.spare(pools)
+        self.spare(pools)  # Count any pools that have not been counted.
         unused: Column = self._unused[pools]
         return unused
 
@@ -82,11 +89,11 @@ class NodeCensus:
     def _is_retrying(self) -> Mask:
         pools = self._state.pools
         now_ms = self._state.now_ms
-        found = [
+        is_retrying = [
             pools.retry_ms(pool) > now_ms and pools.backoffs[pool.name].failures <= GANG_RETRIES
             for pool in work.counted(self._pools, 2)
         ]
-        return np.array(found, np.bool_)
+        return np.array(is_retrying, np.bool_)
 
     @cached_property
     def ranking(self) -> PoolRanking:
@@ -102,27 +109,29 @@ class NodeCensus:
         pool = self._pools[index]
         rows = pool_nodes(state, pool.name)
         managed = work.counted(state.pools.managed_in(pool.name), 1)
-        absent = [each for each in managed if fleet.row(each.node_id) < 0]
+        unregistered = [machine for machine in managed if fleet.row(machine.node_id) < 0]
         ready = [row for row in rows if fleet.is_ready[row]]
         empty = [row for row in work.counted(ready, 5) if self._stands_in_for_new(pool, row)]
-        counts = self._counts[index] = NodeCounts(
+        counts = NodeCounts(
             ready=len(ready),
-            ordered=sum(each.stage == ORDERED for each in absent),
-            total=len(rows) + len(absent),
+            ordered=sum(machine.stage == ORDERED for machine in unregistered),
+            total=len(rows) + len(unregistered),
             in_use=sum(is_in_use(state, pool, row) for row in work.counted(ready, 3)),
             occupied=len(ready) - len(empty),
         )
+        self._counts[index] = counts
         self._spare_in[empty] = index
         self._unused[index] = counts.ordered + len(empty)
         orders = min(pool.max_nodes - counts.total, state.pools.orders_allowed(pool, state.now_ms))
         self._spare[index] = max(orders, 0) + self._unused[index]
 
     def _stands_in_for_new(self, pool: PoolSet, row: int) -> bool:
-        """An ordered node does even if it falls short of the template: the next would as well."""
+        """Return whether a node is empty, and as good as a new one."""
         state = self._state
         node_id = self._state.fleet.ids[row]
         if state.fleet.allocations[row] or state.reservations.on_supplier(node_id):
             return False
+        # An ordered node counts even if it falls short of the template, since the next would too.
         return node_id in state.pools.managed or matches_template(state, pool, row)
 
 
@@ -137,7 +146,7 @@ def matches_template(state: State, pool: PoolSet, row: int) -> bool:
         and all(capacity.get(kind, 0) >= amount for kind, amount in pool.capacity)
         and dict(pool.attributes).items() <= state.fleet.attributes(row).items()
         and all(
-            sum(state.fleet.is_model_among(each, (model,)) for each in node.devices) >= count
+            sum(state.fleet.is_model_among(device, (model,)) for device in node.devices) >= count
             for model, count in Counter(pool.devices).items()
         )
     )
@@ -149,8 +158,8 @@ def is_in_use(state: State, pool: PoolSet, row: int) -> bool:
         return True
     soon_ms = state.now_ms + pool.startup_ms + pool.cooldown_ms
     return any(
-        each.event.start_ms <= soon_ms or not template_serves(state, pool, each)
-        for each in work.counted(state.reservations.on_supplier(state.fleet.ids[row]), 10)
+        reservation.event.start_ms <= soon_ms or not template_serves(state, pool, reservation)
+        for reservation in work.counted(state.reservations.on_supplier(state.fleet.ids[row]), 10)
     )
 
 
@@ -161,7 +170,7 @@ def template_serves(state: State, pool: PoolSet, reservation: Reservation) -> bo
     return (
         booking.pool == pool.name
         and satisfies(template_attributes(pool), booking.constraints)
-        and all(state.fleet.is_model_among(each, booking.gpu_models) for each in pool.devices)
+        and all(state.fleet.is_model_among(device, booking.gpu_models) for device in pool.devices)
         and all(
             amount <= capacity.get(kind, 0) for kind, amount in reserved_on_new_node(state, booking)
         )

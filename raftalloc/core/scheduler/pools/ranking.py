@@ -1,4 +1,15 @@
-"""Rank the elastic pools that could add nodes for the same work."""
+"""Rank the elastic pools that could add nodes for the same work.
+
+Each criterion breaks the ties of the one before:
+
+1. No failed order since the work began to wait, or else the earliest failure.
+2. The highest configured preference.
+3. The lowest price of the nodes needed. Prices count only if every pool has one, not counting those
+   whose GPUs the work would leave idle.
+4. The fewest GPUs in total, and then per node.
+5. The smallest total size.
+6. The oldest pool.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +35,15 @@ class PoolRanking:
         # A machine costs what its template states, whatever it registers.
         pools = [state.pools.by_name[pool.name] for pool in templates.pools]
         prices = [_price(state, pool) for pool in work.counted(pools, 20)]
-        self._is_priced = np.array([each is not None for each in prices], np.bool_)
-        self._prices = _relative([each or 0 for each in prices])
+        self._is_priced = np.array([price is not None for price in prices], np.bool_)
+        self._prices = _relative([price or 0 for price in prices])
+        # A node's size sums its amounts, each relative to the largest template's.
         self._sizes = np.zeros(len(pools), np.int64)
         capacities = [dict(pool.capacity) for pool in pools]
-        for kind in dict.fromkeys(kind for each in capacities for kind in each):
-            self._sizes += _relative([each.get(kind, 0) for each in work.counted(capacities, 1)])
+        for kind in dict.fromkeys(kind for capacity in capacities for kind in capacity):
+            self._sizes += _relative(
+                [capacity.get(kind, 0) for capacity in work.counted(capacities, 1)]
+            )
         self._gpus = np.array([len(pool.devices) for pool in pools], np.int64)
         self._preferences = np.array([pool.preference for pool in pools], np.int64)
         self._failed_ms = np.array(
@@ -49,7 +63,7 @@ class PoolRanking:
         Pools that have failed them go last, in the order of failure, so that every pool gets a turn.
         """
         work.spend(30 + len(pools) // 4)
-        nodes = -(-members // np.maximum(per_node, 1))
+        nodes = -(-members // np.maximum(per_node, 1))  # Rounded up.
         gpus = self._gpus[pools]
         is_priced = self._is_priced[pools]
         wastes_gpus = (gpus > 0) & (not demand.gpu)
@@ -58,7 +72,7 @@ class PoolRanking:
             keys += [~is_priced, nodes * self._prices[pools]]
         # GPUs dominate the cost of a machine, and one long task keeps all of them.
         keys += [nodes * gpus, gpus, nodes * self._sizes[pools], pools]
-        positions: Column = np.lexsort(keys[::-1])
+        positions: Column = np.lexsort(keys[::-1])  # `lexsort` sorts by the last key first.
         return positions
 
 
@@ -75,4 +89,4 @@ def _price(state: State, pool: PoolSet) -> int | None:
 def _relative(values: list[int]) -> Column:
     """Scale the largest value to 2^24, so that products with node counts cannot overflow."""
     largest = max(values, default=0) or 1
-    return np.array([(each << 24) // largest for each in values], np.int64)
+    return np.array([(value << 24) // largest for value in values], np.int64)

@@ -1,8 +1,14 @@
 """Compute the desired size of elastic pools.
 
-Imminent reservations without a node, and then the pending requests of `pool_demand`, are packed
-onto empty copies of the templates, largest first. What several pools could serve goes to the nodes that
-are empty or on order, and then by `pool_ranking`. Before rules version 3, the oldest pool gets it.
+Imminent reservations without a node, and then the waiting work that `demand` selects, are packed
+onto empty copies of the node templates, largest first. A pool needs the copies that this fills, in
+addition to its occupied nodes, within its minimum and maximum.
+
+For example, a pool of 8-core nodes has 2 occupied ones, and 5 requests for 3 cores are pending. Two
+fit on a node, so 3 nodes are needed and the desired size is 5.
+
+Work that several pools could serve goes to the nodes that are empty or on order, and then by
+`ranking`. Before rules version 3, the oldest pool gets it.
 """
 
 from __future__ import annotations
@@ -58,10 +64,11 @@ def compute_pool_sizes(state: State, names: Sequence[str]) -> dict[str, PoolSize
         return {}
     census = NodeCensus(state)
     packing = _Packing(state, census)
-    requests = sorted(PendingDemand(state, census).batches(), key=lambda each: -_share(state, each))
+    batches = PendingDemand(state, census).batches()
+    requests = sorted(batches, key=lambda batch: -_relative_size(state, batch))
     if state.rules.adaptive_scaling:
         # Otherwise work that fits anywhere would take the nodes that were ordered for work that does not.
-        requests.sort(key=lambda each: len(each.pools))
+        requests.sort(key=lambda batch: len(batch.pools))
     for batch in (*_imminent_reservations(state), *requests):
         packing.add(batch)
     sizes = {}
@@ -88,7 +95,9 @@ class _Packing:
     """Spreads batches over the pools' packers."""
 
     def __init__(self, state: State, census: NodeCensus) -> None:
-        self._state, self._census, self._pools = state, census, node_templates(state).pools
+        self._state = state
+        self._census = census
+        self._pools = node_templates(state).pools
         self._packers: dict[int, TemplatePacker] = {}
         self.nodes_used = np.zeros(len(self._pools), np.int64)
 
@@ -103,20 +112,22 @@ class _Packing:
             self._pack(batch)
 
     def _pack(self, batch: Batch) -> None:
+        """Add a batch to its pools' packers. The arrays have one entry per pool of the batch."""
         work.spend(100 + len(batch.pools) // 20)
         spare = self._census.spare(batch.pools)
         used = self.nodes_used[batch.pools]
-        partial = np.zeros(len(used), np.int64)
+        room_on_used = np.zeros(len(used), np.int64)
         for position in np.flatnonzero(used)[-USED_POOLS_TRIED:].tolist():
-            partial[position] = self._packers[batch.pools.item(position)].room_on_used_nodes(
+            room_on_used[position] = self._packers[batch.pools.item(position)].room_on_used_nodes(
                 batch.demand, batch.members, apart=batch.apart, together=batch.together
             )
-        room = partial + batch.room(self._state, spare - used)
+        room = room_on_used + batch.room(self._state, spare - used)
         room = np.minimum(room, 1) if batch.one_per_pool else room
         left = batch.startable(int(room.sum()))
         if self._state.rules.adaptive_scaling and left and len(room) > 1:
+            # Fill the nodes that need no new order first. `room` becomes each pool's allotment.
             unused = np.maximum(self._census.unused(batch.pools) - used, 0)
-            paid_for = np.minimum(partial + batch.room(self._state, unused), room)
+            paid_for = np.minimum(room_on_used + batch.room(self._state, unused), room)
             taken = self._fill(batch, paid_for, left)
             room = taken + self._fill(batch, room - taken, left - int(taken.sum()))
         for position in np.flatnonzero(room):
@@ -136,11 +147,13 @@ class _Packing:
         taken = np.zeros(len(room), np.int64)
         if members and room.any():
             order = batch.rank(self._state, self._census, members)
-            taken[order] = np.diff(np.minimum(room[order].cumsum(), members), prepend=0)
+            running_total = np.minimum(room[order].cumsum(), members)
+            taken[order] = np.diff(running_total, prepend=0)
         return taken
 
 
 def _imminent_reservations(state: State) -> Iterator[Batch]:
+    """Yield the reservations without a node that open within some pool's startup time."""
     templates = node_templates(state)
     startup_ms = np.array([pool.startup_ms for pool in templates.pools], np.int64)
     for reservation, demand, members in work.counted(missing_nodes(state)):
@@ -150,7 +163,7 @@ def _imminent_reservations(state: State) -> Iterator[Batch]:
             yield Batch(demand, members, pools, apart=True)
 
 
-def _share(state: State, batch: Batch) -> int:
+def _relative_size(state: State, batch: Batch) -> int:
     """Return the largest share of its first template that a batch needs at once, in millionths."""
     work.spend(5)
     capacity = node_templates(state).capacity

@@ -1,4 +1,11 @@
-"""Divide pending members among the topology domains of elastic pools, as a spread rule requires."""
+"""Divide pending members among the topology domains of elastic pools, as a spread rule requires.
+
+Members go to the domains with the fewest, as in water-filling. No domain may end more than the rule's
+`max_skew` above the lowest count that some domain is limited to, or its new nodes would stay empty.
+
+For example, zones A and B run 3 and 1 members, and 4 more are pending. A gets 1 and B gets 3. If B
+has room for only 1 and `max_skew` is 1, then B gets 1 and A none.
+"""
 
 from __future__ import annotations
 
@@ -48,44 +55,62 @@ class DomainBalancer:
         """
         census = self._census
         pools = batch.pools
-        is_out = census.ranking.failed_ms(pools, batch.since_ms) > 0
-        is_out[is_out] = [not census.counts(each).ready for each in pools[is_out].tolist()]
-        has_choice = 0 < is_out.sum() < len(pools)
-        shares = self._split(replace(batch, pools=pools[~is_out]), rule) if has_choice else ()
+        has_failed = census.ranking.failed_ms(pools, batch.since_ms) > 0
+        has_failed[has_failed] = [
+            not census.counts(index).ready for index in pools[has_failed].tolist()
+        ]
+        has_choice = 0 < has_failed.sum() < len(pools)
+        shares = self._split(replace(batch, pools=pools[~has_failed]), rule) if has_choice else ()
         return shares or self._split(batch, rule)
 
     def _split(self, batch: Batch, rule: Spread) -> Shares:
+        """Divide a batch among all of its pools. The arrays of counts are indexed by domain."""
         demand = batch.demand
         pools = batch.pools
         state = self._state
         census = self._census
-        nodes = self._state.fleet.domains(rule.key)
-        work.spend(300 + len(nodes) // 4)
-        templates = self._template_domains(rule.key)
-        size = max(nodes.max(initial=0), templates.max()) + 1
-        domains = templates[pools]
-        counts, existing, added, coming, planned = np.zeros((5, size), np.int64)
-        planned = self._planned.setdefault((rule.key, rule.label, demand.tenant), planned)
+        node_domains = state.fleet.domains(rule.key)
+        work.spend(300 + len(node_domains) // 4)
+        template_domains = self._template_domains(rule.key)
+        pool_domains = template_domains[pools]
+        size = max(node_domains.max(initial=0), template_domains.max()) + 1
+
+        def by_domain(domains: Column, amounts: Column) -> Column:
+            totals: Column = np.zeros(size, np.int64)
+            np.add.at(totals, domains, amounts)
+            return totals
+
+        # Count the members that run in each domain, or that earlier batches have put there.
+        key = rule.key, rule.label, demand.tenant
+        planned = self._planned.setdefault(key, np.zeros(size, np.int64))
+        has_domain = node_domains >= 0
         labelled = count_by_node(state, rule.label, demand.tenant)
-        np.add.at(counts, nodes[nodes >= 0], labelled[nodes >= 0])
-        eligible = eligible_nodes(state, demand) & (nodes >= 0)
-        np.add.at(existing, *self._room_on_nodes(demand, nodes, eligible & ~census.is_spare(pools)))
-        np.add.at(added, domains, batch.room(state, census.spare(pools)))
-        np.add.at(coming, domains, batch.room(state, census.unused(pools)))
-        counts += planned
-        room = np.maximum(existing + added - planned, 0)
-        highest = (counts + room)[np.concatenate([nodes[eligible], domains])].min() + rule.max_skew
-        room = np.clip(highest - counts, 0, room)
+        counts = by_domain(node_domains[has_domain], labelled[has_domain]) + planned
+
+        # Count the room on occupied nodes, on spare nodes, and on those that need no new order.
+        eligible = eligible_nodes(state, demand) & has_domain
+        occupied = eligible & ~census.is_spare(pools)
+        on_occupied = by_domain(*self._room_on_nodes(demand, node_domains, occupied))
+        on_spare = by_domain(pool_domains, batch.room(state, census.spare(pools)))
+        on_unused = by_domain(pool_domains, batch.room(state, census.unused(pools)))
+        room = np.maximum(on_occupied + on_spare - planned, 0)
+
+        # The domain that fills up at the lowest count caps all others.
+        compared = np.concatenate([node_domains[eligible], pool_domains])
+        highest_count = (counts + room)[compared].min() + rule.max_skew
+        room = np.clip(highest_count - counts, 0, room)
+
         members = batch.startable(int(room.sum()))
         # Domain numbers follow the fleet's rows, so ties go by the age of the pools instead.
-        ages = np.full(size, len(templates))
-        np.minimum.at(ages, domains, pools)
-        shares = _level(counts, room, members, existing + coming - planned, ages)
-        needs = shares - np.maximum(existing - planned, 0)
+        oldest_pools = np.full(size, len(template_domains))
+        np.minimum.at(oldest_pools, pool_domains, pools)
+        paid_for = on_occupied + on_unused - planned
+        shares = _level(counts, room, members, paid_for, oldest_pools)
+        needs = shares - np.maximum(on_occupied - planned, 0)
         planned += shares
         return tuple(
-            (pools[domains == domain], needs.item(domain))
-            for domain in work.counted(dict.fromkeys(domains.tolist()), 3)
+            (pools[pool_domains == domain], needs.item(domain))
+            for domain in work.counted(dict.fromkeys(pool_domains.tolist()), 3)
             if needs[domain] > 0
         )
 
@@ -97,9 +122,9 @@ class DomainBalancer:
         rows = np.flatnonzero(mask & feasible_nodes(state, capacity, unspread))
         if state.reservations.any_upcoming():
             node_ids = work.counted(state.fleet.ids_for_rows(rows.tolist()), 2)
-            rows = rows[[not state.reservations.on_supplier(each) for each in node_ids]]
+            rows = rows[[not state.reservations.on_supplier(node_id) for node_id in node_ids]]
         fitting = members_per_node(state, capacity, demand, rows)
-        is_apart = any(each.anti and not each.soft for each in demand.spec.affinity)
+        is_apart = any(rule.anti and not rule.soft for rule in demand.spec.affinity)
         return domains[rows], np.minimum(fitting, 1) if is_apart else fitting
 
     def _template_domains(self, key: str) -> Column:
@@ -108,26 +133,32 @@ class DomainBalancer:
             fleet = self._state.fleet
             numbers = {}
             nodes = fleet.domains(key)
-            values = [each.get(key, "") for each in node_templates(self._state).attributes]
-            for unused, value in enumerate(dict.fromkeys(values), nodes.max(initial=0) + 1):
-                peers = nodes[
-                    fleet.constraint_mask((Constraint(key, IN, (value,)),)) & (nodes >= 0)
-                ]
-                numbers[value] = peers[0] if len(peers) else unused
-            self._domains[key] = np.array([numbers[each] for each in values], np.int64)
+            templates = node_templates(self._state)
+            values = [attributes.get(key, "") for attributes in templates.attributes]
+            for new_number, value in enumerate(dict.fromkeys(values), nodes.max(initial=0) + 1):
+                has_value = fleet.constraint_mask((Constraint(key, IN, (value,)),))
+                peers = nodes[has_value & (nodes >= 0)]
+                numbers[value] = peers[0] if len(peers) else new_number
+            self._domains[key] = np.array([numbers[value] for value in values], np.int64)
         return self._domains[key]
 
 
-def _level(counts: Column, room: Column, members: int, paid_for: Column, ages: Column) -> Column:
+def _level(
+    counts: Column, room: Column, members: int, paid_for: Column, oldest_pools: Column
+) -> Column:
     """Add members to the lowest counts. The last ones go where they need no further order."""
 
     def up_to(level: int) -> Column:
         added: Column = np.clip(level - counts, 0, room)
         return added
 
-    level = bisect_left(range(counts.max() + members + 1), members, key=lambda n: up_to(n).sum())
+    # Find the lowest level that takes all members. Fill to just below it, and deal out the rest.
+    levels = range(counts.max() + members + 1)
+    level = bisect_left(levels, members, key=lambda level: up_to(level).sum())
     shares = up_to(level - 1)
     tied = np.flatnonzero(up_to(level) > shares)
-    tied = tied[np.lexsort((ages[tied], shares[tied] >= paid_for[tied]))]
-    shares[tied[: members - shares.sum()]] += 1
+    needs_order = shares[tied] >= paid_for[tied]
+    tied = tied[np.lexsort((oldest_pools[tied], needs_order))]
+    left = members - shares.sum()
+    shares[tied[:left]] += 1
     return shares

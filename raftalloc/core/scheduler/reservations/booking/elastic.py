@@ -1,4 +1,9 @@
-"""Spare a request its imposed end if the reservations in its way can get new nodes instead."""
+"""Spare a request its imposed end if the reservations in its way can get new nodes instead.
+
+A request without a duration may fit only until a reservation on its node opens (`imposed_end`). If
+that reservation's elastic pool can add a node in time, the reservation gives up its node and waits
+for a new one. The request then runs without an end.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +25,7 @@ from raftalloc.core.state.root import State
 
 
 def may_defer_bookings(state: State) -> bool:
+    """Return whether there are both upcoming reservations and elastic pools, under rules 3."""
     return (
         state.rules.capacity_waits
         and state.reservations.any_upcoming()
@@ -37,30 +43,39 @@ def lift_imposed_end(
     if not (placements[0].end_ms and may_defer_bookings(state)):
         return placements, []
     demand = compile_options(state, queued, demand)[placements[0].alternative]
-    node_ids = dict.fromkeys(state.fleet.ids[each.node] for each in placements if each.node >= 0)
-    leaving = [each for node_id in node_ids for each in state.reservations.upcoming_on(node_id)]
-    if not (
-        leaving
-        and _can_get_nodes(state, leaving)
-        and _lasts_otherwise(state, queued, demand, placements)
-    ):
+    nodes = (placement.node for placement in placements)
+    node_ids = dict.fromkeys(state.fleet.ids[node] for node in nodes if node >= 0)
+    leaving: list[Reservation] = []
+    for node_id in node_ids:
+        leaving += state.reservations.upcoming_on(node_id)
+    if not leaving or not _can_get_nodes(state, leaving):
         return placements, []
-    return [replace(each, end_ms=0) for each in placements], [
-        ReservationAtRisk(
-            each.reservation_id, AWAITING_NODE, each.agent_id, each.workflow_id, each.node_id
-        )
-        for each in (reservation.event for reservation in leaving)
-    ]
+    if not _may_run_without_end(state, queued, demand, placements):
+        return placements, []
+    without_end = [replace(placement, end_ms=0) for placement in placements]
+    return without_end, [_await_node(reservation) for reservation in leaving]
 
 
-def _lasts_otherwise(
+def _await_node(reservation: Reservation) -> ReservationAtRisk:
+    booking = reservation.event
+    return ReservationAtRisk(
+        booking.reservation_id,
+        AWAITING_NODE,
+        booking.agent_id,
+        booking.workflow_id,
+        booking.node_id,
+    )
+
+
+def _may_run_without_end(
     state: State, queued: Queued, demand: Demand, placements: list[Placement]
 ) -> bool:
     """Return whether quotas, providers and waits allow a run without an end."""
     uses: Counter[tuple[int, int]] = Counter()
-    for each in placements:
-        for column, amount in demand.by_role(1)[each.role][0].parts:
-            uses[column, each.suppliers[column]] += amount
+    for placement in placements:
+        role, _ = demand.by_role(1)[placement.role]
+        for column, amount in role.parts:
+            uses[column, placement.suppliers[column]] += amount
     for (column, row), amount in work.counted(uses.items(), 5):
         if state.waits.on_supplier(state.fleet.ids[row]):
             return False
@@ -68,31 +83,33 @@ def _lasts_otherwise(
             free, _ = free_until(state, FreeCapacity(state), row, 0)
             if free[column] < amount:
                 return False
-    return isinstance(queued, Replacement) or not quota_blocker(
-        state, queued, demand, len(placements)
-    )
+    if isinstance(queued, Replacement):
+        return True  # The migrating allocation bears the charge.
+    return not quota_blocker(state, queued, demand, len(placements))
 
 
 def _can_get_nodes(state: State, leaving: list[Reservation]) -> bool:
     """Return whether their pools can add a node in time for each, and for all that already wait."""
     templates = node_templates(state)
-    reservations = state.reservations
-    for each in work.counted(leaving, 10):
-        if each.event.pool not in templates.indexes or not all(each.event.suppliers):
+    for reservation in work.counted(leaving, 10):
+        booking = reservation.event
+        if booking.pool not in templates.indexes or not all(booking.suppliers):
             return False
-        pool = templates.pools[templates.indexes[each.event.pool]]
-        if each.event.start_ms < state.now_ms + pool.startup_ms or not template_serves(
-            state, pool, each
-        ):
+        pool = templates.pools[templates.indexes[booking.pool]]
+        is_too_soon = booking.start_ms < state.now_ms + pool.startup_ms
+        if is_too_soon or not template_serves(state, pool, reservation):
             return False
-    unplaced = leaving + [reservations.by_id[each] for each in reservations.at_risk]
-    for name in dict.fromkeys(each.event.pool for each in leaving):
-        rivals = [each for each in work.counted(unplaced, 2) if each.event.pool == name]
-        edges = sorted(
-            edge for each in rivals for edge in ((each.event.start_ms, 1), (each.until_ms, -1))
-        )
-        if max(accumulate(step for _, step in edges)) > growth_left(
-            state, state.pools.by_name[name]
-        ):
+    by_id = state.reservations.by_id
+    unplaced = leaving + [by_id[reservation_id] for reservation_id in state.reservations.at_risk]
+    for name in dict.fromkeys(reservation.event.pool for reservation in leaving):
+        rivals = [rival for rival in work.counted(unplaced, 2) if rival.event.pool == name]
+        if _peak_overlap(rivals) > growth_left(state, state.pools.by_name[name]):
             return False
     return True
+
+
+def _peak_overlap(reservations: list[Reservation]) -> int:
+    """Return the most windows that are open at once."""
+    openings = [(reservation.event.start_ms, +1) for reservation in reservations]
+    closings = [(reservation.until_ms, -1) for reservation in reservations]
+    return max(accumulate(change for _, change in sorted(openings + closings)))

@@ -40,6 +40,7 @@ def check_window_quota(
     def agent_booked(column: int) -> int:
         if state.rules.guaranteed_reservations:
             return _agent_change(state, command, tenant, column, window, evictable)
+        # Rules 1 count all of the agent's upcoming reservations, whatever their windows.
         kind = state.kinds.names[column]
         booked = state.reservations.upcoming()
         agent_bookings = [
@@ -51,21 +52,27 @@ def check_window_quota(
 
     charge = Charge(command.agent_type, command.agent_id, parts, 1, end_ms, tenant=tenant)
     rules = checks.reservation_headroom(state, charge, usage_in_window, agent_booked)
-    shortfall = next((each for each in rules if each.free < each.requested), None)
+    shortfall = next((rule for rule in rules if rule.free < rule.requested), None)
     return checks.to_rejection(state, shortfall) if shortfall else None
 
 
 def _peak_with(
     state: State, expected: BookingColumns | None, quota: int, column: int, window: tuple[int, int]
 ) -> int:
-    """Sum only the overlapping bookings, because each new one drops the cache of `booked_peak`."""
+    """Return the most of one kind that upcoming and `expected` bookings take from a quota subtree.
+
+    This avoids `booked_peak`, whose cache every new booking would drop.
+    """
     bookings = state.reservations.bookings
-    found = bookings.during(*window, bookings.columns.start_ms > 0)
+    is_upcoming = bookings.columns.start_ms > 0
+    overlapping = bookings.during(*window, is_upcoming)
     if expected is not None:
-        found = join_bookings(found, expected)
-    work.spend(100 + len(found.slot) // 10)
-    inside = [row for row in np.unique(found.quota).tolist() if state.quotas.in_subtree(row, quota)]
-    return peak_amount(found.where((found.slot == column) & np.isin(found.quota, inside)))
+        overlapping = join_bookings(overlapping, expected)
+    work.spend(100 + len(overlapping.slot) // 10)
+    quota_rows = np.unique(overlapping.quota).tolist()
+    in_subtree = [row for row in quota_rows if state.quotas.in_subtree(row, quota)]
+    is_counted = (overlapping.slot == column) & np.isin(overlapping.quota, in_subtree)
+    return peak_amount(overlapping.where(is_counted))
 
 
 def _agent_change(
@@ -77,15 +84,17 @@ def _agent_change(
     evictable: Column,
 ) -> int:
     """Return the most by which an agent's usage in a window exceeds its current usage."""
-    (start_ms, end_ms), reservations = window, state.reservations
+    start_ms, end_ms = window
+    reservations = state.reservations
     booked = Agent(command.agent_id, tenant).bookings(state, column)
+    # An open reservation has a start of 0, and is already part of the current usage.
     overlaps = (booked.start_ms > 0) & (booked.start_ms < end_ms) & (booked.end_ms > start_ms)
     closing = booked.reservation_id[(booked.start_ms == 0) & (booked.end_ms <= start_ms)]
     kind = state.kinds.names[column]
     undrawn = sum(
-        reservations.by_id[each].remaining.get(kind, 0)
-        for each in work.counted(closing.tolist(), 1)
+        reservations.by_id[reservation_id].remaining.get(kind, 0)
+        for reservation_id in work.counted(closing.tolist(), 1)
     )
     gone = np.union1d(allocations_released_by(state, start_ms), evictable)
     released = agent_usage_of(state, command.agent_id, command.agent_type, column, gone)
-    return peak_amount(BookingColumns(*(each[overlaps] for each in booked))) - undrawn - released
+    return peak_amount(booked.where(overlaps)) - undrawn - released

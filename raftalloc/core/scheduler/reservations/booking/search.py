@@ -1,4 +1,17 @@
-"""Plan a reservation: check its quota, and choose nodes that are free throughout its window."""
+"""Plan a reservation: check its quota, and choose nodes that are free throughout its window.
+
+`Planner.at` plans a given window. It uses the first of these that has room for all nodes:
+
+1. Capacity that stays free throughout the window.
+2. Also the capacity of allocations that the reservation may preempt.
+3. Nodes that its elastic pool can add.
+4. For a tentative reservation, also the capacity of work without an end, which may finish in time.
+
+`Planner.earliest` repeats that at the times when a window can begin to fit. Those fall into runs
+within which a later start is never worse, so each run is bisected.
+
+Planning changes nothing. `decide.reservations` turns the result into events.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +53,7 @@ from raftalloc.core.scheduler.rejections import (
     capacity_rejection,
     unsatisfiable_rejection,
 )
-from raftalloc.core.scheduler.reservations.booking.plans import PlansAhead
+from raftalloc.core.scheduler.reservations.booking.plans_ahead import PlansAhead
 from raftalloc.core.scheduler.reservations.booking.quota import check_window_quota
 from raftalloc.core.scheduler.reservations.booking.series import LaterOccurrences
 from raftalloc.core.state.fleet.inventory import Mask
@@ -53,7 +66,7 @@ from raftalloc.core.state.root import State
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A reservation that can be booked."""
+    """A reservation that can be booked. It has one slot per node."""
 
     start_ms: int
     end_ms: int
@@ -78,35 +91,37 @@ class Planner:
         self._state = state
         self._command = command
         self._demand = demand
-        self._evictable, self._plans = evictable, PlansAhead(state, command, owner_id)
+        self._evictable = evictable
+        self._plans = PlansAhead(state, command, owner_id)
         self._series = LaterOccurrences(state, command, owner_id)
         self._eligible = eligible_nodes(state, demand)
-        self._nodes = command.nodes
+        self._node_count = command.nodes
         if command.nodes == ALL_NODES:
             if state.rules.booking_precedence:
                 self._eligible = self._eligible | cordoned_nodes(state, demand)
-            self._nodes = max(self._count_suited(self._eligible), 1)
+            self._node_count = max(self._count_suited(self._eligible), 1)
 
     def at(self, start_ms: int, end_ms: int = 0, *, may_grow: bool = True) -> Plan | Rejection:
         """Plan the window from `start_ms`, which by default has the requested duration."""
         state = self._state
         command = self._command
-        end_ms = end_ms or (start_ms + command.duration_ms if command.duration_ms else FOREVER_MS)
-        if rejection := check_reservation_limit(state, self._nodes):
-            return rejection
-        rejection = check_agent_type(state, command.agent_type) or self._check_quota(
-            [command.demand] * self._nodes, start_ms, end_ms
+        if not end_ms:
+            end_ms = start_ms + command.duration_ms if command.duration_ms else FOREVER_MS
+        rejection = (
+            check_reservation_limit(state, self._node_count)
+            or check_agent_type(state, command.agent_type)
+            or self._check_quota([command.demand] * self._node_count, start_ms, end_ms)
         )
         if rejection is not None:
             return rejection
         slots = self._place(start_ms, end_ms, may_grow=may_grow)
         occupied: tuple[list[int], ...] = ()
-        if len(slots) < self._nodes and command.tentative:
+        if len(slots) < self._node_count and command.tentative:
             ended = expected_to_end(state, FOREVER_MS, state.now_ms)
-            if hoped := self.place_after(start_ms, end_ms, ended):
-                slots = hoped
-                occupied = self._occupied_rows(hoped, start_ms, end_ms)
-        if len(slots) < self._nodes:
+            if tentative_slots := self.place_after(start_ms, end_ms, ended):
+                slots = tentative_slots
+                occupied = self._occupied_rows(tentative_slots, start_ms, end_ms)
+        if len(slots) < self._node_count:
             return self.check_satisfiable() or self._shortage(len(slots))
         if not command.demand:  # The size of whole nodes is known only now.
             rejection = self._check_quota([resources for resources, _ in slots], start_ms, end_ms)
@@ -117,27 +132,30 @@ class Planner:
 
         It relies on an elastic pool's growth only once a node has had time to start.
         """
-        found = self._search(from_ms, may_grow=False)
+        on_existing = self._search(from_ms, may_grow=False)
         if not self._growth():
-            return found
+            return on_existing
         startup_ms = self._state.pools.by_name[self._command.pool].startup_ms
         grown = self._search(max(from_ms, self._state.now_ms + startup_ms), may_grow=True)
-        plans = [each for each in (found, grown) if isinstance(each, Plan)]
+        plans = [result for result in (on_existing, grown) if isinstance(result, Plan)]
         return min(plans, key=lambda plan: plan.start_ms) if plans else grown
 
     def _search(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
-        """Search from `from_ms`, and from the end of each plan, which the sweep does not know."""
+        """Sweep from `from_ms`, and from the ends of plans and occurrences, which a sweep ignores."""
         best = self._sweep(from_ms, may_grow=may_grow)
+        best_ms = best.start_ms if isinstance(best, Plan) else FOREVER_MS
         for end_ms in sorted(self._plans.ends_ms() + self._series.ends_ms(from_ms)):
-            if from_ms < end_ms < (best.start_ms if isinstance(best, Plan) else FOREVER_MS):
-                found = self._sweep(end_ms, may_grow=may_grow)
-                if isinstance(found, Plan) and (
-                    isinstance(best, Rejection) or found.start_ms < best.start_ms
+            if from_ms < end_ms < best_ms:
+                result = self._sweep(end_ms, may_grow=may_grow)
+                if isinstance(result, Plan) and (
+                    isinstance(best, Rejection) or result.start_ms < best_ms
                 ):
-                    best = found
+                    best = result
+                    best_ms = result.start_ms
         return best
 
     def _sweep(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
+        """Return the first plan from `from_ms` on, or else the rejection at `from_ms`."""
         state = self._state
         command = self._command
         attempt = cache(partial(self.at, may_grow=may_grow))
@@ -152,7 +170,8 @@ class Planner:
         def fits(start_ms: int) -> bool:
             return isinstance(attempt(start_ms), Plan)
 
-        nodes = max(self._nodes - (self._growth() if may_grow else 0), 0)
+        new_nodes = self._growth() if may_grow else 0
+        nodes = max(self._node_count - new_nodes, 0)
         window = from_ms, command.duration_ms
         starts = possible_starts(
             state, command.agent_type, self._demand, nodes, window, self._evictable, self._eligible
@@ -170,7 +189,7 @@ class Planner:
         demand = self._demand
         if demand.parts and max_members_when_empty(state, demand) < 1:
             return unsatisfiable_rejection(state, demand, 1)
-        if demand.parts and self._nodes == 1:
+        if demand.parts and self._node_count == 1:
             return None
         pool = state.pools.by_name.get(demand.spec.pool)
         if pool is not None and pool.dedicated_to and pool.name not in demand.admitted:
@@ -178,14 +197,16 @@ class Planner:
         possible = self._count_suited(matching_nodes(state, demand)) + self._growth()
         if demand.parts:
             possible = min(possible, max_members_when_empty(state, demand))
-        numbers = (("members", self._nodes), ("members_possible", possible))
-        if possible < self._nodes:
+        numbers = (("members", self._node_count), ("members_possible", possible))
+        if possible < self._node_count:
             return Rejection(rejections.UNSATISFIABLE, "nodes", "", numbers)
         return None
 
     def check_quota_limits(self) -> Rejection | None:
         """Return a rejection if the reservation exceeds a limit even without other usage."""
-        parts = tuple((kind, min(n * self._nodes, NO_LIMIT)) for kind, n in self._demand.parts)
+        parts = tuple(
+            (kind, min(amount * self._node_count, NO_LIMIT)) for kind, amount in self._demand.parts
+        )
         charge = checks.Charge(
             self._command.agent_type, self._command.agent_id, parts, 1, 0, tenant=self._tenant
         )
@@ -196,9 +217,9 @@ class Planner:
         return checks.to_rejection(self._state, shortfall)
 
     def _shortage(self, placed: int) -> Rejection:
-        if self._nodes == 1 and self._demand.parts:
+        if self._node_count == 1 and self._demand.parts:
             return capacity_rejection(self._state, self._demand, 1)
-        numbers = (("members", self._nodes), ("nodes_able", placed))
+        numbers = (("members", self._node_count), ("nodes_able", placed))
         return Rejection(rejections.NO_CAPACITY, "nodes", "", numbers)
 
     def _check_quota(self, demands: list[Vector], start_ms: int, end_ms: int) -> Rejection | None:
@@ -207,7 +228,7 @@ class Planner:
             totals.update(dict(resources))
         node, provider = self._state.split_demand(tuple(totals.items()))
         parts = (*node.items(), *provider.items())
-        return check_window_quota(
+        rejection = check_window_quota(
             self._state,
             self._command,
             self._tenant,
@@ -215,7 +236,8 @@ class Planner:
             (start_ms, end_ms),
             self._evictable,
             self._series.during(start_ms, end_ms),
-        ) or self._plans.check_quota(parts, start_ms, end_ms)
+        )
+        return rejection or self._plans.check_quota(parts, start_ms, end_ms)
 
     def _count_suited(self, mask: Mask) -> int:
         """Count the nodes in `mask` that are large enough."""
@@ -231,24 +253,25 @@ class Planner:
         """Use free capacity if it suffices, then preemptible work, then an elastic pool's growth."""
         capacity = self._capacity(start_ms, end_ms)
         slots = self._place_on(capacity)
-        if len(slots) < self._nodes and len(self._evictable):
+        if len(slots) < self._node_count and len(self._evictable):
             displacing = self._place_on(self._capacity(start_ms, end_ms, self._evictable))
-            if len(displacing) == self._nodes:
+            if len(displacing) == self._node_count:
                 return displacing
-        if len(slots) < self._nodes and may_grow and self._growth():
-            slots += self._await_nodes(capacity, self._nodes - len(slots), start_ms, end_ms)
+        if len(slots) < self._node_count and may_grow and self._growth():
+            slots += self._await_nodes(capacity, self._node_count - len(slots), start_ms, end_ms)
         return slots
 
     def place_after(self, start_ms: int, end_ms: int, ended: Column) -> list[Slot]:
         """Place all nodes or none, supposing that these allocation rows have ended."""
         slots = self._place_on(self._capacity(start_ms, end_ms, np.union1d(ended, self._evictable)))
-        return slots if len(slots) == self._nodes else []
+        return slots if len(slots) == self._node_count else []
 
     def _occupied_rows(
         self, slots: list[Slot], start_ms: int, end_ms: int
     ) -> tuple[list[int], ...]:
+        """Return, for each slot, the fleet rows that lack room unless work without an end finishes."""
         capacity = self._capacity(start_ms, end_ms, self._evictable)
-        found = []
+        occupied = []
         for resources, placement in work.counted(slots, 10):
             short = []
             for column, amount in self._state.kinds.columns(resources).items():
@@ -257,15 +280,16 @@ class Planner:
                 if capacity.free[row, column] < 0:
                     short.append(row)
             if any(
-                capacity.device_free[placement.node, each] < units
-                for each, units in placement.devices
+                capacity.device_free[placement.node, device] < units
+                for device, units in placement.devices
             ):
                 short.append(placement.node)
             # The node comes last, because a reservation remembers only its latest risk.
-            found.append(sorted(dict.fromkeys(short), key=self._state.fleet.is_node.item))
-        return tuple(found)
+            occupied.append(sorted(dict.fromkeys(short), key=self._state.fleet.is_node.item))
+        return tuple(occupied)
 
     def _capacity(self, start_ms: int, end_ms: int, ended: Column | None = None) -> FreeCapacity:
+        """Return the capacity free throughout a window, if the allocation rows `ended` are gone."""
         expected = self._series.during(start_ms, end_ms)
         window = partial(window_capacity, self._state, start_ms, end_ms, expected=expected)
         capacity = window(ended=ended)
@@ -273,7 +297,8 @@ class Planner:
         if not victims:
             return self._plans.subtract_from(capacity, start_ms, end_ms)
         # Either the victims stay or their preemptors start, but never both.
-        claimed = window(ended=np.union1d(victims, victims if ended is None else ended))
+        gone = np.unique(victims) if ended is None else np.union1d(victims, ended)
+        claimed = window(ended=gone)
         self._plans.subtract_from(claimed, start_ms, end_ms)
         np.minimum(capacity.free, claimed.free, out=capacity.free)
         np.minimum(capacity.device_free, claimed.device_free, out=capacity.device_free)
@@ -285,7 +310,7 @@ class Planner:
             return self._whole_nodes(capacity)
         slots: list[Slot] = []
         taken: list[int] = []
-        while len(slots) < self._nodes:
+        while len(slots) < self._node_count:
             placement = place_reservation(
                 self._state, capacity, self._demand, taken, self._eligible
             )
@@ -297,16 +322,15 @@ class Planner:
         return slots
 
     def _whole_nodes(self, capacity: FreeCapacity) -> list[Slot]:
-        """Choose the smallest nodes that are entirely free."""
+        """Choose the smallest nodes that are entirely free, preferring fixed to elastic ones."""
         state = self._state
         fleet = self._state.fleet
         sizes = fleet.matrix.capacity
         is_free = (capacity.free == sizes).all(axis=1) & suits_whole(state, self._demand)
         rows = np.flatnonzero(is_free & self._eligible)
         is_avoided = fleet.is_elastic[rows] & state.rules.adaptive_scaling
-        rows = rows[np.lexsort((fleet.serial[rows], capacity.score[rows], is_avoided))][
-            : self._nodes
-        ]
+        order = np.lexsort((fleet.serial[rows], capacity.score[rows], is_avoided))
+        rows = rows[order][: self._node_count]
         slots: list[Slot] = []
         for row in work.counted(rows.tolist(), 10):
             node = fleet.registered[row]
@@ -325,13 +349,13 @@ class Planner:
         pool = state.pools.by_name.get(command.pool)
         if pool is None or not pool.capacity or command.nodes == ALL_NODES:
             return None
-        demand = compile_reserved(
-            state, command, command.demand or state.pools.as_registered(pool).capacity
-        )
+        resources = command.demand or state.pools.as_registered(pool).capacity
+        demand = compile_reserved(state, command, resources)
         assert isinstance(demand, Demand), "a node template has an unknown resource kind"
         return demand if members_per_template(state, pool, demand) else None
 
     def _growth(self) -> int:
+        """Return how many nodes the requested pool can still add, or 0 if they would not serve."""
         if self._template_demand() is None:
             return 0
         return growth_left(self._state, self._state.pools.by_name[self._command.pool])
@@ -349,7 +373,7 @@ class Planner:
             overlaps = reservation.event.start_ms < end_ms and start_ms < reservation.until_ms
             is_rival = overlaps and reservation.event.pool == pool.name
             if is_rival and packer.add(other, members, apart=True) < members:
-                return []  # The room that the packing leaves may be theirs.
+                return []  # Earlier reservations already need more than the pool can add.
         slots: list[Slot] = []
         for _ in range(packer.add(demand, count, apart=True)):
             suppliers = reserve_providers(state, capacity, demand)
@@ -362,6 +386,7 @@ class Planner:
 
 
 def check_reservation_limit(state: State, added: int) -> Rejection | None:
+    """Return a rejection if this many more reservations would exceed `RESERVATIONS_MAX`."""
     if len(state.reservations.by_id) + added <= RESERVATIONS_MAX:
         return None
     limit = (("limit", RESERVATIONS_MAX),)
@@ -370,14 +395,14 @@ def check_reservation_limit(state: State, added: int) -> Rejection | None:
 
 def missing_nodes(state: State) -> list[tuple[Reservation, Demand, int]]:
     """Return `(first reservation, demand, count)` for each group's nodes that are not placed."""
-    found: dict[tuple[int, Vector], list[Reservation]] = {}
+    unplaced: dict[tuple[int, Vector], list[Reservation]] = {}
     for reservation_id in work.counted(sorted(state.reservations.at_risk), 5):
         reservation = state.reservations.by_id[reservation_id]
         resources = reserved_on_new_node(state, reservation.event)
         if resources and not reservation.event.node_id:
-            found.setdefault((reservation.group_id, resources), []).append(reservation)
+            unplaced.setdefault((reservation.group_id, resources), []).append(reservation)
     missing = []
-    for (_, resources), group in found.items():
+    for (_, resources), group in unplaced.items():
         demand = compile_reserved(state, group[0].event, resources)
         assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
         missing.append((group[0], demand, len(group)))

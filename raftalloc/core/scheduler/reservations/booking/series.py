@@ -1,11 +1,14 @@
-"""Keep a booking from taking what a series will need once its later occurrences come into range.
+"""Keep a new reservation from taking what a series will need for its later occurrences.
 
-They are expected on the suppliers of the latest booked one.
+A series books its occurrences only as they come into range, up to `Template.through_ms`. A long or
+distant reservation could take their place first. The later occurrences are therefore treated as
+booked, on the suppliers of the latest booked one.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
 from typing import Final
 
 import numpy as np
@@ -13,6 +16,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.model.commands import Reserve
 from raftalloc.core.state.reservations.bookings import FOREVER_MS, BookingColumns, join_bookings
+from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.reservations.templates import Template
 from raftalloc.core.state.root import State
 
@@ -29,50 +33,63 @@ class LaterOccurrences:
         self._state = state
         self._command = command
         templates = state.templates.by_id if state.rules.booking_precedence else {}
+        own_rank = -command.priority, owner_id
         self._series = [
-            each
-            for series_id, each in work.counted(templates.items(), 1)
-            if each.through_ms and (-each.event.priority, series_id) < (-command.priority, owner_id)
+            series
+            for series_id, series in work.counted(templates.items(), 1)
+            if series.through_ms and (-series.event.priority, series_id) < own_rank
         ]
 
     def ends_ms(self, from_ms: int) -> list[int]:
+        """Return the first few ends of later occurrences, after which a window may fit."""
         ends = (
             end_ms
-            for each in work.counted(self._series, 20)
-            for _, end_ms in _known_windows(each, from_ms, FOREVER_MS)
+            for series in work.counted(self._series, 20)
+            for _, end_ms in _known_windows(series, from_ms, FOREVER_MS)
         )
         return sorted(dict.fromkeys(ends))[:ENDS_MAX] if self._command.duration_ms else []
 
     def during(self, start_ms: int, end_ms: int) -> BookingColumns | None:
         """Return the bookings to expect in a window, or None if there are none."""
-        found = []
-        reservations = self._state.reservations
+        expected = []
         for series in work.counted(self._series, 1):
-            windows = self._windows(series, start_ms, end_ms) if series.through_ms < end_ms else []
-            if windows and (groups := reservations.booked_by(series.event.reservation_id)):
-                entries = [
-                    entry
-                    for each in groups[-1]
-                    for entry in reservations.bookings.entries_of(each.event.reservation_id)
-                ]
-                work.spend(100 + len(entries))
-                starts, ends = np.repeat(windows, len(entries), axis=0).T
-                copies = reservations.bookings.select(np.array(entries * len(windows), np.int64))
-                found.append(copies._replace(start_ms=starts, end_ms=ends))
-        return join_bookings(*found) if found else None
+            if series.through_ms >= end_ms:
+                continue  # Its occurrences in this window are already in range.
+            windows = self._windows(series, start_ms, end_ms)
+            if not windows:
+                continue
+            groups = self._state.reservations.booked_by(series.event.reservation_id)
+            if groups:
+                expected.append(self._repeat(groups[-1], windows))
+        return join_bookings(*expected) if expected else None
+
+    def _repeat(
+        self, occurrence: Iterable[Reservation], windows: list[tuple[int, int]]
+    ) -> BookingColumns:
+        """Copy the bookings of one occurrence into each of these windows."""
+        bookings = self._state.reservations.bookings
+        entries: list[int] = []
+        for reservation in occurrence:
+            entries += bookings.entries_of(reservation.event.reservation_id)
+        work.spend(100 + len(entries))
+        starts, ends = np.repeat(windows, len(entries), axis=0).T
+        copies = bookings.select(np.array(entries * len(windows), np.int64))
+        return copies._replace(start_ms=starts, end_ms=ends)
 
     def _windows(self, series: Template, start_ms: int, end_ms: int) -> list[tuple[int, int]]:
-        """Beyond its known schedule, a series may run at any time."""
+        """Return the times within a window at which a series needs, or may need, its capacity."""
         windows = _known_windows(series, start_ms, end_ms)
         if windows or self._command.cron or start_ms <= series.through_ms:
             return windows
-        unknown_ms = series.end_ms(max((series.through_ms, *series.schedule[-1:])))
+        # Beyond its known schedule, a series may run at any time.
+        last_known_ms = max((series.through_ms, *series.schedule[-1:]))
+        unknown_ms = series.end_ms(last_known_ms)
         return [(unknown_ms, end_ms)] if unknown_ms < end_ms else []
 
 
 def _known_windows(series: Template, start_ms: int, end_ms: int) -> list[tuple[int, int]]:
-    first = bisect_right(
-        series.schedule, max(series.through_ms, start_ms - series.event.duration_ms)
-    )
+    """Return the scheduled occurrences that overlap a window and are not in range yet."""
+    after_ms = max(series.through_ms, start_ms - series.event.duration_ms)
+    first = bisect_right(series.schedule, after_ms)
     last = min(bisect_left(series.schedule, end_ms), first + OCCURRENCES_MAX)
-    return [(each, series.end_ms(each)) for each in series.schedule[first:last]]
+    return [(at_ms, series.end_ms(at_ms)) for at_ms in series.schedule[first:last]]

@@ -60,16 +60,16 @@ class DrawPlan(NamedTuple):
 def split_request(state: State, reserved: Vector, queued: Queued) -> tuple[Queued, Queued | None]:
     """Return the requests for the reserved kinds and for the rest. At least one must be reserved."""
     kinds = dict(reserved)
-    own = tuple(pair for pair in queued.demand if pair[0] in kinds)
-    other = tuple(pair for pair in queued.demand if pair[0] not in kinds)
-    if not (state.rules.flexible_draws and own and other):
+    reserved_part = tuple(pair for pair in queued.demand if pair[0] in kinds)
+    rest = tuple(pair for pair in queued.demand if pair[0] not in kinds)
+    if not (state.rules.flexible_draws and reserved_part and rest):
         return queued, None
-    return replace(queued, demand=own), replace(queued, demand=other)
+    return replace(queued, demand=reserved_part), replace(queued, demand=rest)
 
 
 def largest_amounts(group: Group) -> Vector:
     """Return the most that one node of a reservation has of each kind."""
-    return tuple((kind, int(each.max())) for kind, each in group.amounts.reserved.items())
+    return tuple((kind, int(by_node.max())) for kind, by_node in group.amounts.reserved.items())
 
 
 def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
@@ -82,28 +82,30 @@ def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
         return Rejection(code, "reservation_id", subject)
     if not may_draw(state, group.first.event, queued.principal, queued.agent_type):
         return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {subject}")
-    own, other = split_request(state, largest_amounts(group), queued)
-    reserved = compile_pending(state, own)
-    ids = from_reservation.plan_reserved(state, group, own, reserved)
+    reserved_request, unreserved_request = split_request(state, largest_amounts(group), queued)
+    reserved = compile_pending(state, reserved_request)
+    ids = from_reservation.plan_reserved(state, group, reserved_request, reserved)
     if isinstance(ids, Rejection):
         return ids
-    if other is None:
+    if unreserved_request is None:
         return DrawPlan(reserved, ids, [])
-    extra = compile_pending(state, other)
+    extra = compile_pending(state, unreserved_request)
     if len(group.by_id) > 1 and reserved.node_parts and extra.node_parts:
-        better = from_reservation.plan_reserved(state, group, own, reserved, _room(state, extra))
+        # Prefer the reserved nodes that also have room for the unreserved kinds.
+        better = from_reservation.plan_reserved(
+            state, group, reserved_request, reserved, _room(state, extra)
+        )
         ids = ids if isinstance(better, Rejection) else better
-    rejection = check_bypassed_quotas(state, group.first.event.agent_type, other) or _check_quota(
-        state, group.first, queued, extra
-    )
+    payer = group.first.event.agent_type
+    rejection = check_bypassed_quotas(state, payer, unreserved_request)
+    rejection = rejection or _check_quota(state, group.first, queued, extra)
     return rejection or place_unreserved(state, queued, DrawPlan(reserved, ids, []), extra)
 
 
 def _room(state: State, demand: Demand) -> Column:
     """Count the members whose node amounts are free on each fleet row."""
-    room: Column = (state.fleet.matrix.free[:, demand.node_kinds] // demand.node_amounts).min(
-        axis=1
-    )
+    by_kind = state.fleet.matrix.free[:, demand.node_kinds] // demand.node_amounts
+    room: Column = by_kind.min(axis=1)
     return room
 
 
@@ -112,10 +114,12 @@ def check_bypassed_quotas(state: State, payer: str, unreserved: Queued) -> Rejec
     quotas = state.quotas
     for row in quotas.chain(quotas.row(unreserved.tenant)):
         if quotas.in_subtree(quotas.charged_row(payer), row):
-            break
+            break  # This quota and its ancestors are charged anyway.
         spec = quotas.specs.get(row, NO_QUOTA_SPEC)
-        budgeted = [each.kind for each in spec.budgets + spec.workflow_budgets]
-        for kind, _ in () if spec.soft else unreserved.demand:
+        if spec.soft:
+            continue
+        budgeted = [budget.kind for budget in spec.budgets + spec.workflow_budgets]
+        for kind, _ in unreserved.demand:
             if (
                 state.kinds.column(kind) in quotas.effective_limits(row)
                 or kind in (*dict(spec.borrowing + spec.agent_limits), *budgeted)
@@ -135,7 +139,8 @@ def _check_quota(
         queued.agent_type, queued.agent_id, extra.parts, count, booking.end_ms, tenant=queued.tenant
     )
     chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
-    for shortfall in checks.exceeded_rules(state, charge, chain, checks.AMOUNT_RULES):
+    shortfall = next(checks.exceeded_rules(state, charge, chain, checks.AMOUNT_RULES), None)
+    if shortfall is not None:
         return checks.to_rejection(state, shortfall)
     whole = compile_pending(state, queued)
     return from_reservation.check_draw_quota(state, reservation, queued, whole, count)
@@ -180,9 +185,12 @@ def rank(state: State, queued: Queued) -> tuple[int, int]:
 def waiting_heads(state: State, group: Group) -> Iterator[PendingRequest]:
     """Yield the first request of each bucket that waits for a group, under any of its IDs."""
     buckets = state.queue.buckets
-    for number in work.counted((group.first.event.template_id, *group.by_id), 1):
-        if number in buckets.draws and state.reservations.find_group(number) is group:
-            slots = work.counted(buckets.draws[number], 3)
+    for reservation_id in work.counted((group.first.event.template_id, *group.by_id), 1):
+        if (
+            reservation_id in buckets.draws
+            and state.reservations.find_group(reservation_id) is group
+        ):
+            slots = work.counted(buckets.draws[reservation_id], 3)
             yield from (state.queue.requests[buckets.at(slot).head] for slot in slots)
 
 
@@ -201,8 +209,11 @@ def kept_for_draw(state: State, group: Group, queued: Queued) -> int:
     if not state.queue.buckets.draws:
         return 0
     own_rank = rank(state, queued)
-    ranks = sorted(rank(state, each.queued) for each in waiting_heads(state, group))
-    for _, request_id in (each for each in ranks[:BLOCKED_MAX] if each < own_rank):
+    ranks = sorted(rank(state, head.queued) for head in waiting_heads(state, group))
+    for head_rank in ranks[:BLOCKED_MAX]:
+        if head_rank >= own_rank:
+            break
+        _, request_id = head_rank
         ahead = state.queue.requests[request_id].queued
         plan = plan_draw(state, next_members(ahead))
         if isinstance(plan, Rejection) and needs_more_capacity(state, group, ahead, plan):

@@ -3,6 +3,10 @@
 A draw takes part of the capacity held on the reservation's rows and devices. It needs no quota or
 fleet capacity check, because both were set aside when the reservation opened. Allocation counts and
 budgets are not set aside, so they are checked.
+
+A reservation of several nodes is a group, with one reservation per node. `assign_members` spreads a
+request's members over them. With `if_undrawn`, it answers whether the request could ever fit, which
+tells a request that should wait from one that should not keep capacity from others.
 """
 
 from __future__ import annotations
@@ -52,15 +56,15 @@ def plan_reserved(
     # If no node can take a single member, the reason of the most promising one says more.
     closest = _closest_to_fitting(state, group, queued, demand)
     numbers = (("members", queued.count), ("members_possible", len(ids)))
-    return _check_draw(state, closest, replace(queued, count=1), demand) or Rejection(
-        rejections.RESERVATION_EXHAUSTED, "count", subject, numbers
-    )
+    rejection = _check_draw(state, closest, replace(queued, count=1), demand)
+    return rejection or Rejection(rejections.RESERVATION_EXHAUSTED, "count", subject, numbers)
 
 
 def _closest_to_fitting(state: State, group: Group, queued: Queued, demand: Demand) -> Reservation:
     """Return a reservation that can supply one member, or else has the amounts for one."""
-    for reservation_id in _fill(state, group, demand, 1, if_undrawn=False):
-        return group.by_id[reservation_id]
+    ids = _fill(state, group, demand, 1, if_undrawn=False)
+    if ids:
+        return group.by_id[ids[0]]
     fitting = group.amounts.fitting(queued.demand, if_undrawn=False)
     return next((reservation for reservation, _ in fitting), group.first)
 
@@ -82,16 +86,16 @@ def assign_members(
     if not (demand.node_parts and (demand.spec.has_topology_rules or demand.spec.gang_layout)):
         return _fill(state, group, demand, members, if_undrawn=if_undrawn, limits=limits)
     fitting = work.counted(_fitting(state, group, demand, if_undrawn, limits), 2)
-    room = {each.event.reservation_id: min(count, members) for each, count in fitting}
+    room = {reservation.event.reservation_id: min(count, members) for reservation, count in fitting}
     count_fitting = _count_undrawn if if_undrawn else _count_available
     # The amounts give an upper bound. Check only the chosen nodes, and repeat if one falls short.
     while True:
         ids = _place_in_room(state, room, queued, demand, members)
-        short = {
-            each: count
-            for each, chosen in Counter(ids).items()
-            if (count := count_fitting(state, group.by_id[each], demand, chosen)) < chosen
-        }
+        short = {}
+        for reservation_id, assigned in Counter(ids).items():
+            count = count_fitting(state, group.by_id[reservation_id], demand, assigned)
+            if count < assigned:
+                short[reservation_id] = count
         if not short:
             return ids
         room |= short
@@ -100,6 +104,7 @@ def assign_members(
 def _fitting(
     state: State, group: Group, demand: Demand, if_undrawn: bool, limits: Column | None
 ) -> Iterator[tuple[Reservation, int]]:
+    """Yield each reservation whose amounts cover a member, and how many members they cover."""
     for reservation, most in group.amounts.fitting(demand.resources, if_undrawn=if_undrawn):
         if limits is not None:
             most = min(most, limits.item(state.fleet.row(reservation.event.node_id)))
@@ -116,6 +121,7 @@ def _fill(
     if_undrawn: bool,
     limits: Column | None = None,
 ) -> list[int]:
+    """Assign members without topology rules, by filling one reservation after another."""
     count_fitting = _count_undrawn if if_undrawn else _count_available
     ids: list[int] = []
     matches = state.fleet.constraint_mask(demand.constraints_and_pool)
@@ -138,9 +144,12 @@ def _place_in_room(
     capacity = FreeCapacity(state).copy()
     by_id = state.reservations.by_id
     work.spend(50 + len(room) // 2 + len(fleet.ids) // 20)
-    by_row = {fleet.row(by_id[each].event.node_id): each for each in room}
+    by_row = {
+        fleet.row(by_id[reservation_id].event.node_id): reservation_id for reservation_id in room
+    }
     by_row.pop(-1, None)
-    counts = np.array([room[each] for each in by_row.values()], np.int64)
+    counts = np.array([room[reservation_id] for reservation_id in by_row.values()], np.int64)
+    # Reuse gang placement on a made-up fleet, where each node has room for just its count.
     capacity.planned_starts = None
     capacity.free[:] = 0
     capacity.device_free = np.where(fleet.model_mask(()), DEVICE_UNITS, 0)
@@ -157,13 +166,17 @@ def _count_available(state: State, reservation: Reservation, demand: Demand, mos
     """Count how many of `most` members, which its remaining amounts cover, it can supply now."""
 
     def is_blocked(count: int) -> bool:
-        work.spend(20 + 20 * count * bool(demand.gpu))
+        device_checks = count if demand.gpu else 0
+        work.spend(20 + 20 * device_checks)
         return bool(
             _check_available(state, reservation, demand, count)
-            or _check_rows(state, reservation, demand, count)
+            or _check_suppliers_and_devices(state, reservation, demand, count)
         )
 
-    return bisect_left(range(1, most), x=True, key=is_blocked) if is_blocked(most) else most
+    if not is_blocked(most):
+        return most
+    # The range starts at 1, so the index of the first blocked count is the last count that fits.
+    return bisect_left(range(1, most), x=True, key=is_blocked)
 
 
 def _count_undrawn(state: State, reservation: Reservation, demand: Demand, most: int) -> int:
@@ -206,7 +219,7 @@ def _check_draw(
     return (
         _check_remaining(reservation, queued)
         or _check_available(state, reservation, demand, queued.count)
-        or _check_rows(state, reservation, demand, queued.count)
+        or _check_suppliers_and_devices(state, reservation, demand, queued.count)
         or check_draw_quota(state, reservation, queued, demand, queued.count)
     )
 
@@ -225,6 +238,7 @@ def check_growth(
 
 
 def _check_remaining(reservation: Reservation, queued: Queued) -> Rejection | None:
+    """Check that earlier draws have left enough of each kind."""
     for kind, amount in queued.demand:
         remaining = reservation.remaining.get(kind, 0)
         if remaining < amount * queued.count:
@@ -257,30 +271,31 @@ def check_replacement(state: State, row: int, demand: Demand) -> Rejection | Non
         and state.kinds.names[kind] in reservation.held
         and state.fleet.ids[supplier] != reservation.supplier(state.kinds.names[kind])
     )
-    return _check_available(
-        state, reservation, replace(demand, provider_parts=moving), 1
-    ) or _check_rows(state, reservation, demand, 1)
+    rejection = _check_available(state, reservation, replace(demand, provider_parts=moving), 1)
+    return rejection or _check_suppliers_and_devices(state, reservation, demand, 1)
 
 
 def _check_available(
     state: State, reservation: Reservation, demand: Demand, count: int
 ) -> Rejection | None:
     """Check that the reserved capacity has suppliers, and that departing work has vacated it."""
+    if not state.rules.guaranteed_reservations:
+        return None
     reservation_id = reservation.event.reservation_id
     matrix = state.fleet.matrix
     numbers = (("id", reservation_id),)
-    for column, amount in demand.parts if state.rules.guaranteed_reservations else ():
+    for column, amount in demand.parts:
         kind = state.kinds.names[column]
         row = state.fleet.row(reservation.supplier(kind))
         if row < 0:
             risk = state.reservations.at_risk[reservation_id]
-            failed = risk.node_id
+            failed_node = risk.node_id
             if risk.reason == AWAITING_CAPACITY:
-                return Rejection(rejections.RESERVATION_AT_RISK, "tentative", failed, numbers)
-            if not failed:
+                return Rejection(rejections.RESERVATION_AT_RISK, "tentative", failed_node, numbers)
+            if not failed_node:
                 pool = reservation.event.pool
                 return Rejection(rejections.RESERVATION_AT_RISK, "pool", pool, numbers)
-            return Rejection(rejections.RESERVATION_AT_RISK, "reservation_id", failed, numbers)
+            return Rejection(rejections.RESERVATION_AT_RISK, "reservation_id", failed_node, numbers)
         vacant = matrix.capacity.item(row, column) - matrix.used.item(row, column)
         if min(vacant, reservation.held[kind]) < amount * count:
             return Rejection(
@@ -290,6 +305,7 @@ def _check_available(
 
 
 def _check_counts(state: State, reservation: Reservation, queued: Queued) -> Rejection | None:
+    """Check the limits on the number of allocations, along the owner's quota path."""
     if not state.rules.guaranteed_reservations:
         return None
     charge = checks.Charge(
@@ -320,7 +336,7 @@ def _check_agent_limits(
     )
     chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
     shortfalls = checks.check_agent_limits(state, charge, chain)
-    shortfall = next((each for each in shortfalls if each.rule == checks.AGENT), None)
+    shortfall = next((exceeded for exceeded in shortfalls if exceeded.rule == checks.AGENT), None)
     return checks.to_rejection(state, shortfall) if shortfall else None
 
 
@@ -331,9 +347,15 @@ def _check_budgets(
     booking = reservation.event
     # See `over_budget.await_budget` for the requeued requests that have a blocker.
     checks_all = state.rules.draw_budgets or bool(queued.again_of and queued.blocker)
-    rates = tuple(p for p in demand.parts if commitments.applies(state, state.kinds.names[p[0]]))
+    rates = tuple(
+        (column, amount)
+        for column, amount in demand.parts
+        if commitments.applies(state, state.kinds.names[column])
+    )
     others = tuple(part for part in demand.parts if checks_all and part not in rates)
-    until_ms = queued.duration_ms and min(reservation.until_ms, state.now_ms + queued.duration_ms)
+    until_ms = 0
+    if queued.duration_ms:
+        until_ms = min(reservation.until_ms, state.now_ms + queued.duration_ms)
     chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
     # Without a duration, a draw commits rates until the window ends. Other kinds only need a balance.
     for parts, end_ms in ((rates, until_ms or booking.end_ms), (others, until_ms)):
@@ -372,7 +394,7 @@ def _check_suppliers(state: State, reservation: Reservation, demand: Demand) -> 
     return None
 
 
-def _check_rows(
+def _check_suppliers_and_devices(
     state: State, reservation: Reservation, demand: Demand, count: int
 ) -> Rejection | None:
     """Check the suppliers and devices of a reservation with enough left."""
@@ -399,6 +421,7 @@ def draw_placement(state: State, queued: Queued, demand: Demand) -> Placement:
 
 
 def _devices_suffice(state: State, reservation: Reservation, demand: Demand, count: int) -> bool:
+    """Return whether the reserved GPUs can take `count` members, one after another."""
     remaining = dict(reservation.devices)
     for _ in range(count):
         devices = _choose_reserved_devices(state, reservation, remaining, demand)

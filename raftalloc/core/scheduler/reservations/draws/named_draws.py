@@ -32,28 +32,30 @@ from raftalloc.core.state.root import State
 
 
 def plan_in_turn(state: State, queued: Queued) -> DrawPlan | Rejection:
-    """Plan a draw, unless the capacity is kept for a waiting draw or member that ranks ahead."""
-    plan = _plan_among_members(state, queued)
+    """Plan a draw, unless the capacity is kept for a waiting request that ranks ahead."""
+    plan = _plan_among_sharers(state, queued)
     if isinstance(plan, Rejection):
         return plan
-    group = state.reservations.groups[state.reservations.by_id[plan.reservation_ids[0]].group_id]
+    reservation = state.reservations.by_id[plan.reservation_ids[0]]
+    group = state.reservations.groups[reservation.group_id]
     ahead = draw_plans.kept_for_draw(state, group, queued)
     return Rejection(NO_CAPACITY, HELD_FOR, "", (("request", ahead),)) if ahead else plan
 
 
-def _plan_among_members(state: State, queued: Queued) -> DrawPlan | Rejection:
+def _plan_among_sharers(state: State, queued: Queued) -> DrawPlan | Rejection:
+    """Plan a draw, unless a shared reservation keeps the capacity for another quota's request."""
     plan = draw_plans.plan_draw(state, queued)
     if isinstance(plan, Rejection):
         return plan
-    return (
-        sharing.check_turn(state, state.reservations.by_id[plan.reservation_ids[0]], queued) or plan
-    )
+    reservation = state.reservations.by_id[plan.reservation_ids[0]]
+    return sharing.check_turn(state, reservation, queued) or plan
 
 
 def start_new(state: State, queued: Queued) -> Generator[Event, None, Rejection | None]:
     """Grant all members of a new request, or none."""
     plan = plan_in_turn(state, queued)
     if isinstance(plan, DrawPlan) and plan.unreserved and state.queue.requests:
+        # The unreserved kinds come from the fleet, where they may overtake pending requests.
         yield from planning.plan_starts_ahead(state, queued)
         plan = plan_in_turn(state, queued)
     if isinstance(plan, Rejection):
@@ -77,60 +79,72 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
         group = state.reservations.groups[booking.group_id or booking.reservation_id]
         reserved = draw_plans.largest_amounts(group)
         nodes = len(group.by_id)
-    own, other = draw_plans.split_request(state, reserved, next_members(queued))
-    for kind, amount in own.demand if reserved else ():
-        needed = amount * -(-own.count // nodes)
+    reserved_request, unreserved_request = draw_plans.split_request(
+        state, reserved, next_members(queued)
+    )
+    # A template for whole nodes has no amounts until it is booked.
+    checked = reserved_request.demand if reserved else ()
+    members_per_node = -(-reserved_request.count // nodes)  # Rounded up.
+    for kind, amount in checked:
+        needed = amount * members_per_node
         size = dict(reserved).get(kind, 0)
         if needed > size:
             numbers = ((f"asked.{kind}", min(needed, NUMBER_MAX)), (f"limit.{kind}", size))
             return Rejection(rejections.RESERVATION_EXHAUSTED, "resources", subject, numbers)
     if rejection := check_agent_type(state, queued.agent_type):
         return rejection
-    if other is None:
+    if unreserved_request is None:
         return None
-    if rejection := draw_plans.check_bypassed_quotas(state, booking.agent_type, other):
+    if rejection := draw_plans.check_bypassed_quotas(state, booking.agent_type, unreserved_request):
         return rejection
-    charged = replace(other, agent_type=booking.agent_type)
-    return check_satisfiable(state, charged, compile_pending(state, other))
+    charged = replace(unreserved_request, agent_type=booking.agent_type)
+    return check_satisfiable(state, charged, compile_pending(state, unreserved_request))
 
 
 def serve_reservations(state: State) -> Iterator[Event]:
-    """Serve the waiting draws, then the members of shared reservations. Leftover work stays due."""
-    left = ADMITTED_MAX
+    """Serve the requests that name a reservation, then those that share one.
+
+    Work beyond `ADMITTED_MAX` grants stays due.
+    """
+    grants_left = ADMITTED_MAX
     groups = {}
-    for number in work.counted(sorted(state.queue.buckets.draws), 5):
-        group = state.reservations.find_group(number)
-        if group is None and number not in state.templates.by_id:
-            yield from _withdraw(state, number)
+    for reservation_id in work.counted(sorted(state.queue.buckets.draws), 5):
+        group = state.reservations.find_group(reservation_id)
+        if group is None and reservation_id not in state.templates.by_id:
+            yield from _withdraw(state, reservation_id)
         elif group is not None and group.first.open and group.first.until_ms > state.now_ms:
             groups[group.first.group_id] = group
     for group in groups.values():
-        left -= yield from _serve(state, group, left)
-        if left <= 0:
+        grants_left -= yield from _serve(state, group, grants_left)
+        if grants_left <= 0:
             return
     last_token = state.token
     if state.reservations.shared:
         yield from sharing.serve_pending(state)
     else:
         state.reservations.has_sharing_changed = False
-    # A member that has started no longer keeps capacity from the draws behind it.
-    state.reservations.has_sharing_changed |= bool(groups) and state.token != last_token
+    # A sharer's request that has started no longer keeps capacity from the draws behind it.
+    has_granted = state.token != last_token  # Every grant takes a new fencing token.
+    if groups and has_granted:
+        state.reservations.has_sharing_changed = True
 
 
 def _serve(state: State, group: Group, most: int) -> Generator[Event, None, int]:
+    """Grant a group's waiting draws in order, until `most` have started. Return the count."""
     queue = state.queue
     granted = 0
     blocked = 0
-    heads = sorted(rank(state, each.queued) for each in draw_plans.waiting_heads(state, group))
+    heads = sorted(rank(state, head.queued) for head in draw_plans.waiting_heads(state, group))
     while heads and granted < most and blocked < draw_plans.BLOCKED_MAX:
         work.spend()
-        pending = queue.requests[heapq.heappop(heads)[1]]
+        _, request_id = heapq.heappop(heads)  # A sorted list is a valid heap.
+        pending = queue.requests[request_id]
         queued = pending.queued
         bucket = queue.buckets.at(pending.slot)
-        plan = _plan_among_members(state, next_members(queued))
+        plan = _plan_among_sharers(state, next_members(queued))
         if isinstance(plan, Rejection):
             if draw_plans.needs_more_capacity(state, group, queued, plan):
-                break
+                break  # What remains is kept for this draw.
             blocked += 1
             continue
         yield from _grant(state, queued, plan, pending.started, state.now_ms - pending.queued_ms)
@@ -141,8 +155,10 @@ def _serve(state: State, group: Group, most: int) -> Generator[Event, None, int]
 
 
 def _withdraw(state: State, reservation_id: int) -> Iterator[Withdrawn]:
+    """Withdraw the requests that wait for a reservation which no longer exists."""
     buckets = map(state.queue.buckets.at, state.queue.buckets.draws[reservation_id])
-    for request_id in sorted(each for bucket in buckets for each in bucket.requests):
+    request_ids = [request_id for bucket in buckets for request_id in bucket.requests]
+    for request_id in sorted(request_ids):
         pending = state.queue.requests[request_id]
         owner = pending.queued.agent_id, pending.queued.workflow_id
         yield Withdrawn(request_id, RESERVATION_ENDED, pending.remaining, *owner)

@@ -1,7 +1,11 @@
 """Serve requests from the open reservations that are shared with their quotas.
 
-A member's request tries those before the rest of the fleet. `sharing_order` decides whose turn it is
-when requests wait.
+A *sharer* is a quota that a reservation is shared with. Its requests need not name the reservation:
+they try it before the rest of the fleet, taking the one that ends soonest first. A request with a
+duration draws only if it ends within the window.
+
+`plan_new_draws` serves a request on arrival, and `serve_pending` serves the queue. In both,
+`sharing_order` decides whose turn it is.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from raftalloc.core.scheduler.reservations.draws.from_reservation import (
     check_draw_quota,
     draw_placement,
 )
-from raftalloc.core.scheduler.reservations.draws.sharing_order import Turns, WaitingMembers
+from raftalloc.core.scheduler.reservations.draws.sharing_order import Turns, WaitingSharers
 from raftalloc.core.state.queue.pending import PendingRequest
 from raftalloc.core.state.reservations.table import DISTANT_MS, Group, Reservation
 from raftalloc.core.state.root import State
@@ -50,16 +54,18 @@ def plan_new_draws(
     that is about to close.
     """
     options = _options(state, queued)
-    waiting: WaitingMembers | None = None
+    waiting: WaitingSharers | None = None
     for group in _groups(state, state.reservations.shared, state.tenant_names(queued.agent_type)):
         is_closing = group.first.until_ms < state.now_ms + DISTANT_MS and not queued.duration_ms
-        draw = _plan(state, group, options, members) if is_last_resort or not is_closing else None
+        if is_closing and not is_last_resort:
+            continue
+        draw = _plan(state, group, options, members)
         if draw is None:
             continue
         left = members - len(draw.reservation_ids)
         if queued.gang and left and not is_last_resort:
             continue
-        waiting = waiting or WaitingMembers(state)
+        waiting = waiting or WaitingSharers(state)
         if not (_kept_for(state, group, waiting, queued) or kept_for_draw(state, group, queued)):
             yield draw
             members = left
@@ -79,19 +85,21 @@ def draw_new(
 
 
 def check_turn(state: State, reservation: Reservation, queued: Queued) -> Rejection | None:
-    """Return a rejection if a member asks for capacity that is kept for a waiting request."""
+    """Return a rejection if a sharer asks for capacity that is kept for a waiting request."""
     shared_with = reservation.event.shared_with
-    if not (shared_with and any(n in shared_with for n in state.tenant_names(queued.agent_type))):
+    if not shared_with:
+        return None
+    if not any(name in shared_with for name in state.tenant_names(queued.agent_type)):
         return None
     group = state.reservations.groups[reservation.group_id]
-    request_id = _kept_for(state, group, WaitingMembers(state), queued)
+    request_id = _kept_for(state, group, WaitingSharers(state), queued)
     return Rejection(NO_CAPACITY, HELD_FOR, "", (("request", request_id),)) if request_id else None
 
 
 def serve_pending(state: State) -> Generator[Event, None, None]:
-    """Offer each shared reservation to its members' pending requests, up to `ADMITTED_MAX`."""
+    """Offer each shared reservation to its sharers' pending requests, up to `ADMITTED_MAX`."""
     granted = 0
-    waiting = WaitingMembers(state)
+    waiting = WaitingSharers(state)
     for group in _groups(state, state.reservations.shared, waiting.tenants):
         if not waiting.may_fit(group):
             continue
@@ -122,18 +130,21 @@ def find_suitable(state: State, queued: Queued) -> Group | None:
         *_groups(state, reservations.shared, tenants),
         *_groups(state, reservations.shared_later, tenants),
     )
-    return next((each for each in groups if _suits(state, each, options, ignore_quota=True)), None)
+    return next(
+        (group for group in groups if _suits(state, group, options, ignore_quota=True)), None
+    )
 
 
 def _groups(state: State, index: dict[str, dict[int, None]], tenants: Iterable[str]) -> list[Group]:
     """Return the groups that are shared with any of these quotas, earliest end first."""
-    ids = dict.fromkeys(each for tenant in tenants for each in index.get(tenant, ()))
+    ids = dict.fromkeys(group_id for tenant in tenants for group_id in index.get(tenant, ()))
     work.spend(5 + 2 * len(ids))
-    groups = [state.reservations.groups[each] for each in sorted(ids)]
+    groups = [state.reservations.groups[group_id] for group_id in sorted(ids)]
     return sorted(groups, key=lambda group: group.first.until_ms)
 
 
 def _options(state: State, queued: Queued) -> list[Option]:
+    """Return a request's options, or none if it cannot use a shared reservation."""
     work.spend()
     terms = queued.terms
     if terms.roles or terms.unplaced or (terms.budget and not state.rules.delegated_draws):
@@ -157,8 +168,9 @@ def _plan(state: State, group: Group, options: list[Option], members: int) -> Dr
             ids = assign_members(state, group, option, demand, members)
             allowed = _count_within_quota(state, group, option, demand, len(ids))
             if allowed < len(ids):  # Fewer members may need another layout.
-                is_enough = allowed >= required_members(state, option)
-                ids = assign_members(state, group, option, demand, allowed) if is_enough else []
+                if allowed < required_members(state, option):
+                    continue
+                ids = assign_members(state, group, option, demand, allowed)
             if len(ids) >= required_members(state, option):
                 return Draw(number, demand, ids)
     return None
@@ -167,6 +179,8 @@ def _plan(state: State, group: Group, options: list[Option], members: int) -> Dr
 def _count_within_quota(
     state: State, group: Group, option: Queued, demand: Demand, members: int
 ) -> int:
+    """Return how many of `members` the quota rules allow to draw."""
+
     def is_blocked(count: int) -> bool:
         return check_draw_quota(state, group.first, option, demand, count) is not None
 
@@ -179,20 +193,18 @@ def _suits(
     """Return whether a request would start if nothing were drawn from a group."""
     for _, option, demand in options:
         members = required_members(state, option)
-        if (
-            _ends_in_time(state, group, option)
-            and (
-                (ignore_quota and not option.terms.budget)
-                or not check_draw_quota(state, group.first, option, demand, members)
-            )
-            and len(assign_members(state, group, option, demand, members, if_undrawn=True))
-            == members
-        ):
+        if not _ends_in_time(state, group, option):
+            continue
+        checks_quota = not ignore_quota or option.terms.budget
+        if checks_quota and check_draw_quota(state, group.first, option, demand, members):
+            continue
+        ids = assign_members(state, group, option, demand, members, if_undrawn=True)
+        if len(ids) == members:
             return True
     return False
 
 
-def _kept_for(state: State, group: Group, waiting: WaitingMembers, queued: Queued) -> int:
+def _kept_for(state: State, group: Group, waiting: WaitingSharers, queued: Queued) -> int:
     """Return the waiting request that keeps a group's remaining capacity from a new one, or 0."""
     if not waiting.tenants:
         return 0
@@ -208,7 +220,8 @@ def _kept_for(state: State, group: Group, waiting: WaitingMembers, queued: Queue
 def _grant_pending(state: State, pending: PendingRequest, draw: Draw) -> Iterator[Event]:
     queued = pending.queued
     yield from _grant(state, queued, draw, pending.started, state.now_ms - pending.queued_ms)
-    if queued.gang and (left := queued.count - len(draw.reservation_ids)):
+    left = queued.count - len(draw.reservation_ids)
+    if queued.gang and left:
         yield Withdrawn(queued.request_id, GANG_REDUCED, left, queued.agent_id, queued.workflow_id)
 
 

@@ -1,13 +1,16 @@
 """Decide whose turn it is to draw from a shared reservation.
 
-Waiting requests are ranked by priority class, then by the dominant share of the reservation that
-their member holds, then by that of their agent type, and then by age. A share is divided by the
-quota's weight. Ageing lifts a request only as far as the critical class, or one member's backlog
-would end the sharing.
+A *sharer* is a quota that the reservation is shared with. Waiting requests are ranked by priority
+class, then by the dominant share of the reservation that their sharer holds, then by that of their
+agent type, and then by age. A share is divided by the quota's weight. Ageing lifts a request only as
+far as the critical class, or one sharer's backlog would end the sharing.
 
 Draws are never preempted, so shares even out as draws end. To let them, a request that does not fit
 yet keeps freed capacity from those that hold more. Once it is overdue, it keeps it from every request
 that ranks behind it.
+
+For example, A and B share 8 cores with equal weights. A holds all of them, and B waits for 4. As A's
+draws end, its pending requests may not take the freed cores, so B starts once 4 are free.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import heapq
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -34,21 +37,32 @@ BLOCKED_MAX: Final = 16
 """Blocked requests of one agent type and priority class that a smaller one may overtake."""
 _SHARE_ONE: Final = 10**9
 _NEWEST: Final = 1 << 62
-
-Rank = tuple[int, int, int]
-"""The shares of a member and of an agent type, and a request ID. The lowest goes first."""
+"""A request ID that loses every tie."""
 
 
-class WaitingMembers:
+class Rank(NamedTuple):
+    """A request's place within its priority class. The lowest goes first."""
+
+    sharer_share: int
+    type_share: int
+    request_id: int
+
+    @property
+    def shares(self) -> tuple[int, int]:
+        return self.sharer_share, self.type_share
+
+
+class WaitingSharers:
     """The queue buckets of the agent types that share an open reservation.
 
     Attributes:
-        tenants: The quotas with pending requests that a reservation is shared with.
+        tenants: The numbers of the agent types with pending requests, by sharer.
         smallest: The amounts that each of those requests needs at least.
     """
 
     def __init__(self, state: State) -> None:
-        self._state, buckets = state, state.queue.buckets
+        self._state = state
+        buckets = state.queue.buckets
         slots = np.flatnonzero(buckets.all_slots())
         work.spend(30 + len(slots) // 4)
         self.tenants: dict[str, list[int]] = {}
@@ -56,169 +70,205 @@ class WaitingMembers:
             for name in state.tenant_names(buckets.agent_type_name(number)):
                 if name in state.reservations.shared:
                     self.tenants.setdefault(name, []).append(number)
-        self._slots = slots[self._is_member(slots, self.tenants)]
+        self._slots = slots[self._belongs_to(slots, self.tenants)]
         self._needs = buckets.needs(self._slots, list(range(len(state.kinds.names))))
+        # An alternative may need less than the primary demand, so assume no minimum.
         self._needs[buckets.has_alternatives[self._slots] > 0] = 0
         least = self._needs.min(axis=0).tolist() if len(self._slots) else []
-        self.smallest = [(state.kinds.names[at], each) for at, each in enumerate(least) if each]
+        self.smallest = [
+            (state.kinds.names[column], amount) for column, amount in enumerate(least) if amount
+        ]
 
     def may_fit(self, group: Group) -> bool:
-        """Return False if what remains of a group is too little for any member's request."""
+        """Return False if what remains of a group is too little for any sharer's request."""
         work.spend(2)
-        amounts = group.amounts
-        return (
-            amounts.may_fit(self.smallest) and len(self.within(group, amounts.most_remaining())) > 0
-        )
+        if not group.amounts.may_fit(self.smallest):
+            return False
+        return len(self.within(group, group.amounts.most_remaining())) > 0
 
     def within(self, group: Group, amounts: dict[str, int]) -> Column:
-        """Return the slots of a group's members that may need no more than `amounts`."""
+        """Return the buckets of a group's sharers that may need no more than `amounts`."""
         work.spend(40 + len(self._slots) // 10)
         limits = [amounts.get(kind, 0) for kind in self._state.kinds.names]
         slots: Column = self._slots[(self._needs <= limits).all(axis=1)]
         slots = slots[self._state.queue.buckets.status[slots] != EMPTY]
-        own: Column = slots[self._is_member(slots, group.first.event.shared_with)]
+        own: Column = slots[self._belongs_to(slots, group.first.event.shared_with)]
         return own
 
-    def _is_member(self, slots: Column, tenants: Iterable[str]) -> SlotMask:
+    def _belongs_to(self, slots: Column, tenants: Iterable[str]) -> SlotMask:
         numbers = [number for name in tenants for number in self.tenants.get(name, ())]
         return np.isin(self._state.queue.buckets.agent_type[slots], numbers)
 
 
 class _Shares:
-    """The weighted dominant shares of a group's members and agent types."""
+    """The weighted dominant shares of a group's sharers and agent types."""
 
     def __init__(self, state: State, group: Group) -> None:
-        self._state, self._shared_with = state, group.first.event.shared_with
-        totals = group.amounts.reserved.items()
-        self._totals = {state.kinds.column(kind): int(each.sum()) for kind, each in totals}
+        self._state = state
+        self._shared_with = group.first.event.shared_with
+        self._totals = {
+            state.kinds.column(kind): int(by_node.sum())
+            for kind, by_node in group.amounts.reserved.items()
+        }
         self._by_type = _usage(state, group)
-        self._members: dict[str, str] = {}
-        self._by_member: defaultdict[str, Counter[int]] = defaultdict(Counter)
+        self._sharers: dict[str, str] = {}
+        self._by_sharer: defaultdict[str, Counter[int]] = defaultdict(Counter)
         for agent_type, used in work.counted(self._by_type.items(), 8):
-            self._by_member[self.member(agent_type)].update(used)
+            self._by_sharer[self.sharer(agent_type)].update(used)
 
-    def member(self, agent_type: str) -> str:
+    def sharer(self, agent_type: str) -> str:
         """Return the nearest quota of an agent type that the reservation is shared with."""
-        if agent_type not in self._members:
+        if agent_type not in self._sharers:
             names = self._state.tenant_names(agent_type)
-            self._members[agent_type] = next((n for n in names if n in self._shared_with), "")
-        return self._members[agent_type]
+            sharers = (name for name in names if name in self._shared_with)
+            self._sharers[agent_type] = next(sharers, "")
+        return self._sharers[agent_type]
 
-    def of_member(self, member: str) -> int:
-        return self._dominant(member, self._by_member[member])
+    def of_sharer(self, sharer: str) -> int:
+        return self._dominant(sharer, self._by_sharer[sharer])
 
     def of_type(self, agent_type: str) -> int:
         used = self._by_type.get(agent_type)
         return self._dominant(agent_type, used) if used else 0
 
     def rank(self, queued: Queued) -> Rank:
-        agent_type = queued.agent_type
-        return self.of_member(self.member(agent_type)), self.of_type(agent_type), queued.request_id
+        sharer = self.sharer(queued.agent_type)
+        return Rank(self.of_sharer(sharer), self.of_type(queued.agent_type), queued.request_id)
 
     def add(self, agent_type: str, amounts: dict[int, int]) -> None:
-        """Count a new draw for its member. The group itself counts it for the agent type."""
-        self._by_member[self.member(agent_type)].update(amounts)
+        """Count a new draw for its sharer. The group itself counts it for the agent type."""
+        self._by_sharer[self.sharer(agent_type)].update(amounts)
 
     def _dominant(self, quota: str, used: Counter[int]) -> int:
+        """Return the largest fraction of any reserved kind in `used`, over the quota's weight."""
         row = self._state.quotas.row(quota)
         scale = _SHARE_ONE * WEIGHT_ONE
         weight = max(self._state.quotas.weights[row], 1) if row >= 0 else WEIGHT_ONE
-        shares = (n * scale // (self._totals[kind] * weight) for kind, n in used.items() if n)
+        shares = (
+            amount * scale // (self._totals[column] * weight)
+            for column, amount in used.items()
+            if amount
+        )
         return max(shares, default=0)
 
 
 def _usage(state: State, group: Group) -> dict[str, Counter[int]]:
+    """Return the reserved amounts drawn by each agent type. The group keeps them up to date."""
     if group.usage is None:
         group.usage = {}
         allocations = state.allocations
-        rows = (row for each in group.by_id for row in allocations.by_reservation.get(each, ()))
+        rows = (
+            row
+            for reservation_id in group.by_id
+            for row in allocations.by_reservation.get(reservation_id, ())
+        )
         for row in work.counted(rows, 10):
             if not state.is_uncharged(row):
-                others = state.unreserved_parts(row)
-                amounts = {
-                    part[0]: part[1] for part in allocations.parts(row) if part not in others
-                }
+                unreserved = state.unreserved_parts(row)
+                drawn = [part for part in allocations.parts(row) if part not in unreserved]
+                amounts = {column: amount for column, amount, _ in drawn}
                 group.count_draw(state.strings.text(allocations.get(row, "agent_type")), amounts)
     return group.usage
 
 
 class _Ranking:
-    """Agent types, each with a request ID, in order of `Rank`. Shares may rise but not fall."""
+    """Agent types, each with a request ID, in order of `Rank`. Shares may rise but not fall.
+
+    Each sharer has a heap of `(agent type's share, request ID, agent type)`. A stale share is too
+    low, so it is enough to correct an entry when it reaches the top.
+    """
 
     def __init__(self, shares: _Shares) -> None:
         self._shares = shares
-        self._by_member: dict[str, list[tuple[int, int, str]]] = {}
+        self._by_sharer: dict[str, list[tuple[int, int, str]]] = {}
 
     def push(self, agent_type: str, request_id: int) -> None:
-        heap = self._by_member.setdefault(self._shares.member(agent_type), [])
+        heap = self._by_sharer.setdefault(self._shares.sharer(agent_type), [])
         heapq.heappush(heap, (self._shares.of_type(agent_type), request_id, agent_type))
 
     def first(self) -> tuple[Rank, str] | None:
         """Return the lowest rank and its agent type."""
         heads = []
-        for member, heap in work.counted(self._by_member.items(), 5):
-            while heap and heap[0][0] != (share := self._shares.of_type(heap[0][2])):
-                heapq.heapreplace(heap, (share, *heap[0][1:]))
-            if heap:
-                heads.append(((self._shares.of_member(member), *heap[0][:2]), heap[0][2]))
+        for sharer, heap in work.counted(self._by_sharer.items(), 5):
+            while heap:
+                stored_share, request_id, agent_type = heap[0]
+                share = self._shares.of_type(agent_type)
+                if share == stored_share:
+                    rank = Rank(self._shares.of_sharer(sharer), share, request_id)
+                    heads.append((rank, agent_type))
+                    break
+                heapq.heapreplace(heap, (share, request_id, agent_type))
         return min(heads, default=None)
 
     def pop(self, agent_type: str) -> None:
         """Remove the entry that `first` returned."""
-        heapq.heappop(self._by_member[self._shares.member(agent_type)])
+        heapq.heappop(self._by_sharer[self._shares.sharer(agent_type)])
 
 
 @dataclass(slots=True)
-class _Line:
+class _BucketHeap:
     """One agent type's buckets of one priority class, as a heap of `(request ID, slot)`."""
 
     heads: list[tuple[int, int]]
     blocked: int = 0
 
+    @property
+    def first_id(self) -> int:
+        request_id, _ = self.heads[0]
+        return request_id
+
 
 class Turns:
     """One pass over the requests that wait for a group. Follow `first` by `skip` or `on_served`."""
 
-    def __init__(self, state: State, group: Group, waiting: WaitingMembers) -> None:
-        self._state, self._shares = state, _Shares(state, group)
+    def __init__(self, state: State, group: Group, waiting: WaitingSharers) -> None:
+        self._state = state
+        self._shares = _Shares(state, group)
         self._longest_ms = group.first.until_ms - state.now_ms
-        self._lines: dict[tuple[int, str], _Line] = {}
+        self._heaps: dict[tuple[int, str], _BucketHeap] = {}
+        # By priority class: the requests still to try, and the skipped ones that keep capacity.
         self._waiting: dict[int, _Ranking] = {}
         self._blocked: dict[int, _Ranking] = {}
         self._is_overdue_blocked = False
+        # By slot, for buckets in which some request is too long: the others that remain.
         self._cursors: dict[int, Iterator[int]] = {}
+        # The priority class and agent type of the request that `first` returned.
         self._current = 0, ""
-        largest = {kind: int(each.max()) for kind, each in group.amounts.reserved.items()}
+        largest = {kind: int(by_node.max()) for kind, by_node in group.amounts.reserved.items()}
         self._add_buckets(waiting.within(group, largest))
 
     def _add_buckets(self, slots: Column) -> None:
+        """Divide the buckets into one heap per agent type and priority class."""
         queue = self._state.queue
         buckets = self._state.queue.buckets
         work.spend(50 + len(slots))
         bases = np.array([queue.base_class(priority) for priority in range(CRITICAL + 1)])
         classes = np.minimum(bases[buckets.priority[slots]] + buckets.level[slots], CRITICAL)
+        # Every class is below `OVERDUE`, so one integer holds both. A sorted run is a valid heap.
         keys = buckets.agent_type[slots] * OVERDUE + classes
         order = np.lexsort((buckets.head[slots], keys))
         heads = list(zip(buckets.head[slots[order]].tolist(), slots[order].tolist(), strict=True))
         distinct, firsts = np.unique(keys[order], return_index=True)
         edges = [*firsts.tolist(), len(heads)]
-        for at, key in enumerate(work.counted(distinct.tolist(), 8)):
+        for index, key in enumerate(work.counted(distinct.tolist(), 8)):
             number, priority_class = divmod(key, OVERDUE)
             agent_type = buckets.agent_type_name(number)
-            self._lines[priority_class, agent_type] = _Line(heads[edges[at] : edges[at + 1]])
+            heap = _BucketHeap(heads[edges[index] : edges[index + 1]])
+            self._heaps[priority_class, agent_type] = heap
             if priority_class not in self._waiting:
                 self._waiting[priority_class] = _Ranking(self._shares)
                 self._blocked[priority_class] = _Ranking(self._shares)
-            self._waiting[priority_class].push(agent_type, heads[edges[at]][0])
+            self._waiting[priority_class].push(agent_type, heap.first_id)
 
     def first(self) -> PendingRequest | None:
         """Return the best request that is not too long for the window, and may take capacity."""
         for priority_class in sorted(self._waiting, reverse=True):
-            while (head := self._waiting[priority_class].first()) and not self._is_kept(
-                priority_class, head[0]
-            ):
-                self._current = priority_class, head[1]
-                pending = self._state.queue.requests[head[0][2]]
+            while head := self._waiting[priority_class].first():
+                rank, agent_type = head
+                if self._is_kept(priority_class, rank):
+                    break
+                self._current = priority_class, agent_type
+                pending = self._state.queue.requests[rank.request_id]
                 if pending.queued.duration_ms <= self._longest_ms:
                     return pending
                 self._advance(self._next_short_enough(pending.slot))
@@ -226,19 +276,21 @@ class Turns:
 
     def skip(self, *, keeps_capacity: bool) -> None:
         """Pass over the bucket of the first request, which cannot start now."""
-        (priority_class, agent_type), line = self._current, self._lines[self._current]
+        priority_class, agent_type = self._current
+        heap = self._heaps[self._current]
         if keeps_capacity:
-            pending = self._state.queue.requests[line.heads[0][0]]
+            pending = self._state.queue.requests[heap.first_id]
             is_overdue = self._is_overdue(pending)
             self._is_overdue_blocked |= is_overdue
+            # Only an overdue request keeps capacity from later ones with equal shares.
             request_id = pending.queued.request_id if is_overdue else _NEWEST
             self._blocked[priority_class].push(agent_type, request_id)
-            line.blocked += 1
+            heap.blocked += 1
         self._advance(0)
 
     def on_served(self, parts: Iterable[tuple[int, int]], members: int) -> None:
         """Account for the draw of the first request, and move on to the next in its bucket."""
-        request_id, slot = self._lines[self._current].heads[0]
+        request_id, slot = self._heaps[self._current].heads[0]
         queue = self._state.queue
         if request_id not in queue.requests:
             if queue.buckets.status[slot] == EMPTY:
@@ -247,13 +299,14 @@ class Turns:
                 request_id = self._next_short_enough(slot)
             else:
                 request_id = queue.buckets.at(slot).head
-        self._shares.add(self._current[1], {kind: amount * members for kind, amount in parts})
+        _, agent_type = self._current
+        self._shares.add(agent_type, {column: amount * members for column, amount in parts})
         self._advance(request_id)
 
     def is_first_ahead_of(self, queued: Queued) -> bool:
         """Return whether the first request ranks ahead of a new one."""
         priority_class, _ = self._current
-        first = self._state.queue.requests[self._lines[self._current].heads[0][0]].queued
+        first = self._state.queue.requests[self._heaps[self._current].first_id].queued
         own_class = min(self._state.queue.base_class(queued.priority), CRITICAL)
         own = -own_class, self._shares.rank(queued)
         return (-priority_class, self._shares.rank(first)) < own
@@ -261,16 +314,21 @@ class Turns:
     def would_keep(self, ahead: PendingRequest, queued: Queued) -> bool:
         """Return whether a blocked request keeps capacity from a new one that ranks behind it."""
         rank = self._shares.rank
-        return self._is_overdue(ahead) or rank(ahead.queued)[:2] < rank(queued)[:2]
+        return self._is_overdue(ahead) or rank(ahead.queued).shares < rank(queued).shares
 
     def _is_overdue(self, pending: PendingRequest) -> bool:
         return ranking.priority_class(self._state, pending.queued.priority, pending) == OVERDUE
 
     def _is_kept(self, priority_class: int, rank: Rank) -> bool:
+        """Return whether a skipped request keeps the remaining capacity from this rank."""
         if self._is_overdue_blocked and priority_class < CRITICAL:
             return True
-        heads = (each.first() for at, each in self._blocked.items() if at >= priority_class)
-        return any(head and head[0] < rank for head in heads)
+        for blocked_class, blocked in self._blocked.items():
+            if blocked_class >= priority_class and (head := blocked.first()):
+                blocked_rank, _ = head
+                if blocked_rank < rank:
+                    return True
+        return False
 
     def _next_short_enough(self, slot: int) -> int:
         """Return a bucket's next request that ends within the window, or 0."""
@@ -278,16 +336,21 @@ class Turns:
             requests = self._state.queue.requests
             ids = self._state.queue.buckets.at(slot).requests
             work.spend(len(ids) // 4)
-            short = [each for each in ids if requests[each].queued.duration_ms <= self._longest_ms]
+            short = [
+                request_id
+                for request_id in ids
+                if requests[request_id].queued.duration_ms <= self._longest_ms
+            ]
             self._cursors[slot] = iter(short)
         return next(self._cursors[slot], 0)
 
     def _advance(self, request_id: int) -> None:
         """Put another request of the same bucket in place of the first, or none if the ID is 0."""
-        (priority_class, agent_type), line = self._current, self._lines[self._current]
-        _, slot = heapq.heappop(line.heads)
+        priority_class, agent_type = self._current
+        heap = self._heaps[self._current]
+        _, slot = heapq.heappop(heap.heads)
         if request_id:
-            heapq.heappush(line.heads, (request_id, slot))
+            heapq.heappush(heap.heads, (request_id, slot))
         self._waiting[priority_class].pop(agent_type)
-        if line.heads and line.blocked <= BLOCKED_MAX:
-            self._waiting[priority_class].push(agent_type, line.heads[0][0])
+        if heap.heads and heap.blocked <= BLOCKED_MAX:
+            self._waiting[priority_class].push(agent_type, heap.first_id)
