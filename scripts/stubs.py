@@ -39,6 +39,7 @@ OPTIONAL_REQUEST = {
     "Reservations.List", "Throttle.ListLimits", "Usage.RollupProgress", "Usage.Utilization",
 }  # fmt: skip
 NATURALLY_IDEMPOTENT = {
+    "Allocator.CloseSession",
     "Allocator.OpenSession",
     "Fleet.Heartbeat",
     "Admin.RaiseRules",

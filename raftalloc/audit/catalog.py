@@ -140,7 +140,7 @@ CATALOG: Final[dict[str, Treatment]] = {
     **_group(
         ROUTINE,
         "",
-        notes="KindDefined WeightsSet WorkloadSet SessionOpened SessionsExpired Answered",
+        notes="KindDefined WeightsSet WorkloadSet SessionOpened SessionClosed SessionsExpired Answered",
     ),
 }
 """Treatments by the name of the event type."""

@@ -171,11 +171,17 @@ class Client:
         return self._caller.faults
 
     async def close(self) -> None:
-        """Close all connections and abort calls in flight."""
-        await self._write_batcher.close()
-        await self._background_batcher.close()
-        await self.events.close()
-        await self._router.close()
+        """Abort calls in flight, free the client's idempotency sessions and close all connections.
+
+        An unreachable cluster delays this by at most a second, and its sessions expire instead.
+        """
+        try:
+            await self._write_batcher.close()
+            await self._background_batcher.close()
+            await self.events.close()
+            await close_sessions([self], through=self)
+        finally:
+            await self._router.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -187,6 +193,14 @@ class Client:
         traceback: TracebackType | None,
     ) -> None:
         await self.close()
+
+
+async def close_sessions(owners: Sequence[Client], *, through: Client) -> None:
+    """Free the idle sessions of clients, which may belong to other loops, through one of this loop."""
+    session_ids = [
+        session_id for owner in owners for session_id in owner._caller.sessions.take_closable()
+    ]
+    await through._caller.close_sessions(session_ids)
 
 
 def _build_router(addresses: Sequence[str], tls: TlsFiles | None, token: str) -> Router:

@@ -58,6 +58,7 @@ from raftalloc.core.model.commands import (
     ApplyQuotas,
     Cancel,
     CancelReservation,
+    CloseSession,
     Command,
     CommandEnvelope,
     Cordon,
@@ -341,6 +342,8 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return set_queue(state, command)
         case OpenSession():
             return sessions.open_session(state, origin)
+        case CloseSession():
+            return sessions.close_session(state, command, origin)
         case SwitchRules():
             return switch_rules(state, command)
         case MeasureNode():

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from raftalloc.agent.node import NodeAgent
 from raftalloc.agent.utilization import UtilizationMeter
 from raftalloc.api.v1 import fleet_pb2
+from raftalloc.client.client import close_sessions
 from raftalloc.client.handles.session import Session
 from raftalloc.manager.backend import Target, open_backend
 
@@ -93,7 +94,7 @@ class Connection:
     def close(self) -> None:
         try:
             self.thread.block_on(self.stop_agent())
-            self.thread.block_on(self.background.aclose())
+            self.thread.block_on(self._close_background())
         finally:
             self._backend.close()
 
@@ -101,7 +102,15 @@ class Connection:
         client = self._backend.create_client(self._timeout)
         return Session(client, timeout=self._timeout, thread=self.thread)
 
+    async def _close_background(self) -> None:
+        """Close the background session, and free the idempotency sessions of the other loops."""
+        clients = [session.client for session in list(self._sessions.values())]
+        try:
+            await close_sessions(clients, through=self.background.client)
+        finally:
+            await self.background.aclose()
+
     def _drop_closed_loops(self) -> None:
         for loop in list(self._sessions):
-            if loop.is_closed():
-                self._sessions.pop(loop, None)
+            if loop.is_closed() and (session := self._sessions.pop(loop, None)):
+                self.thread.start(close_sessions([session.client], through=self.background.client))

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 LEADER: Final = "raftalloc-leader"
 INDEX: Final = "raftalloc-index"
+RULES: Final = "raftalloc-rules"
 ERROR: Final = "raftalloc-error"
 REJECTION: Final = "raftalloc-rejection-bin"
 RETRY_AFTER: Final = "raftalloc-retry-after-ms"

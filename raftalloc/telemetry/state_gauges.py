@@ -200,6 +200,11 @@ def _backup_rows(scrape: Scrape) -> Iterator[Row]:
         yield (), ((scrape.now_ms - backup_ms) / 1000 if backup_ms else math.inf,)
 
 
+def _idempotency_rows(scrape: Scrape) -> Iterator[Row]:
+    sessions = scrape.state.sessions
+    yield (), (len(sessions.sessions), sessions.outcomes_count(), sessions.keys_count())
+
+
 def _damage_rows(scrape: Scrape) -> Iterator[Row]:
     for store, problem in scrape.store_problems.items():
         if store != "archive":  # It has a metric of its own.
@@ -349,6 +354,16 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
             )
         },
         _backup_rows,
+    ),
+    GaugeTable(
+        "idempotency",
+        (),
+        {
+            "raftalloc_sessions": "Open idempotency sessions.",
+            "raftalloc_session_outcomes": "Outcomes that sessions store for retries.",
+            "raftalloc_idempotency_keys": "Idempotency keys, including those that expired in the last day.",
+        },
+        _idempotency_rows,
     ),
     GaugeTable(
         "stores",

@@ -31,6 +31,7 @@ WRITES_WITHOUT_IDEMPOTENCY = {
     "Admin/Snapshot": "changes no replicated state and returns no data",
     "Allocator/AllocateBatch": "each row is a command of the caller",
     "Allocator/Apply": "each row is a command of the caller",
+    "Allocator/CloseSession": "submits CloseSession as the caller",
     "Allocator/OpenSession": "submits OpenSession as the caller",
     "Fleet/Heartbeat": "the leader records only its consequences",
     "Throttle/Acquire": "submits AcquirePermit as the caller",

@@ -65,6 +65,52 @@ class OpenSessionResponse(_message.Message):
 Global___OpenSessionResponse: _TypeAlias = OpenSessionResponse  # noqa: Y015
 
 @_typing.final
+class CloseSessionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    """Required. A session that the caller opened."""
+    def __init__(
+        self,
+        *,
+        session: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CloseSessionRequest: _TypeAlias = CloseSessionRequest  # noqa: Y015
+
+@_typing.final
+class CloseSessionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLOSED_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    closed: _builtins.bool
+    """Whether this call closed the session. It is false if the caller has no such session, and before
+    rules version 4, where sessions only expire.
+    """
+    index: _builtins.int
+    """The log index of the decision, or 0 before rules version 4."""
+    def __init__(
+        self,
+        *,
+        closed: _builtins.bool = ...,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CloseSessionResponse: _TypeAlias = CloseSessionResponse  # noqa: Y015
+
+@_typing.final
 class AllocateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -438,6 +484,7 @@ class ApplyRequest(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     BRIEF_RENEWALS_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     brief_renewals: _builtins.bool
     """Whether to return a renewal that changes only timestamps in the columns, with `place` 0. This
     is faster than returning the full allocation in `others`. An allocation that is being preempted
@@ -484,6 +531,10 @@ class ApplyRequest(_message.Message):
     def sequence(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The row's `Idempotency.sequence`."""
 
+    @_builtins.property
+    def acknowledged(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The row's `Idempotency.acknowledged`."""
+
     def __init__(
         self,
         *,
@@ -497,10 +548,11 @@ class ApplyRequest(_message.Message):
         session: _abc.Iterable[_builtins.int] | None = ...,
         sequence: _abc.Iterable[_builtins.int] | None = ...,
         brief_renewals: _builtins.bool = ...,
+        acknowledged: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "agents", b"agents", "allocation_id", b"allocation_id", "brief_renewals", b"brief_renewals", "extension_ms", b"extension_ms", "fencing_token", b"fencing_token", "form", b"form", "forms", b"forms", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "agent", b"agent", "agents", b"agents", "allocation_id", b"allocation_id", "brief_renewals", b"brief_renewals", "extension_ms", b"extension_ms", "fencing_token", b"fencing_token", "form", b"form", "forms", b"forms", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,6 +40,11 @@ class AllocatorStub(object):
                 request_serializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.OpenSessionRequest.SerializeToString,
                 response_deserializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.OpenSessionResponse.FromString,
                 _registered_method=True)
+        self.CloseSession = channel.unary_unary(
+                '/raftalloc.api.v1.Allocator/CloseSession',
+                request_serializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.CloseSessionRequest.SerializeToString,
+                response_deserializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.CloseSessionResponse.FromString,
+                _registered_method=True)
         self.Allocate = channel.unary_unary(
                 '/raftalloc.api.v1.Allocator/Allocate',
                 request_serializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.AllocateRequest.SerializeToString,
@@ -129,6 +134,14 @@ class AllocatorServicer(object):
     def OpenSession(self, request, context):
         """Opens an idempotency session. If the response is lost, the unused session expires after 10 idle
         minutes of log time.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CloseSession(self, request, context):
+        """Closes an idempotency session and drops its outcomes. Later calls on it are rejected with
+        KEY_EXPIRED. Allocations are not affected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -298,6 +311,11 @@ def add_AllocatorServicer_to_server(servicer, server):
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.OpenSessionRequest.FromString,
                     response_serializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.OpenSessionResponse.SerializeToString,
             ),
+            'CloseSession': grpc.unary_unary_rpc_method_handler(
+                    servicer.CloseSession,
+                    request_deserializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.CloseSessionRequest.FromString,
+                    response_serializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.CloseSessionResponse.SerializeToString,
+            ),
             'Allocate': grpc.unary_unary_rpc_method_handler(
                     servicer.Allocate,
                     request_deserializer=raftalloc_dot_api_dot_v1_dot_allocator__pb2.AllocateRequest.FromString,
@@ -407,6 +425,33 @@ class Allocator(object):
             '/raftalloc.api.v1.Allocator/OpenSession',
             raftalloc_dot_api_dot_v1_dot_allocator__pb2.OpenSessionRequest.SerializeToString,
             raftalloc_dot_api_dot_v1_dot_allocator__pb2.OpenSessionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CloseSession(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftalloc.api.v1.Allocator/CloseSession',
+            raftalloc_dot_api_dot_v1_dot_allocator__pb2.CloseSessionRequest.SerializeToString,
+            raftalloc_dot_api_dot_v1_dot_allocator__pb2.CloseSessionResponse.FromString,
             options,
             channel_credentials,
             insecure,

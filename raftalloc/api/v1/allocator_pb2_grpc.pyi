@@ -37,6 +37,10 @@ class AllocatorStub:
     """Opens an idempotency session. If the response is lost, the unused session expires after 10 idle
     minutes of log time.
     """
+    CloseSession: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.CloseSessionRequest, _allocator_pb2.CloseSessionResponse]
+    """Closes an idempotency session and drops its outcomes. Later calls on it are rejected with
+    KEY_EXPIRED. Allocations are not affected.
+    """
     Allocate: _grpc.UnaryUnaryMultiCallable[_allocator_pb2.AllocateRequest, _allocator_pb2.AllocateResponse]
     """Grants, queues or rejects one request. A grant is atomic across node resources and cluster-wide
     providers.
@@ -137,6 +141,10 @@ class AllocatorAsyncStub(AllocatorStub):
     OpenSession: _aio.UnaryUnaryMultiCallable[_allocator_pb2.OpenSessionRequest, _allocator_pb2.OpenSessionResponse]  # type: ignore[assignment]
     """Opens an idempotency session. If the response is lost, the unused session expires after 10 idle
     minutes of log time.
+    """
+    CloseSession: _aio.UnaryUnaryMultiCallable[_allocator_pb2.CloseSessionRequest, _allocator_pb2.CloseSessionResponse]  # type: ignore[assignment]
+    """Closes an idempotency session and drops its outcomes. Later calls on it are rejected with
+    KEY_EXPIRED. Allocations are not affected.
     """
     Allocate: _aio.UnaryUnaryMultiCallable[_allocator_pb2.AllocateRequest, _allocator_pb2.AllocateResponse]  # type: ignore[assignment]
     """Grants, queues or rejects one request. A grant is atomic across node resources and cluster-wide
@@ -241,6 +249,16 @@ class AllocatorServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_allocator_pb2.OpenSessionResponse, _abc.Awaitable[_allocator_pb2.OpenSessionResponse]]:
         """Opens an idempotency session. If the response is lost, the unused session expires after 10 idle
         minutes of log time.
+        """
+
+    @_abc_1.abstractmethod
+    def CloseSession(
+        self,
+        request: _allocator_pb2.CloseSessionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_allocator_pb2.CloseSessionResponse, _abc.Awaitable[_allocator_pb2.CloseSessionResponse]]:
+        """Closes an idempotency session and drops its outcomes. Later calls on it are rejected with
+        KEY_EXPIRED. Allocations are not affected.
         """
 
     @_abc_1.abstractmethod

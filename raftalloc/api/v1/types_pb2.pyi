@@ -626,9 +626,10 @@ class Idempotency(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     """A session ID from Allocator.OpenSession. A session keeps the outcomes of its latest 4,096
-    sequence numbers for 10 minutes.
+    sequence numbers, except the acknowledged ones, until it is closed or idle for 10 minutes.
     """
     sequence: _builtins.int
     """The operation's number within the session, starting at 1. The latest 4,096 can arrive in any
@@ -638,16 +639,23 @@ class Idempotency(_message.Message):
     """A free-form key of 1 to 256 bytes. Its outcome is kept for 10 minutes. After that, the key is
     rejected with KEY_EXPIRED for 24 hours.
     """
+    acknowledged: _builtins.int
+    """Optional. The caller will never retry a sequence number up to this one, so the session can drop
+    those outcomes. Use the lowest sequence still awaiting a response, minus 1. A late duplicate is
+    rejected with KEY_EXPIRED. It has no effect before rules version 4, and servers before 0.4.0
+    reject it, so set it after a response with the trailer `raftalloc-rules`.
+    """
     def __init__(
         self,
         *,
         session: _builtins.int = ...,
         sequence: _builtins.int = ...,
         key: _builtins.str = ...,
+        acknowledged: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "key", b"key", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -130,6 +130,8 @@ def pack(operations: Sequence[Operation]) -> allocator_pb2.ApplyRequest:
         if any(each.session or each.sequence for each in attempts):
             packed.session.extend([each.session for each in attempts])
             packed.sequence.extend([each.sequence for each in attempts])
+        if any(each.acknowledged for each in attempts):
+            packed.acknowledged.extend([each.acknowledged for each in attempts])
     return packed
 
 

@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.batching.columns import ROWS_MAX, is_batchable, pack, unpack
-from raftalloc.client.rpc.retry import is_session_expired
+from raftalloc.client.rpc.idempotency import (
+    empty_idempotencies,
+    fill_columns,
+    fill_idempotencies,
+    is_session_expired,
+)
 from raftalloc.client.rpc.streams import StreamRetry, closing
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Overloaded, RaftallocError, Unavailable
 
@@ -232,8 +237,7 @@ class _InFlight:
         self._waiting.clear()
 
     def _release_sequences(self, message: _Message) -> None:
-        for sequence_range in message.sequence_ranges:
-            self.caller.sessions.release(sequence_range)
+        self.caller.sessions.release(*message.sequence_ranges)
 
 
 class _RequestBuffer:
@@ -285,10 +289,9 @@ async def _pack_requests(buffer: _RequestBuffer, in_flight: _InFlight) -> None:
                 batch = buffer.pop_batch(ROWS_MAX)
             else:  # Waiting cannot produce a larger batch.
                 batch = buffer.pop_batch(1)
-            idempotencies = (each.idempotency for each in batch)
-            sequence_ranges = await in_flight.caller.assign_sequences(
-                [each for each in idempotencies if not (each.session or each.key)]
-            )
+            fields = empty_idempotencies(batch)
+            sequence_ranges = await in_flight.caller.sessions.acquire_ranges(len(fields))
+            fill_idempotencies(fields, sequence_ranges)
             payload = (
                 batch[0] if len(batch) == 1 else allocator_pb2.AllocateRequest(columns=pack(batch))
             )
@@ -305,11 +308,9 @@ async def _enqueue_batches(
         async for request in requests:
             await in_flight.wait_for_slot()
             payload = allocator_pb2.AllocateRequest(columns=request)
-            sequence_ranges = (
-                []
-                if request.session
-                else await in_flight.caller.assign_row_sequences(payload.columns)
-            )
+            count = 0 if request.session else len(request.form)
+            sequence_ranges = await in_flight.caller.sessions.acquire_ranges(count)
+            fill_columns(payload.columns, sequence_ranges)
             in_flight.add(_Message(payload, sequence_ranges))
     finally:
         in_flight.end()

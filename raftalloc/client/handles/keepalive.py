@@ -13,7 +13,8 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.errors import OutcomeUnknown, RaftallocError, Unavailable
+from raftalloc.client.rpc.idempotency import KEY_EXPIRED
+from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, Unavailable
 from raftalloc.tracing.switch import leave_trace
 
 if TYPE_CHECKING:
@@ -99,20 +100,26 @@ class KeepAlive:
                 sent_at = loop.time()
                 try:
                     response = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
-                except (Unavailable, OutcomeUnknown) as error:
+                except RaftallocError as error:
+                    if not _is_transient(error):
+                        _log.warning("allocation %d is lost: %s", allocation.id, error)
+                        on_loss(error)
+                        return
                     _log.warning(
                         "could not renew allocation %d, will retry: %s", allocation.id, error
                     )
-                except RaftallocError as error:
-                    _log.warning("allocation %d is lost: %s", allocation.id, error)
-                    on_loss(error)
-                    return
                 else:
                     expiry.cancel()
                     expiry = loop.call_at(sent_at + ttl_s, on_unconfirmed)
                     on_renewal(response.allocation)
         finally:
             expiry.cancel()
+
+
+def _is_transient(error: RaftallocError) -> bool:
+    """Return whether an error says nothing about the lease. Losing a session does not end it."""
+    is_session_lost = isinstance(error, Rejected) and error.code == KEY_EXPIRED
+    return is_session_lost or isinstance(error, Unavailable | OutcomeUnknown)
 
 
 def renewal_interval(ttl_s: float) -> float:

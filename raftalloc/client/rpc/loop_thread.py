@@ -80,6 +80,10 @@ class LoopThread:
             raise
         return job.result.result()
 
+    def start(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine on the thread without waiting for it. `stop` cancels it."""
+        self._submit(coroutine)
+
     def stop(self) -> None:
         """Cancel the remaining tasks and end the thread. Call it once."""
         with self._lock:

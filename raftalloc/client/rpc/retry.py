@@ -26,12 +26,20 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.rpc.channels import WrongName
+from raftalloc.client.rpc.idempotency import (
+    KEY_EXPIRED,
+    empty_idempotencies,
+    fill_columns,
+    fill_idempotencies,
+    is_acknowledgement_unknown,
+    is_session_expired,
+)
 from raftalloc.client.rpc.liveness import unmonitored
 from raftalloc.client.rpc.pings import IDLE_PING_AFTER_S, URGENT_PING_AFTER_S
 from raftalloc.client.rpc.sessions import WINDOW, SequenceRange, SessionPool
-from raftalloc.client.rpc.status import DELAY, PING_AFTER, READ, TARGET, UnknownMethod
+from raftalloc.client.rpc.status import DELAY, PING_AFTER, READ, RULES, TARGET, UnknownMethod
 from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
@@ -67,8 +75,10 @@ UNHURRIED_DELAY_S: Final = 0.2
 """The delay of a lease that outlasts several attempts, so that its renewal need not probe other replicas."""
 LONG_POLL_BACKOFF_S: Final = 0.75
 LONG_POLL_BACKOFF_S_MAX: Final = 4.0
-KEY_EXPIRED: Final = "KEY_EXPIRED"
-_MALFORMED: Final = "INVALID_REQUEST"
+CLOSE_TIMEOUT_S: Final = 1.0
+"""The longest that closing its sessions can delay a client's exit."""
+_OPEN_SESSION: Final = "/raftalloc.api.v1.Allocator/OpenSession"
+_CLOSE_SESSION: Final = "/raftalloc.api.v1.Allocator/CloseSession"
 
 _log = logging.getLogger(__name__)
 
@@ -187,8 +197,7 @@ class Caller:
                     return response
             except _Shed as shed:
                 # Numbers held while waiting would force other calls to open more sessions.
-                while sequence_ranges:
-                    self.sessions.release(sequence_ranges.pop())
+                self.sessions.release(*sequence_ranges)
                 await self.wait_to_retry(shed.error, state.attempts - 1, state.deadline)
                 if loop_time() >= state.deadline:
                     raise _exhausted_error(state) from None
@@ -202,11 +211,13 @@ class Caller:
                         f"{method}: the retry was rejected ({error}), "
                         "but an earlier attempt may have been applied"
                     ) from error
-                raise
+                if not is_acknowledgement_unknown(error, sequence_ranges):
+                    raise
+                self.sessions.has_rules_4 = False
+                continue
             finally:
-                for sequence_range in sequence_ranges:
-                    self.sessions.release(sequence_range)
-            # The session expired and nothing was applied, so retry with a new session.
+                self.sessions.release(*sequence_ranges)
+            # The session is gone and no attempt can have been applied, so retry in a new session.
             for sequence_range in sequence_ranges:
                 self.sessions.forget(sequence_range.session)
 
@@ -353,52 +364,44 @@ class Caller:
     async def _assign_before_deadline(
         self, state: _RetryState, outgoing: Message
     ) -> list[SequenceRange]:
-        """Assign sequence numbers, opening a session within the call's deadline if needed."""
-        needs_row_sequences = (
-            isinstance(outgoing, allocator_pb2.ApplyRequest) and not outgoing.session
-        )
-        unassigned = [] if needs_row_sequences else _empty_idempotencies(outgoing)
-        sequence_range = (
-            self.sessions.try_acquire(len(unassigned)) if 0 < len(unassigned) <= WINDOW else None
-        )
-        if sequence_range is not None:
-            _set_sequences(unassigned, sequence_range)
-            return [sequence_range]
+        """Assign the missing sequence numbers, opening a session within the call's deadline if needed."""
+        if isinstance(outgoing, allocator_pb2.ApplyRequest):
+            count = 0 if outgoing.session else len(outgoing.form)
+            sequence_ranges = await self._acquire_before_deadline(state, count)
+            fill_columns(outgoing, sequence_ranges)
+            return sequence_ranges
+        is_batch = isinstance(outgoing, allocator_pb2.AllocateBatchRequest)
+        fields = empty_idempotencies(outgoing.requests if is_batch else [outgoing])  # type: ignore[attr-defined]
+        sequence_ranges = await self._acquire_before_deadline(state, len(fields))
+        fill_idempotencies(fields, sequence_ranges)
+        return sequence_ranges
+
+    async def _acquire_before_deadline(self, state: _RetryState, count: int) -> list[SequenceRange]:
+        if 0 < count <= WINDOW and (sequence_range := self.sessions.try_acquire(count)):
+            return [sequence_range]  # The usual case needs no timer.
         try:
             async with asyncio.timeout_at(state.deadline):
-                if isinstance(outgoing, allocator_pb2.ApplyRequest):
-                    return await self.assign_row_sequences(outgoing) if needs_row_sequences else []
-                return await self.assign_sequences(unassigned)
+                return await self.sessions.acquire_ranges(count)
         except TimeoutError as error:
             raise _exhausted_error(self._open_session_state or state) from error
 
-    async def assign_row_sequences(self, packed: allocator_pb2.ApplyRequest) -> list[SequenceRange]:
-        """Assign a session and sequence number to each row, like `assign_sequences`."""
-        sequence_ranges = []
-        for first in range(0, len(packed.form), WINDOW):
-            sequence_range = await self.sessions.acquire(min(WINDOW, len(packed.form) - first))
-            sequence_ranges.append(sequence_range)
-            # Parsing repeated bytes is much faster than appending each value.
-            encoded_session = allocator_pb2.ApplyRequest(
-                session=[sequence_range.session]
-            ).SerializeToString()
-            packed.MergeFromString(encoded_session * sequence_range.count)
-            packed.sequence.extend(
-                range(sequence_range.first, sequence_range.first + sequence_range.count)
+    async def close_sessions(self, session_ids: Sequence[int]) -> None:
+        """Try to close sessions within `CLOSE_TIMEOUT_S`. Those that remain expire by themselves."""
+        closings = [
+            self.call_replica(
+                "",
+                _CLOSE_SESSION,
+                allocator_pb2.CloseSessionRequest(session=session_id),
+                allocator_pb2.CloseSessionResponse,
+                timeout=CLOSE_TIMEOUT_S,
+                is_write=True,
             )
-        return sequence_ranges
-
-    async def assign_sequences(
-        self, unassigned: Sequence[types_pb2.Idempotency]
-    ) -> list[SequenceRange]:
-        """Fill in each idempotency field. Pass every returned range to `sessions.release`."""
-        sequence_ranges: list[SequenceRange] = []
-        for start in range(0, len(unassigned), WINDOW):
-            block = unassigned[start : start + WINDOW]
-            sequence_range = await self.sessions.acquire(len(block))
-            sequence_ranges.append(sequence_range)
-            _set_sequences(block, sequence_range)
-        return sequence_ranges
+            for session_id in session_ids
+        ]
+        if closings:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                    await asyncio.gather(*closings, return_exceptions=True)
 
     async def backoff(self, count: int) -> None:
         """Sleep before retry number `count` (zero-based), with exponential backoff and jitter."""
@@ -465,6 +468,8 @@ class Caller:
                 await self._handle_failure(state, address, error)
                 continue
             self._router.record_response(address, trailing)
+            if RULES in trailing:
+                self.sessions.has_rules_4 = True
             if self._long_polls and address == self._router.leader:
                 self._move_long_polls(address)
             return response
@@ -514,10 +519,14 @@ class Caller:
         return _RetryState(method, seconds, loop_time() + seconds, is_write)
 
     async def _open_session(self) -> int:
-        """Open an idempotency session. A random key makes retries safe."""
-        request = allocator_pb2.OpenSessionRequest(key=os.urandom(16).hex())
-        path = "/raftalloc.api.v1.Allocator/OpenSession"
-        state = self._open_session_state = self._new_retry_state(path, None, is_write=False)
+        """Open an idempotency session.
+
+        A retry may open a spare one, which expires. A key would prevent that, but under older rules
+        it would occupy the cluster's key table for a day.
+        """
+        state = self._new_retry_state(_OPEN_SESSION, None, is_write=False)
+        self._open_session_state = state
+        request = allocator_pb2.OpenSessionRequest()
         response = await self._call_with_retries(state, request, allocator_pb2.OpenSessionResponse)
         return response.session
 
@@ -546,43 +555,6 @@ def check_timeout(seconds: float) -> float:
             "timeout", f"{seconds!r} is not a positive number of seconds", "e.g. 10.0"
         )
     return float(seconds)
-
-
-def _empty_idempotencies(message: Message) -> list[types_pb2.Idempotency]:
-    """Return the idempotency fields that the caller left empty in a request or batch."""
-    if isinstance(message, allocator_pb2.AllocateBatchRequest):
-        idempotencies = [request.idempotency for request in message.requests]
-    elif hasattr(message, "idempotency"):
-        idempotencies = [message.idempotency]
-    else:
-        idempotencies = []
-    return [each for each in idempotencies if not (each.session or each.key)]
-
-
-def _set_sequences(
-    unassigned: Sequence[types_pb2.Idempotency], sequence_range: SequenceRange
-) -> None:
-    for offset, idempotency in enumerate(unassigned):
-        idempotency.session = sequence_range.session
-        idempotency.sequence = sequence_range.first + offset
-
-
-def is_session_expired(response: Message) -> bool:
-    """Check whether the entire request was rejected because its session expired."""
-    if isinstance(response, allocator_pb2.AllocateBatchResponse):
-        return bool(response.responses) and all(
-            is_session_expired(each) for each in response.responses
-        )
-    if isinstance(response, allocator_pb2.AllocateResponse):
-        return response.rejected.code == KEY_EXPIRED
-    if isinstance(response, allocator_pb2.ApplyResponse) and response.others:
-        # Malformed and forbidden rows are rejected before the session is checked.
-        others = response.others
-        authorized = [each for each in others if each.failure.error != "Forbidden"]
-        codes = {each.allocate.rejected.code or each.failure.rejection.code for each in authorized}
-        all_rejected = len(others) == len(response.place) and codes <= {KEY_EXPIRED, _MALFORMED}
-        return all_rejected and KEY_EXPIRED in codes
-    return False
 
 
 def _confirm_outage(state: _RetryState, error: RaftallocError) -> bool:

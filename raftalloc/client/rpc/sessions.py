@@ -1,13 +1,19 @@
 """Assign the (session, sequence) pairs that make writes idempotent.
 
-The cluster keeps the outcomes of a session's last `WINDOW` sequence numbers. A session issues new
-numbers only while its oldest in-flight call stays inside that window; otherwise another session is
-opened. Idle sessions are dropped before the cluster can expire them.
+A call keeps its sequence numbers across retries, and releases them when it will not retry again.
+Invariant: the cluster can still return the outcome of every call that has not been released.
+
+- The cluster keeps the outcomes of a session's last `WINDOW` sequence numbers. A session issues new
+  numbers only while its oldest call in flight stays inside that window; otherwise another is opened.
+- A call acknowledges only the numbers below the oldest call in flight, and the cluster then drops
+  their outcomes. With calls 8 and 10 in flight, call 11 acknowledges 7.
+- Idle sessions are dropped before the cluster can expire them, and only idle ones are closed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -28,14 +34,21 @@ class _Session:
     used_at: float
     in_flight: dict[int, None] = field(default_factory=dict)
 
+    def oldest_unanswered(self) -> int:
+        return next(iter(self.in_flight), self.next_sequence)
+
 
 @dataclass(frozen=True, slots=True)
 class SequenceRange:
-    """The `count` consecutive sequence numbers, from `first`, assigned to one call."""
+    """The `count` consecutive sequence numbers, from `first`, assigned to one call.
+
+    The call acknowledges the numbers up to `acknowledged`.
+    """
 
     session: int
     first: int
     count: int
+    acknowledged: int = 0
 
 
 class SessionPool:
@@ -49,6 +62,9 @@ class SessionPool:
         self._now = now
         self._sessions: dict[int, _Session] = {}
         self._open_lock = asyncio.Lock()
+        self._pid = os.getpid()
+        self.has_rules_4 = False
+        """Whether the cluster is known to accept acknowledgements and CloseSession."""
 
     @property
     def ids(self) -> list[int]:
@@ -67,6 +83,18 @@ class SessionPool:
                     sequence_range = self.try_acquire(count)
         return sequence_range
 
+    async def acquire_ranges(self, count: int) -> list[SequenceRange]:
+        """Reserve any number of sequence numbers, or none if this raises."""
+        sequence_ranges: list[SequenceRange] = []
+        try:
+            for start in range(0, count, WINDOW):
+                sequence_range = await self.acquire(min(WINDOW, count - start))
+                sequence_ranges.append(sequence_range)
+        except BaseException:
+            self.release(*sequence_ranges)
+            raise
+        return sequence_ranges
+
     def try_acquire(self, count: int) -> SequenceRange | None:
         """Reserve sequence numbers, or return None if a new session is needed."""
         assert 1 <= count <= WINDOW
@@ -74,29 +102,44 @@ class SessionPool:
         if session is None:
             return None
         first = session.next_sequence
+        acknowledged = session.oldest_unanswered() - 1 if self.has_rules_4 else 0
         session.next_sequence += count
         session.in_flight[first] = None
         session.used_at = self._now()
-        return SequenceRange(session.session, first, count)
+        return SequenceRange(session.session, first, count, acknowledged)
 
-    def release(self, sequence_range: SequenceRange) -> None:
-        """Release the range of a completed or abandoned call."""
-        session = self._sessions.get(sequence_range.session)
-        if session is not None:
-            session.in_flight.pop(sequence_range.first, None)
+    def release(self, *sequence_ranges: SequenceRange) -> None:
+        """Release the ranges of a completed or abandoned call, which must not be sent again."""
+        for sequence_range in sequence_ranges:
+            session = self._sessions.get(sequence_range.session)
+            if session is not None:
+                session.in_flight.pop(sequence_range.first, None)
 
     def forget(self, session: int) -> None:
-        """Drop a session that the cluster has expired."""
+        """Drop a session that the cluster has expired or evicted."""
         self._sessions.pop(session, None)
+
+    def take_closable(self) -> list[int]:
+        """Drop and return the sessions that the caller should close. Safe from any thread.
+
+        A session with a call in flight is left to expire, because a retry may need its outcome.
+        """
+        is_forked_child = os.getpid() != self._pid  # The parent still uses these sessions.
+        if is_forked_child or not self.has_rules_4:
+            return []
+        idle = [
+            session.session for session in list(self._sessions.values()) if not session.in_flight
+        ]
+        for session_id in idle:
+            self.forget(session_id)
+        return idle
 
     def _find_available(self, count: int) -> _Session | None:
         """Find a session with space for `count` sequences, dropping idle sessions on the way."""
         now = self._now()
         for session in list(self._sessions.values()):
             if not session.in_flight and now - session.used_at > IDLE_S_MAX:
-                del self._sessions[session.session]
-                continue
-            oldest = next(iter(session.in_flight), session.next_sequence)
-            if session.next_sequence + count - oldest <= WINDOW:
+                self.forget(session.session)
+            elif session.next_sequence + count - session.oldest_unanswered() <= WINDOW:
                 return session
         return None

@@ -49,6 +49,8 @@ class UnknownMethod(ReplicaFailed):
 
 LEADER: Final = "raftalloc-leader"
 INDEX: Final = "raftalloc-index"
+RULES: Final = "raftalloc-rules"
+"""The cluster's rules version. Responses to writes have it from version 4 on."""
 ERROR: Final = "raftalloc-error"
 REJECTION: Final = "raftalloc-rejection-bin"
 RETRY_AFTER: Final = "raftalloc-retry-after-ms"

@@ -312,6 +312,22 @@ class AllocatorService(Service):
             timeout=timeout,
         )
 
+    async def close_session(
+        self,
+        request: allocator_pb2.CloseSessionRequest,
+        *,
+        timeout: float | None = None,
+    ) -> allocator_pb2.CloseSessionResponse:
+        """Closes an idempotency session and drops its outcomes. Later calls on it are rejected with
+        KEY_EXPIRED. Allocations are not affected.
+        """
+        return await self._caller.read(
+            self._method("CloseSession"),
+            request,
+            allocator_pb2.CloseSessionResponse,
+            timeout=timeout,
+        )
+
     async def resize(
         self,
         request: allocator_pb2.ResizeRequest,

@@ -24,3 +24,6 @@ def check_access(state: State) -> Iterator[str]:
         yield "the pending requests by principal are miscounted"
     if state.sessions.key_counts.total() != state.sessions.keys_count():
         yield "the idempotency keys by principal are miscounted"
+    sessions = work.counted(state.sessions.sessions.values(), 1)
+    if Counter(session.principal for session in sessions) != state.sessions.session_counts:
+        yield "the sessions by principal are miscounted"

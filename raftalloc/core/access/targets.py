@@ -46,7 +46,7 @@ def command_targets(state: State, command: Command) -> Iterator[Target]:
             yield from (Target("quota", name) for name in command.quotas)
         case commands.Renew() | commands.Release() | commands.Cancel() | costs.ReportUse():
             """Only the owner can send these, and it may always end or keep its work."""
-        case commands.RenewWait():
+        case commands.RenewWait() | commands.CloseSession():
             """As above."""
         case commands.CancelReservation() | commands.ReturnBudget() | throttle.SettlePermit():
             """As above."""

@@ -14,6 +14,7 @@ from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple
 from hashlib import blake2b
 from itertools import chain
+from operator import attrgetter
 from typing import Any
 
 import msgpack
@@ -35,7 +36,7 @@ from raftalloc.core.columnar.columns import (
 from raftalloc.core.columnar.table import Table, TableSnapshot
 from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.encoding.fields import StringTableBuilder
-from raftalloc.core.encoding.layout import FORMAT, Layout, pack
+from raftalloc.core.encoding.layout import FORMAT, Field, Layout, pack
 from raftalloc.core.model.billing import CallsBilled
 from raftalloc.core.model.costs import NO_PRICES, PricesSet
 from raftalloc.core.model.drains import DrainTried
@@ -58,13 +59,15 @@ from raftalloc.core.model.pools import PoolEviction, PoolNodeChanged, PoolSet
 from raftalloc.core.model.quota_spec import QuotaBurst
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.model.recovery import NEVER_PAUSED
+from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.model.waits import CapacityAwaited
+from raftalloc.core.state.outcomes import COLUMNS, INDEX, SEQUENCE, FrozenOutcomes
 from raftalloc.core.state.pools.history import Backoff, Machines
 from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET
 from raftalloc.core.state.quotas.lending import NO_LIMIT
 from raftalloc.core.state.quotas.usage_history import UsageHistory
 from raftalloc.core.state.root import State
-from raftalloc.core.state.sessions import OutcomeBatch, Sessions, StoredOutcome
+from raftalloc.core.state.sessions import Sessions
 
 GAP_BYTES = 64
 """Size of a historical usage value: fits the largest fleet amount times a weight of 2^256."""
@@ -512,44 +515,115 @@ def _encode_reservations(state: State, strings: StringTableBuilder) -> Chunks:
 
 
 def _encode_sessions(sessions: Sessions, strings: StringTableBuilder) -> Chunks:
-    """Encode sessions, idempotency keys and tombstones, followed by their cached outcomes."""
-    captured = [
-        ([one.session, one.principal, one.used_ms, one.floor], one.outcomes.to_snapshot())
-        for one in sessions.sessions.values()
+    """Encode sessions, idempotency keys and tombstones, followed by the outcomes of the first two."""
+    headers = [
+        [session.session, session.principal, session.used_ms, session.floor]
+        for session in sessions.sessions.values()
     ]
+    frozen = [session.outcomes.freeze() for session in sessions.sessions.values()]
     keys = list(sessions.keys.values())
     tombstones = _encode_long_list(list(sessions.tombstones.items()))
 
     def pieces() -> Chunks:
-        yield _PACKER.pack_array_header(4) + _PACKER.pack_array_header(len(captured))
-        session_outcomes = []
-        for header, parts in captured:
-            outcomes = list(map(_outcome_values, parts))
-            session_outcomes += [values for _, values in outcomes]
-            yield pack([*header, list(chain.from_iterable(indices for indices, _ in outcomes))])
-        yield from _encode_long_list([(index, at_ms) for _, index, at_ms in keys])
+        yield _PACKER.pack_array_header(4) + _PACKER.pack_array_header(len(headers))
+        for header, outcomes in zip(headers, frozen, strict=True):
+            yield pack([*header, outcomes.rows[:, INDEX].tolist()])
+        yield from _encode_long_list([(keyed.log_index, keyed.at_ms) for keyed in keys])
         yield from tombstones
-        starts = range(0, len(keys), RECORDS_PER_STEP)
-        batch = (
-            [(one, at) for one, at, _ in keys[start : start + RECORDS_PER_STEP]] for start in starts
-        )
-        key_outcomes = (_outcome_values(each)[1] for each in batch)
-        empty_group = [] if session_outcomes or keys else [_outcome_values([])[1]]
-        yield from _encode_groups(
-            Answered, chain(session_outcomes, key_outcomes, empty_group), strings
+        session_ids = [header[0] for header in headers]
+        yield from _encode_outcomes(
+            session_ids, frozen, [keyed.answered for keyed in keys], strings
         )
 
     return pieces()
 
 
-def _outcome_values(
-    part: list[StoredOutcome] | tuple[OutcomeBatch, int],
-) -> tuple[list[int], Sequence[Sequence[Any]]]:
-    """Return the log indices and per-field values of cached outcomes."""
-    if isinstance(part, list):
-        return [index for _, index in part], LAYOUTS[Answered].values([one for one, _ in part])
-    run, first = part
-    count = len(run.sequence) - first
-    values = run.values(first)
-    values += [[field.default] * count for field in LAYOUTS[Answered].fields[len(values) :]]
-    return [run.index] * count, values
+def _encode_outcomes(
+    session_ids: Sequence[int],
+    frozen: Sequence[FrozenOutcomes],
+    keyed: Sequence[Answered],
+    strings: StringTableBuilder,
+) -> Chunks:
+    """Encode outcomes as `_encode_records` would encode their `Answered` events, without building them.
+
+    The sessions' outcomes come first, and then those of the keys.
+    """
+    sizes = [len(outcomes.rows) for outcomes in frozen]
+    keys_start = sum(sizes)
+    count = keys_start + len(keyed)
+    if not count:
+        yield from _encode_records(Answered, [], strings)
+        return
+    rejected_positions, rejections = yield from _find_rejections(frozen)
+    # Only the rejected and the keyed outcomes have text.
+    text_positions = np.concatenate([rejected_positions, np.arange(keys_start, count)])
+    text_values = {"key": [""] * len(rejections) + [answered.key for answered in keyed]}
+    for name in ("code", "field", "subject", "numbers"):
+        text_values[f"rejection_{name}"] = [
+            *map(attrgetter(name), rejections),
+            *map(attrgetter(f"rejection_{name}"), keyed),
+        ]
+        yield b""
+    fields = [field for field in LAYOUTS[Answered].fields if field.name != "acknowledged"]
+    while fields[-1].name in text_values and fields[-1].is_default(text_values[fields[-1].name]):
+        fields.pop()
+    yield _PACKER.pack_array_header(1 + len(fields)) + pack(count)
+    column = np.empty(count, np.int64)
+    for field in fields:
+        if field.name in text_values:
+            values = text_values[field.name]
+            yield from _encode_sparse_field(field, values, text_positions, column, strings)
+            continue
+        start = 0
+        for session_id, outcomes, size in zip(session_ids, frozen, sizes, strict=True):
+            if field.name == "session":
+                column[start : start + size] = session_id
+            else:
+                column[start : start + size] = outcomes.rows[:, COLUMNS.index(field.name)]
+            start += size
+            yield b""
+        column[keys_start:] = list(map(attrgetter(field.name), keyed))
+        yield from (yield from _encode_large_column(column))
+
+
+def _find_rejections(
+    frozen: Sequence[FrozenOutcomes],
+) -> Generator[bytes, None, tuple[Column, list[Rejection]]]:
+    """Return the rejections of all sessions, and their positions among all outcomes."""
+    positions = [np.zeros(0, np.int64)]
+    rejections: list[Rejection] = []
+    start = 0
+    for outcomes in frozen:
+        if outcomes.rejections:
+            sequences = outcomes.rows[:, SEQUENCE]
+            (rejected,) = np.isin(sequences, list(outcomes.rejections)).nonzero()
+            positions.append(start + rejected)
+            rejections += map(outcomes.rejections.__getitem__, sequences[rejected].tolist())
+            yield b""
+        start += len(outcomes.rows)
+    return np.concatenate(positions), rejections
+
+
+def _encode_sparse_field(
+    field: Field,
+    values: Sequence[Any],
+    positions: Column,
+    buffer: Column,
+    strings: StringTableBuilder,
+) -> Chunks:
+    """Encode a text or list field that is empty except at `positions`, through a full-length buffer."""
+    is_list = bool(field.type.widths)
+    if len(positions) < len(buffer):
+        buffer[:] = 0 if is_list else strings.intern("")
+    item_streams: list[list[Column]] = [[np.zeros(0, np.int64)] for _ in field.type.widths]
+    for start in range(0, len(values), RECORDS_PER_STEP):
+        step = slice(start, start + RECORDS_PER_STEP)
+        buffer[positions[step]], *items = field.type.split(values[step], strings)
+        for stream, numbers in zip(item_streams, items, strict=True):
+            stream.append(to_column(numbers))
+        yield b""
+    if is_list:
+        yield _PACKER.pack_array_header(1 + len(item_streams))
+    yield from (yield from _encode_large_column(buffer))
+    for stream in item_streams:
+        yield pack(pack_numbers(concat_columns(stream)))

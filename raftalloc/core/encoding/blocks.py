@@ -204,7 +204,11 @@ def _item_indices(lengths: Column, indices: Column, selected_lengths: Column) ->
 
 
 def unpack_record_columns(
-    layout: Layout, packed: Sequence[Any], string_table: Sequence[str], count: int
+    layout: Layout,
+    packed: Sequence[Any],
+    string_table: Sequence[str],
+    count: int,
+    items_max: int = ITEMS_MAX,
 ) -> RecordColumns:
     """Invert `RecordColumns.pack`, validating eagerly so that `records` cannot fail.
 
@@ -213,7 +217,7 @@ def unpack_record_columns(
     layout.check(len(packed), count)
     streams: dict[str, Streams] = {}
     for field, column in zip(layout.fields, packed, strict=False):
-        streams[field.name] = found = _unpack_streams(field, column, count)
+        streams[field.name] = found = _unpack_streams(field, column, count, items_max)
         for stream, is_string in zip(found, field.type.is_string, strict=True):
             if is_string and not all_in_range(stream, 0, len(string_table) - 1):
                 raise ValueError(f"{field.name}: string index out of range")
@@ -222,14 +226,14 @@ def unpack_record_columns(
     return RecordColumns(layout, count, string_table, streams)
 
 
-def _unpack_streams(field: Field, packed: Any, count: int) -> Streams:
+def _unpack_streams(field: Field, packed: Any, count: int, items_max: int) -> Streams:
     widths = field.type.widths
     if not widths:
         return (unpack_column(packed, count),)
     lengths = unpack_column(packed[0], count)
     lengths_valid = all_in_range(lengths, 0, ITEMS_MAX)
-    items = int(lengths.sum()) if lengths_valid else ITEMS_MAX + 1
-    if len(packed) != 1 + len(widths) or items > ITEMS_MAX:
+    items = int(lengths.sum()) if lengths_valid else items_max + 1
+    if len(packed) != 1 + len(widths) or items > items_max:
         raise ValueError(f"malformed list column with {items} items")
     rest = zip(packed[1:], widths, strict=True)
     return (lengths, *(unpack_column(stream, items * width) for stream, width in rest))

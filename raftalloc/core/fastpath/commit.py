@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from operator import attrgetter, getitem
-from typing import Any
+from operator import getitem
 
 import numpy as np
 from numpy.typing import NDArray
 
-from raftalloc.core.columnar.columns import Column, broadcast, is_broadcast
+from raftalloc.core.columnar.columns import Column, bounds, broadcast, is_broadcast
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.blocks import MixedRecords, RecordColumns, records_to_columns
 from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
@@ -27,13 +26,13 @@ from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 from raftalloc.core.model.records import DONE, GRANTED, REJECTED
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.outcomes import COLUMNS as OUTCOME_COLUMNS
+from raftalloc.core.state.outcomes import SEQUENCE, Rows
 from raftalloc.core.state.quotas.tenancy import in_tenant
 from raftalloc.core.state.root import State
-from raftalloc.core.state.sessions import OutcomeBatch as Attempts
 
 _GRANTED, _ENDED, _ANSWERED = (EVENTS.type_ids[each] for each in (Granted, Ended, Answered))
-_ANSWERED_FIELDS = ("session", "sequence", "digest", "status", "subject", "count", "token")
-_details = attrgetter("code", "field", "subject", "numbers")
+_NO_DETAILS = Answered(0, 0, "", 0, 0, 0, 0, 0)
 _REQUIRED_NAMES = NAME_COLUMNS.index("again")
 _EMPTY = np.zeros(0, np.int64)
 
@@ -340,56 +339,87 @@ def _count_watched(
 def record_outcomes(
     state: State, batch: Batch, selection: slice, outcomes: OutcomeColumns
 ) -> RecordColumns:
-    """Cache the outcomes of commands that have a session; return their `Answered` events."""
-    sessions, sequences = (
-        batch.origins.column(name)[selection] for name in ("session", "sequence")
-    )
-    outputs = (outcomes.status, outcomes.subject, outcomes.count, outcomes.token)
-    cached = [sequences, batch.digests()[selection], *outputs]
-    rejections = [each for row, each in outcomes.rejections.items() if sessions.item(row)]
-    session_ids, _ = distinct(sessions[::-1])
-    if 0 in session_ids:
-        session_ids.remove(0)
-        has_session = sessions != 0
-        sessions = sessions[has_session]
-        cached = [column[has_session] for column in cached]
-    streams = {
-        name: (column,) for name, column in zip(_ANSWERED_FIELDS, [sessions, *cached], strict=True)
+    """Store the outcomes of the commands that have a session; return their `Answered` events."""
+    origins = batch.origins
+    sessions = origins.column("session")[selection]
+    columns = {
+        "session": sessions,
+        "sequence": origins.column("sequence")[selection],
+        "digest": batch.digests()[selection],
+        "status": outcomes.status,
+        "subject": outcomes.subject,
+        "count": outcomes.count,
+        "token": outcomes.token,
     }
-    streams["key"] = (broadcast(0, len(sessions)),)
-    answered = RecordColumns(EVENTS.layouts[_ANSWERED], len(sessions), ("",), streams)
-    rejected: dict[int, dict[int, Answered]] = {}
+    if state.rules.acknowledged_outcomes and not origins.is_all_default("acknowledged"):
+        acknowledged = origins.column("acknowledged")[selection]
+        columns["acknowledged"] = np.minimum(acknowledged, columns["sequence"] - 1)
+    if np.count_nonzero(sessions) < len(sessions):
+        has_session = sessions != 0
+        columns = {name: column[has_session] for name, column in columns.items()}
+    count = len(columns["session"])
+    streams = {name: (column,) for name, column in columns.items()}
+    streams["key"] = (broadcast(0, count),)
+    answered = RecordColumns(EVENTS.layouts[_ANSWERED], count, ("",), streams)
+    rejections = [
+        rejection for position, rejection in outcomes.rejections.items() if sessions.item(position)
+    ]
     if rejections:
-        answered, events = _add_rejections(answered, rejections)
-        for event in events:
-            rejected.setdefault(event.session, {})[event.sequence] = event
-    for session_id in reversed(session_ids):  # The most recently used session goes last.
-        session_columns: list[Any] = cached
-        if len(session_ids) > 1:
-            (rows,) = (sessions == session_id).nonzero()
-            session_columns = [column[rows] for column in cached]
-        attempts = Attempts(session_id, state.index, *session_columns)
-        state.sessions.record_batch(attempts, rejected.get(session_id, {}), state.now_ms)
+        answered = _record_rejections(state, answered, rejections)
+    if count:
+        _record_rows(state, answered)
     return answered
 
 
-def _add_rejections(
-    answered: RecordColumns, rejections: list[Rejection]
-) -> tuple[RecordColumns, list[Answered]]:
-    """Fill in the rejection fields of the rejected rows, and also return those rows as objects."""
+def _record_rows(state: State, answered: RecordColumns) -> None:
+    """Append each session's outcomes to it, with the same effect as `Sessions.record` on each."""
+    rows = np.empty((answered.count, len(OUTCOME_COLUMNS)), np.int64)
+    for position, name in enumerate(OUTCOME_COLUMNS):
+        rows[:, position] = state.index if name == "index" else answered.column(name)
+    acknowledged = answered.column("acknowledged")
+    # Search backwards, because sessions are kept in the order of their last use.
+    latest_first, reversed_groups = distinct(answered.column("session")[::-1])
+    if len(latest_first) == 1:
+        _append_to_session(state, latest_first[0], rows, bounds(acknowledged)[1])
+        return
+    order = reversed_groups[::-1].argsort(kind="stable")
+    rows = rows[order]
+    sizes = np.bincount(reversed_groups)
+    stops = sizes.cumsum()
+    starts = stops - sizes
+    highest_acknowledged = np.maximum.reduceat(acknowledged[order], starts)
+    for group in reversed(range(len(latest_first))):
+        session_rows = rows[starts.item(group) : stops.item(group)]
+        _append_to_session(
+            state, latest_first[group], session_rows, highest_acknowledged.item(group)
+        )
+
+
+def _append_to_session(state: State, session_id: int, rows: Rows, acknowledged: int) -> None:
+    session = state.sessions.sessions[session_id]
+    # `count_new_attempts` admits a session's commands only in ascending sequence.
+    session.outcomes.add_rows(rows, max_sequence=rows.item(-1, SEQUENCE))
+    state.sessions.mark_used(session, acknowledged, state.now_ms)
+
+
+def _record_rejections(
+    state: State, answered: RecordColumns, rejections: list[Rejection]
+) -> RecordColumns:
+    """Store the rejections of the rejected rows, and return the events with their details added."""
     is_rejected = answered.column("status") == REJECTED
-    rows = zip(
-        *(answered.column(name)[is_rejected].tolist() for name in _ANSWERED_FIELDS[:3]), strict=True
-    )
-    events = [
-        Answered(session, sequence, "", digest, REJECTED, 0, 0, 0, *_details(rejection))
-        for (session, sequence, digest), rejection in zip(rows, rejections, strict=True)
-    ]
-    # Row 0 has the defaults, for the other commands.
-    details = records_to_columns(answered.layout, [Answered(0, 0, "", 0, 0, 0, 0, 0), *events])
-    details = details.take(is_rejected.cumsum() * is_rejected)
-    streams = {**details.streams, **answered.streams, "key": details.streams["key"]}
-    return replace(details, streams=streams), events
+    session_ids = answered.column("session")[is_rejected].tolist()
+    sequences = answered.column("sequence")[is_rejected].tolist()
+    details = [_NO_DETAILS]
+    for session_id, sequence, rejection in zip(session_ids, sequences, rejections, strict=True):
+        stored = (rejection.code, rejection.field, rejection.subject, rejection.numbers)
+        state.sessions.sessions[session_id].outcomes.add_rejection(sequence, Rejection(*stored))
+        details.append(Answered(0, 0, "", 0, 0, 0, 0, 0, *stored))
+    # The nth rejected row takes `details[n]`, and the other rows take `details[0]`.
+    detail_rows = np.where(is_rejected, is_rejected.cumsum(), 0)
+    detail_columns = records_to_columns(answered.layout, details).take(detail_rows)
+    # The result uses the string table of the details, so the key must come from there too.
+    streams = {**detail_columns.streams, **answered.streams, "key": detail_columns.streams["key"]}
+    return replace(detail_columns, streams=streams)
 
 
 def interleave_events(

@@ -134,13 +134,14 @@ class Origin:
     """The caller's identity and idempotency information.
 
     Retries are recognized by (`session`, `sequence`) or by `key`, the hash of an idempotency key.
-    Both are optional.
+    Both are optional. The caller will not retry the session's sequence numbers up to `acknowledged`.
     """
 
     principal: str = "local"
     session: int = 0
     sequence: int = 0
     key: str = ""
+    acknowledged: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -377,6 +378,13 @@ class OpenSession:
 
 
 @dataclass(frozen=True, slots=True)
+class CloseSession:
+    """Close one of the caller's idempotency sessions, and drop its outcomes."""
+
+    session: int
+
+
+@dataclass(frozen=True, slots=True)
 class SwitchRules:
     """Switch to another version of the decision rules, starting with this entry."""
 
@@ -578,6 +586,7 @@ Command = (
     | throttle.DropClaims
     | bindings.Rebind
     | bindings.ReplaceVictims
+    | CloseSession
 )
 
 

@@ -32,7 +32,7 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.constraints import needs_rules_2
 from raftalloc.core.model.periods import is_billed_kind
-from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3
+from raftalloc.core.model.rules import RULES_1, RULES_2, RULES_3, RULES_4
 
 ADDED_COMMANDS: Final[dict[int, tuple[type[Command], ...]]] = {
     RULES_1: (
@@ -59,6 +59,7 @@ ADDED_COMMANDS: Final[dict[int, tuple[type[Command], ...]]] = {
         throttle.DropClaims, bindings.Rebind, bindings.ReplaceVictims,
         operations.ConfirmTime, operations.RecordBackup,
     ),
+    RULES_4: (commands.CloseSession,),
 }  # fmt: skip
 
 RECOVERY_COMMANDS: Final = (recovery.PauseScheduling, recovery.ResumeScheduling)

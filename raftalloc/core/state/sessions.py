@@ -2,34 +2,34 @@
 
 A command identifies itself in one of two ways:
 
-- (session, sequence). Sessions are opened explicitly, so an unknown session has expired. Each keeps
-  the outcomes of its highest `SEQUENCE_WINDOW` sequence numbers, whatever their arrival order.
+- (session, sequence). Sessions are opened explicitly and their IDs are never reused, so an unknown
+  session has expired or been closed. Each session has a floor, which only rises. Outcomes above it
+  are kept, and sequence numbers up to it are never applied.
 - An idempotency key, which the server hashes to 16 bytes. An expired key leaves a tombstone for
   `TOMBSTONE_MS`. From rules version 2, it is stored as `principal/hash`, so that each principal has
   its own keys.
 
-In both cases, a retry whose outcome has expired gets `KEY_EXPIRED` rather than a second grant.
+In both cases, a retry whose outcome is gone gets `KEY_EXPIRED` rather than a second grant.
+
+The floor trails the highest sequence number by `SEQUENCE_WINDOW`, unless the client acknowledges more
+(Ongaro, "Consensus: Bridging Theory and Practice", 6.3). For example, a client that still waits for
+call 8 sends call 9 with `acknowledged=7`. The floor becomes 7, and only outcomes 8 and 9 remain.
 """
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
-from collections.abc import Mapping
+from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
-from typing import Any
+from typing import NamedTuple
 
-import numpy as np
-from numpy.typing import NDArray
-
-from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import Answered
-
-Mask = NDArray[np.bool_]
-StoredOutcome = tuple[Answered, int]
-"""An outcome and its log index."""
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.state.outcomes import SessionOutcomes
 
 SEQUENCE_WINDOW = 4096
-"""Sequence numbers retained per session. Older ones may linger if they arrived out of order."""
+"""Unacknowledged sequence numbers retained per session. Older ones may linger if they arrived out of
+order.
+"""
 RETENTION_MS = 600_000
 """Retention of idle sessions and of keyed outcomes, on the cluster clock."""
 TOMBSTONE_MS = 86_400_000
@@ -37,161 +37,18 @@ GAP_MS_MIN = 1_000
 """Shorter leader outages are negligible against `RETENTION_MS` and do not extend it."""
 SESSIONS_MAX = 16_384
 KEYS_MAX = 262_144
-"""Maximum keys, including tombstones. New keys are then rejected, because evicting one could cause
-a double grant.
+"""Maximum keys of one principal, including tombstones. New keys are then rejected, because evicting
+one could cause a double grant. Before rules version 4, this is the maximum for all principals.
+"""
+OPEN_SESSION_SUFFIX = ":open"
+"""Marks the stored key of an `OpenSession`. It leaves no tombstone, because a late retry only opens a
+spare session.
 """
 
 
 @dataclass(slots=True)
-class OutcomeBatch:
-    """Successful outcomes from one log entry, as (attempts,) columns sorted by sequence.
-
-    The first `evicted` outcomes have expired.
-    """
-
-    session: int
-    index: int
-    sequence: Column
-    digest: Column
-    status: Column
-    subject: Column
-    count: Column
-    token: Column
-    evicted: int = 0
-
-    def at(self, position: int) -> StoredOutcome:
-        """Build the outcome at a position."""
-        outcome = Answered(
-            self.session,
-            self.sequence.item(position),
-            "",
-            self.digest.item(position),
-            self.status.item(position),
-            self.subject.item(position),
-            self.count.item(position),
-            self.token.item(position),
-        )
-        return outcome, self.index
-
-    def between(self, start: int, stop: int) -> OutcomeBatch:
-        """Return a view of the positions [start, stop)."""
-        columns = (self.sequence, self.digest, self.status, self.subject, self.count, self.token)
-        views: list[Any] = [column[start:stop] for column in columns]
-        return OutcomeBatch(self.session, self.index, *views)
-
-    def values(self, first: int) -> list[Any]:
-        """Return the `Answered` columns from position `first`, omitting the rejection fields."""
-        attempts = len(self.sequence) - first
-        columns = (self.sequence, self.digest, self.status, self.subject, self.count, self.token)
-        sequence, *rest = (column[first:] for column in columns)
-        return [[self.session] * attempts, sequence, [""] * attempts, *rest]
-
-    def find(self, sequence: int) -> int:
-        """Return the position of a sequence number, or -1."""
-        if not self.sequence[self.evicted] <= sequence <= self.sequence[-1]:
-            return -1
-        position = int(np.searchsorted(self.sequence, sequence))
-        return position if self.sequence[position] == sequence and position >= self.evicted else -1
-
-    def contains(self, sequences: Column) -> Mask:
-        """Return a mask of the sequence numbers that are in this batch."""
-        stored = self.sequence[self.evicted :]
-        if sequences.max() < stored[0] or sequences.min() > stored[-1]:
-            return np.zeros(len(sequences), np.bool_)
-        positions = np.minimum(np.searchsorted(stored, sequences), len(stored) - 1)
-        found: Mask = stored[positions] == sequences
-        return found
-
-
-class SessionOutcomes:
-    """One session's outcomes in arrival order, stored singly or in columnar batches."""
-
-    __slots__ = ("_batches", "_count", "_order", "_single", "max_sequence")
-
-    def __init__(self) -> None:
-        self._single: dict[int, StoredOutcome] = {}
-        self._order: deque[int | OutcomeBatch] = deque()
-        self._batches: deque[OutcomeBatch] = deque()
-        self._count = 0
-        self.max_sequence = 0
-        """The highest sequence number seen."""
-
-    def get(self, sequence: int) -> StoredOutcome | None:
-        """Return the stored outcome for a sequence number, or None."""
-        if sequence > self.max_sequence:
-            return None
-        found = self._single.get(sequence)
-        if found is None:
-            for batch in self._batches:
-                position = batch.find(sequence)
-                if position >= 0:
-                    return batch.at(position)
-        return found
-
-    def contains(self, sequences: Column) -> Mask:
-        """Return a mask of the `sequences` (not empty) that have a stored outcome."""
-        found = np.zeros(len(sequences), np.bool_)
-        if self._single:
-            found = np.fromiter(map(self._single.__contains__, sequences.tolist()), np.bool_)
-        for batch in self._batches:
-            found |= batch.contains(sequences)
-        return found
-
-    def add(self, sequence: int, stored: StoredOutcome) -> None:
-        self._single[sequence] = stored
-        self._order.append(sequence)
-        self._count += 1
-        self.max_sequence = max(self.max_sequence, sequence)
-
-    def add_batch(self, batch: OutcomeBatch) -> None:
-        """Append a batch without copying it."""
-        self._order.append(batch)
-        self._batches.append(batch)
-        self._count += len(batch.sequence)
-        self.max_sequence = max(self.max_sequence, int(batch.sequence[-1]))
-
-    def evict(self, floor: int) -> None:
-        """Evict outcomes in arrival order, stopping at the first sequence above `floor`."""
-        while self._order:
-            first = self._order[0]
-            if isinstance(first, OutcomeBatch):
-                if first.sequence[first.evicted] > floor:
-                    return
-                evicted = int(np.searchsorted(first.sequence, floor, "right"))
-                self._count -= evicted - first.evicted
-                first.evicted = evicted
-                if evicted < len(first.sequence):
-                    return
-                self._batches.popleft()
-            elif first > floor:
-                return
-            else:
-                del self._single[first]
-                self._count -= 1
-            self._order.popleft()
-
-    def __len__(self) -> int:
-        return self._count
-
-    def to_snapshot(self) -> list[list[StoredOutcome] | tuple[OutcomeBatch, int]]:
-        """Return lists of single outcomes and (batch, first position) pairs, in arrival order.
-
-        Later additions and evictions do not affect the result.
-        """
-        found: list[list[StoredOutcome] | tuple[OutcomeBatch, int]] = []
-        for item in self._order:
-            if isinstance(item, OutcomeBatch):
-                found.append((item, item.evicted))
-            elif found and isinstance(found[-1], list):
-                found[-1].append(self._single[item])
-            else:
-                found.append([self._single[item]])
-        return found
-
-
-@dataclass(slots=True)
 class Session:
-    """A client session. Sequence numbers up to `floor` have expired."""
+    """A client session. Sequence numbers up to `floor` have expired or been acknowledged."""
 
     session: int
     principal: str
@@ -200,78 +57,86 @@ class Session:
     outcomes: SessionOutcomes = field(default_factory=SessionOutcomes)
 
 
+class KeyedOutcome(NamedTuple):
+    """The outcome of a command with an idempotency key, with its log index and time."""
+
+    answered: Answered
+    log_index: int
+    at_ms: int
+
+
 class Sessions:
     """Sessions by ID and idempotency keys by hash, each ordered by last use."""
 
     def __init__(self) -> None:
         self.sessions: OrderedDict[int, Session] = OrderedDict()
-        self.keys: OrderedDict[str, tuple[Answered, int, int]] = OrderedDict()
+        self.keys: OrderedDict[str, KeyedOutcome] = OrderedDict()
         self.tombstones: OrderedDict[str, int] = OrderedDict()
+        """The time at which each expired key was used."""
+        self.session_counts: Counter[str] = Counter()
+        """Derived: sessions by principal."""
         self.key_counts: Counter[str] = Counter()
         """Derived: keys and tombstones by principal."""
 
-    def open(self, session: int, principal: str, now_ms: int) -> None:
-        self.sessions[session] = Session(session, principal, now_ms)
+    def open(self, session: Session) -> None:
+        self.sessions[session.session] = session
+        _adjust_count(self.session_counts, session.principal, +1)
 
-    def record(self, outcome: Answered, index: int, now_ms: int) -> None:
+    def close(self, session_id: int) -> None:
+        session = self.sessions.pop(session_id)
+        _adjust_count(self.session_counts, session.principal, -1)
+
+    def record(self, answered: Answered, index: int, now_ms: int) -> None:
         """Store an outcome for retries."""
-        if outcome.key:
-            self.keys[outcome.key] = (outcome, index, now_ms)
-            self.count_key(outcome.key, +1)
-        session = self.sessions.get(outcome.session)
+        if answered.key:
+            self.keys[answered.key] = KeyedOutcome(answered, index, now_ms)
+            self.count_key(answered.key, +1)
+        session = self.sessions.get(answered.session)
         if session is None:
             return
-        session.outcomes.add(outcome.sequence, (outcome, index))
-        self._touch(session, now_ms)
+        session.outcomes.add(
+            answered.sequence,
+            index,
+            answered.digest,
+            answered.status,
+            answered.subject,
+            answered.count,
+            answered.token,
+        )
+        if rejection := rejection_of(answered):
+            session.outcomes.add_rejection(answered.sequence, rejection)
+        self.mark_used(session, answered.acknowledged, now_ms)
 
-    def count_key(self, key: str, delta: int) -> None:
-        principal = key.rpartition("/")[0]
-        self.key_counts[principal] += delta
-        if not self.key_counts[principal]:
-            del self.key_counts[principal]
-
-    def record_batch(
-        self, batch: OutcomeBatch, rejected: Mapping[int, Answered], now_ms: int
-    ) -> None:
-        """Store a batch of one session's outcomes, with the same effect as `record` on each.
-
-        `rejected` has the complete outcomes of its rejections, by ascending sequence.
-        """
-        session = self.sessions[batch.session]
-        start = 0
-        for sequence, outcome in rejected.items():
-            position = batch.find(sequence)
-            if start < position:
-                session.outcomes.add_batch(batch.between(start, position))
-            session.outcomes.add(sequence, (outcome, batch.index))
-            start = position + 1
-        if start < len(batch.sequence):
-            session.outcomes.add_batch(
-                batch.between(start, len(batch.sequence)) if start else batch
-            )
-        self._touch(session, now_ms)
-
-    def _touch(self, session: Session, now_ms: int) -> None:
+    def mark_used(self, session: Session, acknowledged: int, now_ms: int) -> None:
+        """Restart a session's retention and raise its floor, after outcomes were added to it."""
         session.used_ms = now_ms
         self.sessions.move_to_end(session.session)
         # Evict by sequence number, not arrival count, so that other commands cannot push out one
         # that is still in flight within the window.
-        session.floor = max(session.floor, session.outcomes.max_sequence - SEQUENCE_WINDOW)
+        window_floor = session.outcomes.max_sequence - SEQUENCE_WINDOW
+        session.floor = max(session.floor, window_floor, acknowledged)
         session.outcomes.evict(session.floor)
+
+    def count_key(self, key: str, delta: int) -> None:
+        principal, _, _ = key.rpartition("/")
+        _adjust_count(self.key_counts, principal, delta)
 
     def expire(self, before_ms: int) -> None:
         """Drop sessions and keys last used before `before_ms`. Keys leave tombstones."""
         while self.sessions:
-            session_id, session = next(iter(self.sessions.items()))
+            session = next(iter(self.sessions.values()))
             if session.used_ms >= before_ms:
                 break
-            del self.sessions[session_id]
+            self.close(session.session)
         while self.keys:
-            key, (_, _, at_ms) = next(iter(self.keys.items()))
-            if at_ms >= before_ms:
+            key, keyed = next(iter(self.keys.items()))
+            if keyed.at_ms >= before_ms:
                 break
             del self.keys[key]
-            self.tombstones[key] = at_ms
+            if key.endswith(OPEN_SESSION_SUFFIX):
+                self.count_key(key, -1)
+            else:
+                self.tombstones[key] = keyed.at_ms
         while self.tombstones:
             key, at_ms = next(iter(self.tombstones.items()))
             if at_ms >= before_ms - TOMBSTONE_MS:
@@ -283,8 +148,8 @@ class Sessions:
         """Extend retention by an outage in which clients could not retry. O(sessions + keys)."""
         for session in self.sessions.values():
             session.used_ms = min(session.used_ms + gap_ms, now_ms)
-        for key, (outcome, index, at_ms) in self.keys.items():
-            self.keys[key] = (outcome, index, min(at_ms + gap_ms, now_ms))
+        for key, (answered, index, at_ms) in self.keys.items():
+            self.keys[key] = KeyedOutcome(answered, index, min(at_ms + gap_ms, now_ms))
         for key, at_ms in self.tombstones.items():
             self.tombstones[key] = min(at_ms + gap_ms, now_ms)
 
@@ -300,7 +165,7 @@ class Sessions:
         if self.sessions:
             times.append(next(iter(self.sessions.values())).used_ms)
         if self.keys:
-            times.append(next(iter(self.keys.values()))[2])
+            times.append(next(iter(self.keys.values())).at_ms)
         if self.tombstones:
             times.append(next(iter(self.tombstones.values())) + TOMBSTONE_MS)
         return min(times)
@@ -308,3 +173,25 @@ class Sessions:
     def keys_count(self) -> int:
         """Return the number of idempotency keys, including tombstones."""
         return len(self.keys) + len(self.tombstones)
+
+    def outcomes_count(self) -> int:
+        """Return the number of outcomes that sessions hold. O(sessions)."""
+        return sum(len(session.outcomes) for session in self.sessions.values())
+
+
+def rejection_of(answered: Answered) -> Rejection | None:
+    """Return the rejection that an `Answered` event records, if any."""
+    if not answered.rejection_code:
+        return None
+    return Rejection(
+        answered.rejection_code,
+        answered.rejection_field,
+        answered.rejection_subject,
+        answered.rejection_numbers,
+    )
+
+
+def _adjust_count(counts: Counter[str], principal: str, delta: int) -> None:
+    counts[principal] += delta
+    if not counts[principal]:
+        del counts[principal]

@@ -28,6 +28,7 @@ from raftalloc.core.model.commands import (
     ApplyQuotas,
     Cancel,
     CancelReservation,
+    CloseSession,
     Command,
     CommandEnvelope,
     Entry,
@@ -306,9 +307,9 @@ class CounterfactualRun:
         """Adapt a command to the diverged run; return None if it is unneeded or rescheduled."""
         envelope = self._with_overrides(envelope)
         command: Command | None = envelope.command
-        if isinstance(command, Tick | OpenSession | RenewWait) or self._baseline.is_no_op(
-            index, row
-        ):
+        if isinstance(
+            command, Tick | OpenSession | CloseSession | RenewWait
+        ) or self._baseline.is_no_op(index, row):
             return None
         if isinstance(command, DrawRate | AcquirePermit | SettlePermit):
             if not (self.state.rules.billed_calls and self.state.budgets.by_row):

@@ -45,9 +45,11 @@ if TYPE_CHECKING:
     from raftalloc.server.convert.request_cache import RequestCache
 
 _VARINT: Final = rb"([\x80-\xff]{0,9}[\x00-\x7f])"
-_IDEMPOTENCY: Final = re.compile(rb"\x7a([\x04-\x16])\x08%s\x10%s\Z" % (_VARINT, _VARINT))
-"""Matches a trailing `idempotency {session, sequence}`, the last field of a simple request."""
-_IDEMPOTENCY_BYTES_MAX: Final = 24
+_IDEMPOTENCY: Final = re.compile(
+    rb"\x7a([\x04-\x21])(\x08%s\x10%s(?:\x20%s)?)\Z" % ((_VARINT,) * 3)
+)
+"""Matches a trailing `idempotency {session, sequence, acknowledged}`, the last field of a simple request."""
+_IDEMPOTENCY_BYTES_MAX: Final = 35
 _LENGTH_DELIMITED: Final = 2
 """Wire type of a nested message. Varints have wire type 0."""
 _COLUMNS: Final = {
@@ -108,7 +110,9 @@ def _parse_columnar(
     if not 0 < len(requests) <= BATCH_MAX:
         return None
     work.spend(2 * len(requests))
-    bodies, sessions, sequences = zip(*map(_split_idempotency, requests[:]), strict=True)
+    bodies, sessions, sequences, acknowledged = zip(
+        *map(_split_idempotency, requests[:]), strict=True
+    )
     form_indexes = {data: index for index, data in enumerate(dict.fromkeys(bodies))}
     form = list(map(form_indexes.__getitem__, bodies))
     columns = unparsed.ApplyRequest(
@@ -116,23 +120,24 @@ def _parse_columnar(
         form=[varints.write(np.array(form) + 1)],
         session=[b"".join(sessions)],
         sequence=[b"".join(sequences)],
+        acknowledged=[b"".join(acknowledged)],
     )
     rows = batch_request.parse_columnar(columns, principal, cache, check)
     return None if rows is None else ParsedRequests(rows, list(form_indexes), form)
 
 
-def _split_idempotency(data: bytes) -> tuple[bytes, bytes, bytes]:
-    """Split a request into its body and its session and sequence varints.
+def _split_idempotency(data: bytes) -> tuple[bytes, bytes, bytes, bytes]:
+    """Split a request into its body and its session, sequence and acknowledgement varints.
 
     If the end of a string only resembles an idempotency field, the body is cut mid-field and fails
     to parse, so a false match is safe.
     """
     found = _IDEMPOTENCY.search(data, len(data) - _IDEMPOTENCY_BYTES_MAX)
     if found is not None:
-        length, session, sequence = found.groups()
-        if length[0] == 2 + len(session) + len(sequence):
-            return data[: found.start()], session, sequence
-    return data, b"\0", b"\0"
+        length, fields, session, sequence, acknowledged = found.groups(b"\0")
+        if length[0] == len(fields):
+            return data[: found.start()], session, sequence, acknowledged
+    return data, b"\0", b"\0", b"\0"
 
 
 def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:

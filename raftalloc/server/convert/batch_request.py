@@ -21,7 +21,7 @@ from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.columns import all_in_range, bounds, broadcast
 from raftalloc.core.encoding.blocks import COMMANDS, ORIGINS, CommandColumns, RecordColumns
 from raftalloc.core.encoding.blocks import MixedRecords as Records
-from raftalloc.core.model.commands import Allocate, CommandEnvelope, Origin, Release, Renew
+from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release, Renew
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.server import validation
@@ -64,6 +64,7 @@ _COLUMNS: Final = (
     "extension_ms",
     "session",
     "sequence",
+    "acknowledged",
 )
 
 
@@ -148,7 +149,7 @@ def _parse_rows(
     row_numbers: list[int] = []
     failures: dict[int, Exception] = {}
     members = 0
-    for row, (kind, agent, allocation_id, token, extension, session, sequence) in enumerate(
+    for row, (kind, agent, allocation_id, token, extension, *idempotency) in enumerate(
         zip(form, *columns, strict=True)
     ):
         try:
@@ -160,7 +161,8 @@ def _parse_rows(
                 command = _parse_release_or_renew(
                     kind, _lookup_agent(agents, agent), allocation_id, token, extension
                 )
-            origin = _origin(principal, session, sequence)
+            work.spend(5)
+            origin = requests.session_origin(principal, *idempotency)
         except (InvalidRequest, Forbidden) as error:
             failures[row] = error
             continue
@@ -182,7 +184,7 @@ def parse_columnar(
         kinds = _decode_column(request.form)
         if not COLUMNAR_MIN <= len(kinds) <= BATCH_MAX:
             return None
-        *allocation_columns, session, sequence = (
+        *allocation_columns, session, sequence, acknowledged = (
             _decode_column(getattr(request, name), len(kinds)) for name in _COLUMNS
         )
         cached, agents = (
@@ -199,6 +201,7 @@ def parse_columnar(
         and templates.is_all_default("reservation")
         and all_in_range(kinds, RENEW, templates.count)
         and _is_valid_idempotency(session, sequence)
+        and _is_valid_acknowledgement(acknowledged, sequence)
     ):
         return None
     numbers = _COMMAND_BY_SIGN[np.sign(kinds)].tobytes()
@@ -223,6 +226,7 @@ def parse_columnar(
         "principal": (broadcast(0, len(kinds)),),
         "session": (session,),
         "sequence": (sequence,),
+        "acknowledged": (acknowledged,),
     }
     origins = RecordColumns(ORIGINS, len(kinds), (principal,), origin_columns)
     envelopes = CommandColumns(Records(COMMANDS, numbers, by_type), origins)
@@ -246,6 +250,14 @@ def _is_valid_idempotency(session: Column, sequence: Column) -> bool:
     """Return whether every row sets both session and sequence, or neither."""
     least = min(bounds(session)[0], bounds(sequence)[0])
     return least > 0 or (least == 0 and bool(((session == 0) == (sequence == 0)).all()))
+
+
+def _is_valid_acknowledgement(acknowledged: Column, sequence: Column) -> bool:
+    """Return whether every row acknowledges nothing, or only sequences before its own."""
+    lowest, highest = bounds(acknowledged)
+    if lowest < 0:
+        return False
+    return highest == 0 or bool((acknowledged < np.maximum(sequence, 1)).all())
 
 
 def _release_or_renew_columns(
@@ -331,10 +343,3 @@ def _parse_release_or_renew(
         return Renew(allocation_id, token, agent_id, extension_ms)
     remedy = f"use {RELEASE} to release, {RENEW} to renew, or a 1-based index into forms"
     raise InvalidRequest("form", f"{kind} is not a valid operation", remedy)
-
-
-def _origin(principal: str, session: int, sequence: int) -> Origin:
-    work.spend(5)
-    if session or sequence:
-        requests.check_session_sequence(session, sequence)
-    return Origin(principal, session, sequence)

@@ -85,25 +85,31 @@ def parse_origin(principal: str, idempotency: types_pb2.Idempotency) -> commands
     """Combine the principal with the request's validated idempotency fields."""
     session = idempotency.session
     sequence = idempotency.sequence
-    key = idempotency.key
-    if not (session or sequence or key):
+    acknowledged = idempotency.acknowledged
+    if not idempotency.key:
+        return session_origin(principal, session, sequence, acknowledged)
+    if session or sequence or acknowledged:
+        problem = "cannot be combined with session and sequence"
+        raise InvalidRequest("idempotency.key", problem, "use either a key or a session")
+    return keyed_origin(principal, "idempotency.key", idempotency.key)
+
+
+def session_origin(
+    principal: str, session: int, sequence: int, acknowledged: int
+) -> commands.Origin:
+    """Build an origin from an optional session. Raises InvalidRequest."""
+    if not (session or sequence or acknowledged):
         return commands.Origin(principal)
-    if key:
-        if session or sequence:
-            problem = "cannot be combined with session and sequence"
-            raise InvalidRequest("idempotency.key", problem, "use either a key or a session")
-        return keyed_origin(principal, "idempotency.key", key)
-    check_session_sequence(session, sequence)
-    return commands.Origin(principal, session, sequence)
-
-
-def check_session_sequence(session: int, sequence: int) -> None:
-    """Raise InvalidRequest unless both values are positive."""
     for field, value in (("session", session), ("sequence", sequence)):
         if value <= 0:
             problem = f"{value} is not positive"
             remedy = "use a session from OpenSession and a sequence starting at 1"
             raise InvalidRequest(f"idempotency.{field}", problem, remedy)
+    if not 0 <= acknowledged < sequence:
+        problem = f"{acknowledged} is not between 0 and {sequence - 1}"
+        remedy = "use the lowest sequence that still awaits a response, minus 1"
+        raise InvalidRequest("idempotency.acknowledged", problem, remedy)
+    return commands.Origin(principal, session, sequence, acknowledged=acknowledged)
 
 
 def keyed_origin(principal: str, field: str, key: str) -> commands.Origin:

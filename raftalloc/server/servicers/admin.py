@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
+    from raftalloc.service.fsm.snapshotter import SerializedState
     from raftalloc.service.peers.gossip import Gossip
 
 DIGEST_WAIT_SECONDS: Final = 2.0
@@ -159,14 +160,14 @@ class AdminServicer(ReplicasServicer):
     async def _digest_at(self, at_ms: int) -> admin_pb2.StatusResponse:
         """Take the digests right after the first entry at or after `at_ms`, or else now."""
         if at_ms <= self._engine.now_ms:
-            return self._digest()
-        taken: list[admin_pb2.StatusResponse] = []
+            return await self._start_digest()
+        started: list[asyncio.Future[admin_pb2.StatusResponse]] = []
         finished = asyncio.Event()
 
         def on_applied(applied: AppliedEntry) -> None:
             if applied.at_ms >= at_ms and not finished.is_set():
                 finished.set()
-                taken.append(self._digest())
+                started.append(self._start_digest())
 
         unsubscribe = self._engine.observe("analytics", on_applied)
         timer = self._clock.call_later(DIGEST_WAIT_SECONDS, finished.set)
@@ -175,17 +176,26 @@ class AdminServicer(ReplicasServicer):
         finally:
             timer.cancel()
             unsubscribe()
-        return taken[0] if taken else self._digest()
+        return await (started[0] if started else self._start_digest())
 
-    def _digest(self) -> admin_pb2.StatusResponse:
-        index, chain, content = self._engine.digests()
-        violations = invariants.check(self._engine.state)
-        return admin_pb2.StatusResponse(
-            digest_index=index,
-            chain_digest=chain,
-            content_digest=content,
+    def _start_digest(self) -> asyncio.Future[admin_pb2.StatusResponse]:
+        """Check the current state, and hash it in slices while later entries are applied."""
+        engine = self._engine
+        violations = invariants.check(engine.state)
+        response = admin_pb2.StatusResponse(
+            digest_index=engine.index,
+            chain_digest=engine.chain.hex(),
             invariants=violations[0] if violations else "ok",
         )
+        future: asyncio.Future[admin_pb2.StatusResponse] = asyncio.Future()
+
+        def on_serialized(serialized: SerializedState) -> None:
+            response.content_digest = serialized.digest
+            if not future.cancelled():
+                future.set_result(response)
+
+        engine.serialize_state(on_serialized)
+        return future
 
     async def TransferLeadership(
         self, request: admin_pb2.TransferLeadershipRequest, call: Call

@@ -11,7 +11,8 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.access.owners import find_owner
 from raftalloc.core.access.tenant_view import TenantView
 from raftalloc.core.model import records
-from raftalloc.core.model.commands import CommandEnvelope, OpenSession
+from raftalloc.core.model.commands import CloseSession, CommandEnvelope, OpenSession
+from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import AllocationBatch
 from raftalloc.core.quota.agent_types import match_agent_type
@@ -101,6 +102,17 @@ class AllocatorServicer:
         result = await self._writer.submit([envelope], call)
         outcome = self._writer.raise_if_rejected(envelope, result.outcomes[0])
         return allocator_pb2.OpenSessionResponse(session=outcome.subject, index=outcome.index)
+
+    async def CloseSession(
+        self, request: allocator_pb2.CloseSessionRequest, call: Call
+    ) -> allocator_pb2.CloseSessionResponse:
+        """Close an idempotency session. This never makes an embedded replica raise its rules."""
+        requests.reject_unknown_fields(request)
+        command = CloseSession(validation.required_id("session", request.session))
+        if not await self._writer.has_rules(RULES_4):
+            return allocator_pb2.CloseSessionResponse(closed=False)
+        outcome = await self._writer.execute(command, types_pb2.Idempotency(), call)
+        return allocator_pb2.CloseSessionResponse(closed=outcome.count > 0, index=outcome.index)
 
     async def Allocate(
         self, request: allocator_pb2.AllocateRequest, call: Call

@@ -21,6 +21,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.reservation_templates import FireTrigger
+from raftalloc.core.model.rules import RULES_4
 from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota.agent_types import match_agent_type
 from raftalloc.core.state.root import RULES_VERSION
@@ -30,7 +31,7 @@ from raftalloc.server.convert import requests
 from raftalloc.server.convert.batch_rank import rank_unparsed
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
 from raftalloc.server.rpc import BULK_BYTES_MIN, SERVICES, STREAM
-from raftalloc.server.status import INDEX, rejection_to_error
+from raftalloc.server.status import INDEX, RULES, rejection_to_error
 from raftalloc.service.leader.backlog import URGENT_COMMANDS_MAX
 from raftalloc.service.leader.proposer import BATCH_COMMANDS_MAX
 
@@ -113,10 +114,15 @@ class Writer:
                     # Every replica is upgraded, and the operator needs this to remove the cause.
                     commands = [each for each in commands if not isinstance(each, Terminate)]
                 await self.require_rules(max(map(required_rules, commands), default=0))
+        if not self._engine.state.rules.acknowledged_outcomes:
+            envelopes = _without_acknowledgements(envelopes)
         result = await self._proposer.submit(
             envelopes, stream=str(call.metadata.get(STREAM, "")), delay=call.delay_seconds
         )
         call.trailing[INDEX] = str(result.index)
+        if (rules_version := self._engine.state.rules_version) >= RULES_4:
+            # Every replica now accepts acknowledgements and `CloseSession`, so clients may send them.
+            call.trailing[RULES] = str(rules_version)
         if len(envelopes) > URGENT_COMMANDS_MAX:
             await self._proposer.bulk_turns.wait_for_turn(len(envelopes))
         return result
@@ -160,3 +166,17 @@ class Writer:
                 add_rejection_details(self._engine.state, envelope, outcome.rejection)
             )
         return outcome
+
+
+def _without_acknowledgements(envelopes: Sequence[CommandEnvelope]) -> Sequence[CommandEnvelope]:
+    """Drop the acknowledgements, which replicas before 0.4.0 cannot decode."""
+    if isinstance(envelopes, CommandColumns):
+        streams = dict(envelopes.origins.streams)
+        streams.pop("acknowledged", None)
+        return CommandColumns(envelopes.commands, replace(envelopes.origins, streams=streams))
+    return [
+        replace(envelope, origin=replace(envelope.origin, acknowledged=0))
+        if envelope.origin.acknowledged
+        else envelope
+        for envelope in envelopes
+    ]

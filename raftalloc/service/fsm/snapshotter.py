@@ -176,6 +176,5 @@ def _finish(job: _SerializationJob) -> None:
 def _estimate_rows(state: State) -> int:
     """Estimate the serialization work in allocation rows; other records count as several."""
     sessions = state.sessions
-    outcomes = sum(len(session.outcomes) for session in sessions.sessions.values())
-    others = sessions.keys_count() + state.pending_count() + outcomes
-    return state.live_count() + 4 * (state.node_count() + others)
+    others = len(sessions.sessions) + sessions.keys_count() + state.pending_count()
+    return state.live_count() + sessions.outcomes_count() + 4 * (state.node_count() + others)

@@ -20,7 +20,9 @@ QUOTAS = "admin quota-admin legacy"
 # Roles -> methods. A trailing `!` marks a method that needs a cluster-wide binding.
 ALLOWED = {
     EVERYONE: "Admin.Status Access.WhoAmI Access.CanI Calls.Multiplex",
-    EVERYONE.removeprefix("nobody "): "Allocator.OpenSession Admin.ListReplicas",
+    EVERYONE.removeprefix(
+        "nobody "
+    ): "Allocator.OpenSession Allocator.CloseSession Admin.ListReplicas",
     READERS: """
         Notices.Follow Notices.WaitForGrant
         Allocator.Get Allocator.List Allocator.Explain Events.Watch Events.WatchMany Events.Read

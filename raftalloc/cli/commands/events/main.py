@@ -47,7 +47,9 @@ IncludeAll = Annotated[
 Index = Annotated[
     int, typer.Option("--from", metavar="INDEX", min=0, help="Log index to start at.")
 ]
-BOOKKEEPING = frozenset(("SessionOpened", "SessionsExpired", "Answered", *limit_events.BOOKKEEPING))
+BOOKKEEPING = frozenset(
+    ("SessionOpened", "SessionClosed", "SessionsExpired", "Answered", *limit_events.BOOKKEEPING)
+)
 """Events that accompany every request or rate-limited call, and so are hidden by default."""
 EVENT_LABELS = {
     "Aged": "priority raised by ageing",

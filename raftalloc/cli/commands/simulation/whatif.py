@@ -64,7 +64,14 @@ TIMEOUT_SECONDS = 60.0
 EVENTS_SHOWN = 12
 _HIDDEN_EVENTS: Final = (
     *("Answered", "Refused", "Queued", "Sought", "Unpromised", "ReservationChecked"),
-    *("WeightsSet", "WorkloadSet", "SessionOpened", "SessionsExpired", "SeriesExtended"),
+    *(
+        "WeightsSet",
+        "WorkloadSet",
+        "SessionOpened",
+        "SessionClosed",
+        "SessionsExpired",
+        "SeriesExtended",
+    ),
     *("CapacityAwaited", "CapacityWaitEnded"),
     *limit_events.BOOKKEEPING,
 )

@@ -39,6 +39,7 @@ from raftalloc.core.model.events.cluster import (
     EntrySkipped,
     LeaderTook,
     RulesSwitched,
+    SessionClosed,
     SessionOpened,
     SessionsExpired,
 )
@@ -135,7 +136,8 @@ __all__ = [
     "NodeUnthrottled", "PastReset", "Preempting", "PromiseDropped", "Promised", "QueueSet",
     "Queued", "QuotaDeleted", "QuotaSet", "Refused", "Renewed", "ReservationAtRisk",
     "ReservationChecked", "ReservationDefined", "ReservationEnded", "ReservationMade",
-    "ReservationMoved", "ReservationOpened", "Resized", "RulesSwitched", "SessionOpened",
+    "ReservationMoved", "ReservationOpened", "Resized", "RulesSwitched", "SessionClosed",
+    "SessionOpened",
     "SessionsExpired", "Sought", "Spared", "Stayed", "Terminated", "Unpromised", "WaitRenewed", "WeightsSet",
     "Withdrawn", "WorkloadSet",
 ]  # fmt: skip
@@ -242,6 +244,7 @@ Event = (
     | throttle_events.LevelsLowered
     | CapacityAwaited
     | CapacityWaitEnded
+    | SessionClosed
 )
 
 

@@ -60,6 +60,21 @@ class SessionOpened:
 
 
 @dataclass(frozen=True, slots=True)
+class SessionClosed:
+    """An idempotency session ended before it expired. Later calls on it are rejected.
+
+    Attributes:
+        session: Session ID.
+        principal: Authenticated caller that owned the session.
+        evicted: Whether it made room for a new session in a full table. Otherwise its owner closed it.
+    """
+
+    session: int
+    principal: str
+    evicted: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class SessionsExpired:
     """Idle sessions and old idempotency keys expired.
 
@@ -87,6 +102,7 @@ class Answered:
         rejection_field: Request field that caused the rejection.
         rejection_subject: ID, name or resource kind that the rejection concerns.
         rejection_numbers: The rejection's named values.
+        acknowledged: The session's outcomes up to this sequence number were dropped. 0 for none.
     """
 
     session: int
@@ -101,3 +117,4 @@ class Answered:
     rejection_field: str = ""
     rejection_subject: str = ""
     rejection_numbers: tuple[tuple[str, int], ...] = ()
+    acknowledged: int = 0
