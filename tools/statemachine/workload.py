@@ -157,8 +157,16 @@ class Workload:
         return self.pick(
             c.Origin(self.pick(*PRINCIPALS)),
             c.Origin(key=f"{self.rng.randrange(20):032x}"),
-            c.Origin(session=self.any_id(self.state.sessions.sessions), sequence=self.state.index),
+            self._session_origin(),
         )
+
+    def _session_origin(self) -> c.Origin:
+        sequence = self.state.index
+        acknowledged = 0
+        if self.state.rules.acknowledged_outcomes:
+            acknowledged = self.pick(0, sequence // 2, sequence - 1)
+        session = self.any_id(self.state.sessions.sessions)
+        return c.Origin(session=session, sequence=sequence, acknowledged=acknowledged)
 
     # Values
 
@@ -673,6 +681,7 @@ GENERATORS: dict[type[c.Command], tuple[int, Callable[[Workload], c.Command]]] =
     c.ReturnBudget: (3, lambda w: c.ReturnBudget(w.any_id(w.state.delegations.by_id))),
     c.SetQueue: (5, Workload.set_queue),
     c.OpenSession: (2, lambda _: c.OpenSession()),
+    c.CloseSession: (1, lambda w: c.CloseSession(w.any_id(w.state.sessions.sessions))),
     c.SwitchRules: (4, lambda w: c.SwitchRules(w.rng.randint(w.first_rules, w.last_rules))),
     c.TakeLead: (4, lambda w: c.TakeLead("r1", w.pick(0, w.now_ms - w.state.now_ms))),
     ConfirmTime: (1, lambda _: ConfirmTime()),

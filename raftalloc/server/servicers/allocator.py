@@ -107,7 +107,6 @@ class AllocatorServicer:
         self, request: allocator_pb2.CloseSessionRequest, call: Call
     ) -> allocator_pb2.CloseSessionResponse:
         """Close an idempotency session. This never makes an embedded replica raise its rules."""
-        requests.reject_unknown_fields(request)
         command = CloseSession(validation.required_id("session", request.session))
         if not await self._writer.has_rules(RULES_4):
             return allocator_pb2.CloseSessionResponse(closed=False)

@@ -372,7 +372,6 @@ LIMITS = {
     "quotas": (quotas, "QUOTAS_MAX", 2, quota("new"), ("agent_type", "quotas")),
     "quotas by a request": (grants, "QUOTAS_MAX", 2, allocate("new", cpu=1), ("agent_type", "quotas")),
     "levels of quotas": (quotas, "QUOTA_DEPTH_MAX", 1, quota("new"), ("parent", "levels of quotas")),
-    "sessions": (sessions, "SESSIONS_MAX", 1, commands.OpenSession(), ("session", "sessions")),
     "waiting requests": (
         queue, "PENDING_MAX", 0, allocate("a", cpu=3500, wait_ms=9), ("wait_ms", "waiting requests"),
     ),
@@ -392,6 +391,13 @@ def test_limit_rejection_names_the_limit(harness, check_wording, name, monkeypat
     assert rejected.rejection.code == "LIMIT_REACHED"
     assert (rejected.rejection.field, rejected.rejection.subject) == expected
     check_wording(f"LIMIT_REACHED {name}", rejected.rejection)
+
+
+def test_full_session_table_is_reported_before_rules_4(check_wording, monkeypatch):
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 1)
+    rejected = Harness(commands.OpenSession(), rules=3).submit(commands.OpenSession())
+    assert rejected.rejection == Rejection("LIMIT_REACHED", "session", "sessions", (("limit", 1),))
+    check_wording("LIMIT_REACHED sessions", rejected.rejection)
 
 
 def test_keys_exhausted_reports_the_maximum(harness, check_wording, monkeypatch):

@@ -474,6 +474,8 @@ class World(Limits, QueueOrder, NodeLoad):
                 self.apply_delegation_event(event)
             case events.SessionOpened():
                 self.sessions[event.session] = event.principal
+            case events.SessionClosed():
+                del self.sessions[event.session]
             case _:
                 self._apply_request_event(event)
 

@@ -230,6 +230,7 @@ COMMANDS: tuple[Command, ...] = (
     commands.TakeLead("r2", 7_200_000, step=True),
     operations.ConfirmTime(),
     operations.RecordBackup(7),
+    commands.CloseSession(10),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -401,6 +402,8 @@ EVENTS: tuple[Event, ...] = (
     operations.RetentionSuspended(3_888_000_000),
     operations.TimeConfirmed(3_888_000_000),
     operations.BackupRecorded(7),
+    events.SessionClosed(10, "local", evicted=True),
+    events.Answered(10, 5, "", 1, 1, 7, 1, 12, acknowledged=4),
 )  # fmt: skip
 
 

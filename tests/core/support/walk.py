@@ -90,7 +90,11 @@ class Walk:
         if idempotency == "session" and self.world.sessions:
             session = rng.choice(sorted(self.world.sessions))
             self.sequences[session] = self.sequences.get(session, 0) + 1
-            return Origin(self.world.sessions[session], session, self.sequences[session])
+            sequence = self.sequences[session]
+            acknowledged = max(0, sequence - 3) if session % 2 else 0
+            return Origin(
+                self.world.sessions[session], session, sequence, acknowledged=acknowledged
+            )
         if idempotency == "key":
             return Origin(principal, key=f"key{len(self.retryable)}")
         return Origin(principal)
