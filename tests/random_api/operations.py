@@ -173,6 +173,26 @@ async def allocate_batch(world, rng):
     await asyncio.gather(*(allocation.release() for allocation in granted[::2]))
 
 
+@operation(emits="SessionClosed")
+async def close_session(world, rng):
+    """Use a session with acknowledgements, and check that a duplicate is rejected once it is closed."""
+    allocator = world.client.allocator
+    session = (await allocator.open_session()).session
+    for sequence in range(1, 4):
+        idempotency = {
+            "session": session,
+            "sequence": sequence,
+            "acknowledged": rng.randrange(sequence),
+        }
+        message = allocator_pb2.AllocateRequest(
+            agent_id=agent(rng), resources={"cpu": 100}, duration_ms=200, idempotency=idempotency
+        )
+        response = await allocator.allocate(message)
+        world.acknowledged.update(granted.id for granted in response.granted.allocations)
+    await allocator.close_session(allocator_pb2.CloseSessionRequest(session=session))
+    assert (await allocator.allocate(message)).rejected.code == "KEY_EXPIRED"
+
+
 @operation(emits="BudgetReached")
 async def spend_budget(world, rng):
     """Reach a budget's 80% threshold in the same entry in which an array expires."""

@@ -27,6 +27,8 @@ BY_SEED = {
     "wall-clock": ("monotonic-time", "majority-time", "session-retention"),
     "commit-without-quorum": ("commit-safety", "leader-completeness", "durability"),
     "no-idempotency": ("exactly-once",),
+    "acknowledged-forgotten": ("exactly-once",),
+    "closed-session-accepted": ("exactly-once",),
     "no-divergence-check": ("digests", "invariants"),
     "expired-hold-refunded": ("rate-bound",),
     "holds-forgotten": ("rate-bound",),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -15,6 +17,7 @@ from raftalloc.core.model.commands import (
     ApplyQuotas,
     Cancel,
     CancelReservation,
+    CloseSession,
     Command,
     CommandEnvelope,
     OpenSession,
@@ -40,12 +43,12 @@ from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
 from raftalloc.core.model.rejections import KEY_EXPIRED
 from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavailable
+from tools.simulation.rng import RandomSource
 
 if TYPE_CHECKING:
     from raftalloc.core.model.records import Outcome
     from raftalloc.service.leader.proposer import ProposalResult
     from tools.simulation.replica import ReplicaProcess
-    from tools.simulation.rng import RandomSource
     from tools.simulation.world import World
 
 ATTEMPT_SECONDS = 1.5
@@ -94,6 +97,8 @@ class Caller:
         self._sequence = 0
         self._session = 0
         self._opened = 0
+        self._session_rng = RandomSource(world.seed, f"sessions/{name}")
+        self._answered: deque[CommandEnvelope] = deque(maxlen=8)
         self._held: list[HeldAllocation] = []
         self._waiting: list[int] = []
         self._reservations: list[int] = []
@@ -105,6 +110,21 @@ class Caller:
         while True:
             await self._world.sleep(self._rng.expovariate(1 / self._think_seconds))
             await self._send_next()
+            if self._session_rng.happens(0.05):
+                await self._send_late_duplicate()
+            if self._session_rng.happens(0.01):
+                await self._replace_session()
+
+    async def _send_late_duplicate(self) -> None:
+        """Deliver an answered call again, as a slow network path would."""
+        with contextlib.suppress(RaftallocError):
+            await self._attempt(self._session_rng.choice(self._answered))
+            self._world.count("late-duplicate")
+
+    async def _replace_session(self) -> None:
+        await self.submit(CloseSession(self._session), Origin())
+        self._world.count("session-closed")
+        await self._open_session()
 
     async def _open_session(self) -> None:
         while True:
@@ -162,8 +182,11 @@ class Caller:
     async def _send_next(self) -> None:
         command = self._next_command()
         self._sequence += 1
-        origin = Origin(session=self._session, sequence=self._sequence)
+        # Sometimes acknowledge nothing, as a client before 0.4.0 does.
+        acknowledged = self._sequence - 1 if self._session_rng.happens(0.7) else 0
+        origin = Origin(session=self._session, sequence=self._sequence, acknowledged=acknowledged)
         outcome = await self.submit(command, origin)
+        self._answered.append(CommandEnvelope(command, origin))
         if outcome.rejection is not None and outcome.rejection.code == KEY_EXPIRED:
             await self._open_session()
         if isinstance(command, Allocate):

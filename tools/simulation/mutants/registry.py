@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftalloc.client.throttle.state import LimiterState
 from raftalloc.core import machine
+from raftalloc.core.decide import idempotency
 from raftalloc.core.decide.pools import scaling
 from raftalloc.core.evolve import dispatch
 from raftalloc.core.quota import spending
@@ -43,7 +44,7 @@ from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
 from raftalloc.service.watch import changes
 from tools.simulation.disk import SimulatedFile
 from tools.simulation.faults import kinds
-from tools.simulation.mutants import pools, raft, rate_limits, snapshots
+from tools.simulation.mutants import pools, raft, rate_limits, sessions, snapshots
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -388,6 +389,20 @@ MUTANTS = {
             "exactly-once",
             "a retried command is applied again",
             ((machine, "lookup_outcome", lambda state, envelope: None),),
+            KILLS,
+        ),
+        Mutant(
+            "acknowledged-forgotten",
+            "exactly-once",
+            "a late duplicate of an acknowledged call counts as a first attempt",
+            ((idempotency, "_lookup_by_sequence", sessions.lookup_without_floor),),
+            KILLS,
+        ),
+        Mutant(
+            "closed-session-accepted",
+            "exactly-once",
+            "a call on a closed session counts as a first attempt",
+            ((idempotency, "_lookup_by_sequence", sessions.lookup_without_session_check),),
             KILLS,
         ),
         Mutant(

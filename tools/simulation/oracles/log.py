@@ -7,6 +7,7 @@ from zlib import crc32
 
 from raftalloc.core import invariants
 from raftalloc.core.codec import entries
+from raftalloc.core.model.commands import CloseSession
 from raftalloc.core.model.rejections import KEY_EXPIRED
 from tools.simulation.oracles.violation import Violation
 
@@ -31,8 +32,10 @@ class LogOracle:
         self._entries: dict[int, int] = {}
         self._chains: dict[int, bytes] = {}
         self._contents: dict[int, str] = {}
-        self._outcomes: dict[tuple[int, Origin], Outcome] = {}
+        self._outcomes: dict[tuple[int, Origin], list[Outcome]] = {}
         self._executed_at: dict[Origin, int] = {}
+        self._floors: dict[int, int] = {}
+        """The highest acknowledged sequence by session, or `NEVER` once it is closed."""
         self._at_ms = 0
         self.acknowledged: list[tuple[int, Origin, Outcome]] = []
         self.has_bit_flip = False
@@ -84,31 +87,42 @@ class LogOracle:
             raise Violation("monotonic-time", f"cluster time goes backwards at index {entry.index}")
         self._at_ms = entry.at_ms
         for envelope, outcome in zip(entry.commands, entry.outcomes, strict=True):
-            origin = envelope.origin
-            if not origin.session and not origin.key:
-                continue
-            self._outcomes[entry.index, origin] = outcome
-            if is_expired(outcome) and not self.has_bit_flip:
-                # A run is shorter than the retention period, which excludes outages and clock
-                # jumps.
-                raise Violation("session-retention", f"{origin} expires early, at {entry.index}")
-            if outcome.replayed or is_expired(outcome):
-                continue
-            before = self._executed_at.setdefault(origin, entry.index)
-            if before != entry.index:
-                detail = f"{origin} is applied at {before} and again at {entry.index}"
-                raise Violation("exactly-once", detail)
+            if isinstance(envelope.command, CloseSession):
+                self._floors[envelope.command.session] = NEVER
+            if envelope.origin.session or envelope.origin.key:
+                self._check_call(entry.index, envelope.origin, outcome)
         if entry.index % self._check_every == 0:
             self.checked += 1
             broken = invariants.check(engine.state)
             if broken:
                 raise Violation("invariants", f"at index {entry.index}: {broken[0]}")
 
+    def _check_call(self, index: int, origin: Origin, outcome: Outcome) -> None:
+        """Check that a call is applied at most once, and expires exactly when its client gives it up."""
+        # A duplicate can share an entry with a call that acknowledges it.
+        self._outcomes.setdefault((index, origin), []).append(outcome)
+        floor = self._floors.get(origin.session, 0)
+        is_late = origin.session != 0 and origin.sequence <= floor
+        if is_expired(outcome):
+            if not is_late and not self.has_bit_flip:
+                # A run is shorter than the retention period, which excludes outages and clock jumps.
+                raise Violation("session-retention", f"{origin} expires early, at {index}")
+            return
+        if not outcome.replayed:
+            before = self._executed_at.setdefault(origin, index)
+            if before != index:
+                raise Violation(
+                    "exactly-once", f"{origin} is applied at {before} and again at {index}"
+                )
+            self._floors[origin.session] = max(floor, origin.acknowledged)
+        if is_late and not self.has_bit_flip:
+            raise Violation("late-duplicate", f"{origin} is not rejected at {index}")
+
     def on_response(self, origin: Origin, result: ProposalResult, outcome: Outcome) -> None:
         """Check a caller's response against the log."""
         self.acknowledged.append((result.index, origin, outcome))
         self.known_index = max(self.known_index, result.index)
-        if self._outcomes.get((result.index, origin)) != outcome:
+        if outcome not in self._outcomes.get((result.index, origin), ()):
             raise Violation(
                 "lost-write", f"{origin} got a response that differs from entry {result.index}"
             )
