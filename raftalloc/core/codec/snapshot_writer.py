@@ -520,6 +520,7 @@ def _encode_sessions(sessions: Sessions, strings: StringTableBuilder) -> Chunks:
         [session.session, session.principal, session.used_ms, session.floor]
         for session in sessions.sessions.values()
     ]
+    session_ids = list(sessions.sessions)
     frozen = [session.outcomes.freeze() for session in sessions.sessions.values()]
     keys = list(sessions.keys.values())
     tombstones = _encode_long_list(list(sessions.tombstones.items()))
@@ -530,7 +531,6 @@ def _encode_sessions(sessions: Sessions, strings: StringTableBuilder) -> Chunks:
             yield pack([*header, outcomes.rows[:, INDEX].tolist()])
         yield from _encode_long_list([(keyed.log_index, keyed.at_ms) for keyed in keys])
         yield from tombstones
-        session_ids = [header[0] for header in headers]
         yield from _encode_outcomes(
             session_ids, frozen, [keyed.answered for keyed in keys], strings
         )

@@ -31,7 +31,7 @@ class Cluster(RecordingTransport):
 
     def __init__(self, replica: Any) -> None:
         super().__init__(replica.transport)
-        self.sessions = replica._replica.engine.state.sessions
+        self.sessions = replica._replica._engine.state.sessions
         self.duplex = replica.transport.duplex
         self.intercept: Any = lambda name, request, send: send()
 
