@@ -172,7 +172,7 @@ class PrincipalLimits(_message.Message):
     principal: _builtins.str
     """Required. The limited principal."""
     sessions: _builtins.int
-    """Open idempotency sessions. Each client has one, and it expires after ten idle minutes."""
+    """Open idempotency sessions. Each client has one, until it closes or is idle for ten minutes."""
     keys: _builtins.int
     """Idempotency keys used in the last day."""
     pending: _builtins.int

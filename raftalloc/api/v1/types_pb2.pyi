@@ -31,7 +31,8 @@ methods return an error status (see docs/api.md) with the Rejection in the trail
 `raftalloc-rejection-bin`.
 
 Every response has the trailing metadata `raftalloc-leader` (the leader's `host:port`, if known)
-and, if a log entry was written or read, `raftalloc-index`.
+and, if a log entry was written or read, `raftalloc-index`. From rules version 4, the response to
+a write also has that version in `raftalloc-rules`.
 
 Unused field numbers from 40 to 59 in every message are set aside for recurring and pooled
 reservations, throttles, pools and analytics.

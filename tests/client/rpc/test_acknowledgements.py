@@ -17,7 +17,7 @@ from raftalloc.errors import InvalidRequest, OutcomeUnknown, ReplicaFailed
 from raftalloc.server.embedded import open_embedded
 from raftalloc.server.wiring import components
 from raftalloc.service.leader.proposer import Proposer
-from tests.client.batching.test_writes import RecordingTransport
+from tests.client.batching.support import RecordingTransport
 from tests.server.support.calls import allocate_request, call_rpc, register
 
 if TYPE_CHECKING:

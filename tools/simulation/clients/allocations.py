@@ -122,7 +122,7 @@ class Caller:
             self._world.count("late-duplicate")
 
     async def _replace_session(self) -> None:
-        await self.submit(CloseSession(self._session), Origin())
+        await self.submit(CloseSession(self._session), Origin(key=f"c{self._session:031d}"))
         self._world.count("session-closed")
         await self._open_session()
 
