@@ -1,8 +1,8 @@
 """Choose the node, GPU devices and providers for a request.
 
-A request consists of one or more *members*. A member takes all its node resources from one node, and
-each cluster-wide kind from one *provider*. Nodes and providers are both *suppliers*. In the fleet's
-arrays, each supplier has a *row* and each resource kind a *column*.
+A request consists of one or more *members*. A member takes all its node resources from one node,
+and each cluster-wide kind from one *provider*. Nodes and providers are both *suppliers*. In the
+fleet's arrays, each supplier has a *row* and each resource kind a *column*.
 
 Start with `pipeline`, which places one member:
 

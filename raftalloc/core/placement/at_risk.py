@@ -2,8 +2,8 @@
 
 A reservation is *at risk* while one of its resources has no supplier. A *wait* is a migration or
 reservation that competes for freed capacity. Both are retried when a suitable row frees something.
-The fast path cannot do that, so it leaves releases on `watched_rows` to the slow path. The masks may
-therefore include too many rows, but never too few.
+The fast path cannot do that, so it leaves releases on `watched_rows` to the slow path. The masks
+may therefore include too many rows, but never too few.
 """
 
 from __future__ import annotations

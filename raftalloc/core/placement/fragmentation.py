@@ -5,9 +5,9 @@ workload is the most frequent demands among live allocations. If a demand needs 
 fit a node, all the node's free GPU capacity is fragmented. Otherwise only devices with too little
 free are. A node's fragmentation is the frequency-weighted mean over the demands.
 
-For example, a node's two devices have 300 and 1000 units free. Half of the workload needs 500 units,
-and the other half no GPU. The first half cannot use 300 units and the second cannot use 1300, so the
-fragmentation is 800.
+For example, a node's two devices have 300 and 1000 units free. Half of the workload needs 500
+units, and the other half no GPU. The first half cannot use 300 units and the second cannot use
+1300, so the fragmentation is 800.
 
 Values are thousandths of a device times 2^20, since frequencies are 20-bit fractions. A node with
 64 devices stays below 2^36.

@@ -9,8 +9,8 @@ attribute value, or a single node if no key is given.
     strict_spread  a different domain for every member
 
 A domain's capacity is the number of members that fit now. The request's policy selects nodes within
-it. Choosing a domain costs O(rows), and each member needs one placement. Members are placed on a copy
-of the free capacity, so a gang that fails takes nothing.
+it. Choosing a domain costs O(rows), and each member needs one placement. Members are placed on a
+copy of the free capacity, so a gang that fails takes nothing.
 
 For example, three racks can hold 2, 4 and 6 members. A gang of 4 gets 0 + 4 + 0 under `pack`, and
 1 + 1 + 2 under `spread`. A gang of 8 gets 2 + 0 + 6 under `pack`, and fails under `strict_pack`.

@@ -8,8 +8,8 @@ still has its capacity. `fit_for_duration` is the exact check for one node, at t
 the exact check. The former uses each node's *horizon*: the first reservation start that leaves too
 little for the member.
 
-For example, an idle node has 8 CPUs, and a reservation books 4 of them from 11:00. For a member of 6
-CPUs the horizon is 11:00, so it fits only if it ends by then. A member of 4 CPUs can run forever.
+For example, an idle node has 8 CPUs, and a reservation books 4 of them from 11:00. For a member of
+6 CPUs the horizon is 11:00, so it fits only if it ends by then. A member of 4 CPUs can run forever.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
 """Place one member: choose providers, then filter, score and select a node.
 
 1. `filters` keeps the nodes on which the member fits now.
-2. `choose_node` prefers the fewest violations of soft rules, then fixed nodes over elastic ones, and
-   then the lowest cost from `scorers`.
+2. `choose_node` prefers the fewest violations of soft rules, then fixed nodes over elastic ones,
+   and then the lowest cost from `scorers`.
 3. `lookahead` checks that node against reservations and planned starts. If it fails, the node is
    dropped and step 2 repeats.
 
-So the selected rows have capacity for the member's whole duration. For the default policy, `best_fit`
-does steps 1 and 2 in one compiled loop.
+So the selected rows have capacity for the member's whole duration. For the default policy,
+`best_fit` does steps 1 and 2 in one compiled loop.
 
-Among providers, `worst_fit` and `spread` choose the one with the most free capacity, `first_fit` the
-first, and other policies the one with the least.
+Among providers, `worst_fit` and `spread` choose the one with the most free capacity, `first_fit`
+the first, and other policies the one with the least.
 """
 
 from __future__ import annotations

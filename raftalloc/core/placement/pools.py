@@ -1,8 +1,8 @@
 """Find the providers that pools open to a demand, and the nodes that elastic pools could add for it.
 
 An elastic pool orders nodes up to its `max_nodes`. Its *template* describes such a node: capacity,
-devices and attributes. A request that fits no existing node can still wait if it fits a template, so
-this module counts members on future nodes as `filters` does on existing ones.
+devices and attributes. A request that fits no existing node can still wait if it fits a template,
+so this module counts members on future nodes as `filters` does on existing ones.
 """
 
 from __future__ import annotations

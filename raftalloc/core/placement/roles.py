@@ -5,8 +5,8 @@ may be missed. The role with the least spare capacity goes first. Each order is 
 request's policy, and then with each role spread over the nodes. If both fail, the role that failed
 moves to the front.
 
-For example, two nodes have 8 and 4 CPUs free, and a gang has two members of 2 CPUs and one of 8. Six
-small members would fit but only one large one, so the large one goes first.
+For example, two nodes have 8 and 4 CPUs free, and a gang has two members of 2 CPUs and one of 8.
+Six small members would fit but only one large one, so the large one goes first.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ is idle. A node fits min(free / mix) units of the mix, and the remainder is stra
 packing 3-5% better than best fit by minimizing stranded resources (Verma et al., EuroSys'15,
 section 3.2). The metric here is specific to this project.
 
-For example, the fleet uses 4 GiB of memory per CPU. A node with 8 CPUs and 8 GiB free fits two units
-of that mix, so 6 of its CPUs are stranded.
+For example, the fleet uses 4 GiB of memory per CPU. A node with 8 CPUs and 8 GiB free fits two
+units of that mix, so 6 of its CPUs are stranded.
 
 Values are fractions of fleet capacity times 2^40, summed over kinds. They fit in int64: a row has
 at most 2^41 per kind, or 2^47 for 64 kinds.

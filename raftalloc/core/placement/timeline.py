@@ -4,10 +4,10 @@ Capacity returns when an allocation reaches its end time or a reservation closes
 a reservation starts. So the minimum over an interval lies at its beginning or at a reservation's
 start, and no other time needs checking.
 
-For example, a node has 8 CPUs. An allocation uses 6 until 10:00, and a reservation books 4 from 11:00
-to 12:00. Then 2 are free now, 8 from 10:00, 4 from 11:00 and 8 from 12:00. The minimum from 10:30 to
-13:00 is 4. Such a series of free amounts is a *profile*. Each row's profile at the starts of its
-reservations is cached in the *spare capacity table*.
+For example, a node has 8 CPUs. An allocation uses 6 until 10:00, and a reservation books 4 from
+11:00 to 12:00. Then 2 are free now, 8 from 10:00, 4 from 11:00 and 8 from 12:00. The minimum from
+10:30 to 13:00 is 4. Such a series of free amounts is a *profile*. Each row's profile at the starts
+of its reservations is cached in the *spare capacity table*.
 
 Projections count only on releases that are certain:
 

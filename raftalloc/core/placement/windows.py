@@ -2,14 +2,15 @@
 
 The earliest window that fits begins either at the requested time or when something is freed, so
 those times are the candidates. Each shortage rules out the starts whose window would overlap it. A
-candidate remains if enough nodes, one provider of each kind and every quota limit are not ruled out.
+candidate remains if enough nodes, one provider of each kind and every quota limit are not ruled
+out.
 
-For example, a node has 8 CPUs. An allocation uses 6 until 10:00, and a reservation books 4 from 11:00
-to 12:00. For 6 CPUs and two hours, the candidates are now, 10:00 and 12:00. The node is short until
-10:00 and from 11:00 to 12:00, so only 12:00 remains.
+For example, a node has 8 CPUs. An allocation uses 6 until 10:00, and a reservation books 4 from
+11:00 to 12:00. For 6 CPUs and two hours, the candidates are now, 10:00 and 12:00. The node is short
+until 10:00 and from 11:00 to 12:00, so only 12:00 remains.
 
-The sweep ignores single devices and the other quota rules. It can therefore return a start that does
-not fit, and callers must verify a result.
+The sweep ignores single devices and the other quota rules. It can therefore return a start that
+does not fit, and callers must verify a result.
 """
 
 from __future__ import annotations

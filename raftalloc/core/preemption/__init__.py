@@ -1,8 +1,9 @@
 """Select running allocations to preempt.
 
-A pending request that preempts is a *preemptor*. Its *victims* get a notice and a grace period, and it
-gets a *claim*: a planned start that keeps what they free from all other requests. A *candidate* is an
-allocation that could become a victim. A *grade* combines priority and subpriority in one number.
+A pending request that preempts is a *preemptor*. Its *victims* get a notice and a grace period, and
+it gets a *claim*: a planned start that keeps what they free from all other requests. A *candidate*
+is an allocation that could become a victim. A *grade* combines priority and subpriority in one
+number.
 
 Start with `search`, and follow one request down this list:
 
@@ -25,5 +26,6 @@ Other causes of preemption:
     over_quota       a quota that stays above its limits
     over_budget      an exhausted budget
 
-`eligibility`, `holdings` and `notices` are shared helpers. `rules1` is the search of rules version 1.
+`eligibility`, `holdings` and `notices` are shared helpers. `rules1` is the search of rules version
+1.
 """

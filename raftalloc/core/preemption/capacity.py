@@ -2,12 +2,13 @@
 
 Members are identical, so a count per node and provider decides whether they fit. That keeps the
 test independent of any one placement, and cheap enough to repeat for every victim. A node's *slots*
-are the members that fit on it. For example, with members of 4 CPUs, a node with 6 free has one slot.
-A victim of 1 CPU leaves it at one, and another of 1 CPU makes it two.
+are the members that fit on it. For example, with members of 4 CPUs, a node with 6 free has one
+slot. A victim of 1 CPU leaves it at one, and another of 1 CPU makes it two.
 
-Only capacity that stays free throughout the run counts. The trial starts from what is free now, with
-the earlier claims completed: their victims gone and their preemptors running. A row that a reservation
-or planned start will need during the run has a *timeline*, and counts at its minimum over that.
+Only capacity that stays free throughout the run counts. The trial starts from what is free now,
+with the earlier claims completed: their victims gone and their preemptors running. A row that a
+reservation or planned start will need during the run has a *timeline*, and counts at its minimum
+over that.
 """
 
 from __future__ import annotations

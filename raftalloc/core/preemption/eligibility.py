@@ -4,7 +4,8 @@ Two kinds of group end together. A gang cannot run below its minimum number of m
 has two *halves*, the original allocation and its replacement, which share one charge. In the
 allocation table, the original's `replacement` and the replacement's `replaces` name each other.
 
-An allocation's subpriority and gang are part of its saved request, which the `wish` column refers to.
+An allocation's subpriority and gang are part of its saved request, which the `wish` column refers
+to.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 _EXEMPTING_COLUMNS: Final = ("protected", "reservation_id", "replacement", "replaces")
+"""An allocation is not preemptible on its own if any of these is nonzero."""
 
 
 def column(state: State, name: ColumnName) -> Column:

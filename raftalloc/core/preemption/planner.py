@@ -8,8 +8,9 @@ The search has four nested levels:
 3. Members (`_plan_target`): a gang's minimum, or as many of a job array as a bisection finds.
 4. Grounds (`_attempt`): the modes of `policy`, mildest first. Each runs one `Selection`.
 
-A plan is complete: once its victims have ended, its placements fit and the quota rules allow them. So
-nothing is preempted for a request that would still be blocked. Planning does not change the state.
+A plan is complete: once its victims have ended, its placements fit and the quota rules allow them.
+So nothing is preempted for a request that would still be blocked. Planning does not change the
+state.
 """
 
 from __future__ import annotations

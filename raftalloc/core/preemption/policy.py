@@ -3,8 +3,8 @@
 Priority preemption needs a strictly lower priority. If reclaim is enabled, it must also leave other
 quotas their nominal amounts, which they would otherwise take back.
 
-Reclaim compares two *sides*: the branches of the quota tree in which the request and the victim lie,
-just below where their paths diverge. The request counts as already charged.
+Reclaim compares two *sides*: the branches of the quota tree in which the request and the victim
+lie, just below where their paths diverge. The request counts as already charged.
 
 - An owner, within its nominal quota, may preempt any priority. It takes a borrower below that
   side's own nominal quota only as a last resort.

@@ -7,7 +7,8 @@ fewest victims that they could need, then by their youngest candidate, then by r
 The estimates ignore the policy and are optimistic. So a listed node can still fail, but a node that
 would work is never missing from the last tier.
 
-For example, a node lacks 6 CPUs and its largest candidate holds 4, so it needs at least two victims.
+For example, a node lacks 6 CPUs and its largest candidate holds 4, so it needs at least two
+victims.
 """
 
 from __future__ import annotations

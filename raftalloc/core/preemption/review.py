@@ -1,8 +1,8 @@
 """Keep the victims of a claim necessary and sufficient during their grace period.
 
-The fleet can change after victims are notified. So just before they end, their claim is planned again
-with only those victims. The unneeded ones are spared. If they no longer suffice, the claim is dropped,
-so that nothing is preempted in vain.
+The fleet can change after victims are notified. So just before they end, their claim is planned
+again with only those victims. The unneeded ones are spared. If they no longer suffice, the claim is
+dropped, so that nothing is preempted in vain.
 
 A claim may count on what another claim's victims leave over. So when a claim ends, its victims are
 first offered to a few likely *heirs*, and only those that no heir adopts are spared.

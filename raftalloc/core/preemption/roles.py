@@ -1,4 +1,12 @@
-"""Choose victims for a gang whose members differ: for one role after another, then for its quota."""
+"""Choose victims for a gang whose members differ: for one role after another, then for its quota.
+
+The ordinary search handles identical members, so it runs once per role. Each role that has been
+served is set aside while the next one searches, so two roles never count on the same capacity.
+
+As in `placement.roles`, the order is a heuristic. The scarcest role goes first: the one of which an
+empty fleet holds the fewest members, relative to its size. If a role fails, all victims are spared
+and the search starts again with that role in front.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +31,7 @@ class RolesCapacity(CapacityTrial):
     def __init__(self, state: State, target: Target, candidates: Column) -> None:
         super().__init__(state, target, candidates)
         self.roles = target.demand.roles
+        # The bound for the gang is the sum of the bounds for its roles.
         possible = 0
         for role, count in self.roles:
             self.focus(role, candidates)
@@ -30,9 +39,11 @@ class RolesCapacity(CapacityTrial):
         self.members_max = possible
 
     def _is_usable(self, row: int) -> bool:
+        """Count every ready row as usable, because some other role may need it."""
         return bool(self._state.fleet.is_ready[row])
 
     def has_spare_slots(self, _members: int, /) -> bool:
+        """Return True, because one role's slots cannot show that a victim is needed."""
         return True
 
     def fits(self, members: int) -> bool:
@@ -52,6 +63,7 @@ class RolesCapacity(CapacityTrial):
         self._adjust(role, placements, +1)
 
     def _adjust(self, role: Demand, placements: list[Placement], sign: int) -> None:
+        """Take the capacity of placements (`sign` -1) or return it (+1), now and on the timelines."""
         for placement in placements:
             for kind, amount in role.supplied_parts:
                 row = placement.suppliers[kind]
@@ -73,19 +85,23 @@ class RolesSelection(Selection):
         trial = self._trial
         members = self._trial.members
         candidates = self._candidates
-        roles = sorted(
-            self._capacity.roles,
-            key=lambda each: max_members_when_empty(self._state, each[0]) * 1000 // each[1],
-        )
-        for _ in roles[:ORDERS_MAX]:
+        roles = sorted(self._capacity.roles, key=self._abundance)
+        for _ in range(min(len(roles), ORDERS_MAX)):
             served = len(roles) if self._capacity.fits(members) else self._serve(roles)
+            # `_serve` has narrowed these to a single role.
             trial.members = members
             self._candidates = candidates
             if served == len(roles):
                 return self._free_quota()
             trial.remove(trial.victims)
-            roles.insert(0, roles.pop(served))
+            failed_role = roles.pop(served)
+            roles.insert(0, failed_role)
         return False
+
+    def _abundance(self, role: tuple[Demand, int]) -> int:
+        """Return the members of a role that an empty fleet could hold, in thousandths of its size."""
+        demand, count = role
+        return max_members_when_empty(self._state, demand) * 1000 // count
 
     def _serve(self, roles: list[tuple[Demand, int]]) -> int:
         """Free capacity for the roles in order. Return how many were served before one failed."""
@@ -93,10 +109,12 @@ class RolesSelection(Selection):
             return 0
         trial = self._trial
         capacity = self._capacity
-        role, trial.members = roles[0]
-        self._candidates = self._candidates[~np.isin(self._candidates, list(trial.victims))]
+        role, count = roles[0]
+        trial.members = count
+        is_victim = np.isin(self._candidates, list(trial.victims))
+        self._candidates = self._candidates[~is_victim]
         capacity.focus(role, self._candidates)
         if not (self._free_nodes() and self._free_providers()):
             return 0
-        with capacity.occupied(trial.members):
+        with capacity.occupied(count):
             return 1 + self._serve(roles[1:])

@@ -1,7 +1,7 @@
 """Choose victims until a request fits: on nodes, then on providers, then in quotas.
 
-Nodes come first, because their victims may free providers and quota too. Room is made for one member
-at a time:
+Nodes come first, because their victims may free providers and quota too. Room is made for one
+member at a time:
 
 1. `ranking` orders the nodes by the highest grade that they would lose, then by the estimated
    number of victims. No node is left out: the search continues until one works.
@@ -10,16 +10,16 @@ at a time:
 
 Every victim goes through `_try_add`, which applies `policy`, the hourly cap and gang minimums.
 
-For example, a HIGH request needs 4 CPUs, and two nodes of 4 are full. One runs two LOW allocations, and
-the other a single NORMAL one. The two LOW ones are preempted, because the grade counts before the
-number of victims. If all three were LOW, the single one would be.
+For example, a HIGH request needs 4 CPUs, and two nodes of 4 are full. One runs two LOW allocations,
+and the other a single MEDIUM one. The two LOW ones are preempted, because the grade counts before
+the number of victims. If all three were LOW, the single one would be.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -39,6 +39,8 @@ from raftalloc.core.state.fleet.matrix import Column
 
 COMPARED_MAX = 16
 """Maximum workable nodes compared, divided among the members and the claims already made."""
+_FEW_MEMBERS: Final = 16
+"""The largest request that gets an exhaustive search, and the largest gang that is checked again."""
 
 
 class _NodeOption(NamedTuple):
@@ -137,7 +139,10 @@ class Selection:
         return True
 
     def _free_best_node(self, ranking: NodeRanking, nodes: Mask, taken: Column) -> int:
-        """Make room for a member beyond `taken` on one of `nodes`. Return that node, or -1."""
+        """Make room for one more member on one of `nodes`. Return that node, or -1.
+
+        `taken` is the number of members that already count on each node.
+        """
         for tier in ranking.tiers:
             options: list[_NodeOption] = []
             for node in tier.open_nodes(nodes, taken):
@@ -190,14 +195,15 @@ class Selection:
                 return False
             return not labels.is_counted(row) or is_allowed()
 
+        # First remove what the topology rules object to, and then make room.
         if not is_allowed():
             for row in self._ordered(labels.obstacles(node, self._candidates), max_grade):
-                chosen += self._try_add(row, short_kinds(), short_kinds(), node)
+                short = short_kinds()
+                chosen += self._try_add(row, short, scarce=short, node=node)
                 if is_allowed():
                     break
-        chosen += self._add_until(
-            self._node_candidates(node, members, max_grade), short_kinds, node
-        )
+        candidates = self._node_candidates(node, members, max_grade)
+        chosen += self._add_until(candidates, short_kinds, node)
         if short_kinds() or not is_allowed():
             trial.remove(chosen)
         elif len(chosen) > 1:
@@ -211,7 +217,7 @@ class Selection:
         capacity = self._capacity
         on_node = np.array(state.allocations.supplier_index.rows(node), np.int64)
         rows = self._ordered(on_node[self._is_candidate[on_node]], max_grade)
-        is_small = self._trial.members <= COMPARED_MAX and 2 <= len(rows) <= EXACT_MAX
+        is_small = self._trial.members <= _FEW_MEMBERS and 2 <= len(rows) <= EXACT_MAX
         if members > 1 or not is_small:  # The exhaustive search makes room for only one member.
             return rows
         if needs_all(state, capacity.free.free[node], capacity.demand, rows):
@@ -301,10 +307,11 @@ class Selection:
         rows = trial.ending_with(row)
         quota = self._policy.justify(rows, short + self._scarce, scarce + self._scarce)
         if quota is None or not self._is_candidate[rows].all() or self._exceeds_cap(rows):
-            if gang is not None and len(rows) > COMPARED_MAX:
+            if gang is not None and len(rows) > _FEW_MEMBERS:
                 self._refused_gangs[gang] = None  # Rechecking it on every node would be quadratic.
             return []
         trial.add(dict.fromkeys(rows, quota))
+        # A victim must not be the last affinity target of a member.
         if trial.labels.is_counted(row):
             placed = self._placed if node < 0 else [*self._placed, node]
             if not trial.labels.keeps_affinity(placed):

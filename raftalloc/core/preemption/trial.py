@@ -1,11 +1,11 @@
 """Hold a tentative set of victims, and tell whether a request could start once they have ended.
 
-`add` and `remove` are exact inverses. They keep the views of capacity, quota, labels and borrowing in
-step, so a search can try a victim and take it back. The replicated state never changes.
+`add` and `remove` are exact inverses. They keep the views of capacity, quota, labels and borrowing
+in step, so a search can try a victim and take it back. The replicated state never changes.
 
 Victims are added greedily, so a later one can make an earlier one unnecessary. `finish` therefore
-tries to spare each. For example, a node lacks 4 CPUs, and victims of 1 and then 4 CPUs are added. The
-first is spared. The result is minimal, but not always the smallest possible set.
+tries to spare each. For example, a node lacks 4 CPUs, and victims of 1 and then 4 CPUs are added.
+The first is spared. The result is minimal, but not always the smallest possible set.
 """
 
 from __future__ import annotations

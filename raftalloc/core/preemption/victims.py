@@ -1,9 +1,10 @@
 """Find the cheapest set of victims, by `Cost`, that makes room for one member on a node.
 
-With up to `EXACT_MAX` candidates, every subset is evaluated. With more, the search is greedy: it takes
-candidates in order until the member fits, and then spares the unneeded ones. That set is minimal, but
-may not be the cheapest. For example, a node lacks 4 CPUs, and candidates of one priority hold 1, 3
-and 4. The greedy search would take the first two, and the exhaustive one takes the third.
+With up to `EXACT_MAX` candidates, every subset is evaluated. With more, the search is greedy: it
+takes candidates in order until the member fits, and then spares the unneeded ones. That set is
+minimal, but may not be the cheapest. For example, a node lacks 4 CPUs, and candidates of one
+priority hold 1, 3 and 4. The greedy search would take the first two, and the exhaustive one takes
+the third.
 
 Nodes with the same number of candidates are evaluated together in `(nodes, sets)` arrays. A node's
 result is cached until its candidates or capacity change, so each further gang member searches only

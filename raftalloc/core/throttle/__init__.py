@@ -1,7 +1,8 @@
 """Rate limiting decisions: replicated token buckets with fair queuing, breakers and AIMD.
 
-A *provider* is an API that is called, and has a *limit* for each *scope* of callers. A *holder* is a
-client's limiter, or a permit for one call. Three words mean something else here than in the scheduler:
+A *provider* is an API that is called, and has a *limit* for each *scope* of callers. A *holder* is
+a client's limiter, or a permit for one call. Three words mean something else here than in the
+scheduler:
 
     draw   a holder's request for tokens, not an allocation made from a reservation
     hold   tokens that were granted but not yet charged, not capacity kept for a request

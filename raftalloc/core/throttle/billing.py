@@ -1,9 +1,9 @@
 """Record the bills of draws and permits, and hold their estimates against budgets.
 
-A call's *cost* counts against rate limits, and its *bill* against budgets. A holder's *meter* is its
-latest `CallsBilled` event. It has cumulative totals, so a repeated report counts only once, and a
-*budget hold*: the estimates of the calls that were granted but not yet billed. An *itemized* holder
-sends its own totals. For any other, the bill is estimated from the cost.
+A call's *cost* counts against rate limits, and its *bill* against budgets. A holder's *meter* is
+its latest `CallsBilled` event. It has cumulative totals, so a repeated report counts only once, and
+a *budget hold*: the estimates of the calls that were granted but not yet billed. An *itemized*
+holder sends its own totals. For any other, the bill is estimated from the cost.
 
 A draw is billed in three steps:
 

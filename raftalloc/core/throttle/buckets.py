@@ -1,16 +1,18 @@
 """Compute a limit's token buckets at a given time.
 
-Refill is lazy, so an idle limit writes nothing. A bucket's rate and burst are not fixed: they depend on
-the configuration, the fallback set-aside, an AIMD cut and the allocations. So each read builds the
-buckets afresh, and gives each its stored level plus the refill since then. There are three kinds:
+Refill is lazy, so an idle limit writes nothing. A bucket's rate and burst are not fixed: they
+depend on the configuration, the fallback set-aside, an AIMD cut and the allocations. So each read
+builds the buckets afresh, and gives each its stored level plus the refill since then. There are
+three kinds:
 
     configured  the operator's rates for a provider, quota or agent
     allocation  the request rate granted to one allocation
     unreserved  the provider's request rate less that of all allocations, for the other callers
 
-Changing a configuration never adds tokens to an existing bucket. For example, a limit of 100 per minute
-has 20 tokens left when it is raised to 1,000. It still has 20, but refills ten times as fast. A removed
-bucket is *retired*: it is kept until it is full, so that restoring it gains nothing.
+Changing a configuration never adds tokens to an existing bucket. For example, a limit of 100 per
+minute has 20 tokens left when it is raised to 1,000. It still has 20, but refills ten times as
+fast. A removed bucket is *retired*: it is kept until it is full, so that restoring it gains
+nothing.
 """
 
 from __future__ import annotations

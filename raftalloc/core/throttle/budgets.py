@@ -4,10 +4,11 @@ Every hard budget that the calls spend is checked, and the strictest decides:
 
 - If the first call's estimate exceeds the balance, it is rejected.
 - If it exceeds only what the budget holds of other calls leave, it waits: those may be released.
-- Further calls get at most a quarter of what then remains, so the last of a budget goes call by call.
+- Further calls get at most a quarter of what then remains, so the last of a budget goes call by
+  call.
 
-For example, a balance is 1,000 tokens, of which 200 are held, and each call is estimated at 100. The
-first leaves 700. A quarter of that is 175, which pays for one more call.
+For example, a balance is 1,000 tokens, of which 200 are held, and each call is estimated at 100.
+The first leaves 700. A quarter of that is 175, which pays for one more call.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class Funding(NamedTuple):
 
 
 def is_budgeted(state: State, meter: CallsBilled) -> bool:
-    """Return whether any budget can refuse a holder's calls."""
+    """Return whether any budget can reject a holder's calls."""
     return any(
         tariff.quota not in state.quotas.soft for tariff in spending.call_tariffs(state, meter)
     )

@@ -1,9 +1,10 @@
 """Find the circuits that a caller belongs to.
 
-A *circuit* is a set of calls that can be stopped together: a quota, an agent and a model, where an empty
-field matches all. A caller is in several at once. For example, agent `a` of the quota `risk` calls the
-model `large`. It is stopped by (risk, a, large), by (risk, any agent, any model), by the same for each
-quota above `risk`, by (any quota, any agent, large) and by the whole provider, among others.
+A *circuit* is a set of calls that can be stopped together: a quota, an agent and a model, where an
+empty field matches all. A caller is in several at once. For example, agent `a` of the quota `risk`
+calls the model `large`. It is stopped by (risk, a, large), by (risk, any agent, any model), by the
+same for each quota above `risk`, by (any quota, any agent, large) and by the whole provider, among
+others.
 
 A limit with `own_account` stands for a separate account with the provider. Circuits wider than that
 account do not stop its callers.

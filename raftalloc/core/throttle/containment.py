@@ -6,13 +6,14 @@ Feedback can *stop* a circuit in three ways:
     pause    after a 429 or Retry-After, for the time given
     breaker  after too many failures; `tallies` chooses the circuit
 
-A block, or a pause of over `PROBE_MS`, is a *long* stop. It lets a single call through from time to time,
-as a *probe*.
+A block, or a pause of over `PROBE_MS`, is a *long* stop. It lets a single call through from time to
+time, as a *probe*.
 
-One caller's report can stop a wider circuit for long only once. The stop records a *suspect*: the next
-narrower circuit that contains the caller. If that suspect reports the error again, the stop is confined
-to it. For example, an agent reports a billing error, and the whole provider is blocked. Another agent's
-probe succeeds and lifts the block. When the first agent reports the error again, it alone is blocked.
+One caller's report can stop a wider circuit for long only once. The stop records a *suspect*: the
+next narrower circuit that contains the caller. If that suspect reports the error again, the stop is
+confined to it. For example, an agent reports a billing error, and the whole provider is blocked.
+Another agent's probe succeeds and lifts the block. When the first agent reports the error again, it
+alone is blocked.
 """
 
 from __future__ import annotations

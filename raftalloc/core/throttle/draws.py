@@ -1,16 +1,19 @@
 """Decide draws by limiters, and the one-call permits that are built on the same token holds.
 
-A grant does not lower a bucket's level. It adds to the holder's *token hold*, and only the part of the
-level that no one holds can be drawn. The client spends its hold locally. Each draw then has three steps:
+A grant does not lower a bucket's level. It adds to the holder's *token hold*, and only the part of
+the level that no one holds can be drawn. The client spends its hold locally. Each draw then has
+three steps:
 
 1. Settle: charge the use that the client reports, which lowers the level.
 2. Renew: keep the part of the hold that the client still needs, and release the rest.
 3. Extend: grant between `need` and `want` more, if health, budgets and the fair queue allow it.
 
-So every admitted call is either charged or covered by a hold, and a hold that expires is charged in full.
+So every admitted call is either charged or covered by a hold, and a hold that expires is charged in
+full.
 
 For example, a bucket has 10 tokens, and a holder draws 6. The level stays at 10, of which 4 can be
-drawn. Its next draw reports 4 as used and keeps nothing. The level is then 6, and all 6 can be drawn.
+drawn. Its next draw reports 4 as used and keeps nothing. The level is then 6, and all 6 can be
+drawn.
 
 A holder's state is its latest `RateDrawn` event, called its *record*.
 """
@@ -92,6 +95,7 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
     record = _extend(record, tag, member, limits, command.need, funded, command)
     if command.fallback and _may_lease_fallback(member, limits, record, command, now_ms):
         record = replace(record, fallback_until_ms=now_ms + throttle.FALLBACK_MS + HOLD_MS)
+    # A sleeper with nothing to take back need not renew, so its record lasts much longer.
     if record.sleeps_for and not (needs_renewal(record) or command.billing.keep):
         record = replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
     yield record
@@ -170,7 +174,7 @@ def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -
         yield from funded.admit(command, principal)
         yield from _count_sleep(previous, now_ms)
         return Outcome(DONE)
-    # Only a place in the queue needs state, so refused calls cannot fill the table of holders.
+    # Only a place in the queue needs state, so throttled calls cannot fill the table of holders.
     if record.sleeps_for:
         yield replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
     elif record.claim:

@@ -1,19 +1,20 @@
 """Divide scarce tokens by priority, and max-min fairly within a priority.
 
 This adapts start-time fair queuing to callers that draw. The queue is ordered by *rank* (priority)
-and then by *tag*: a virtual time that advances with the tokens that a holder receives. The provider's
-*clock* is the tag that a newcomer gets.
+and then by *tag*: a virtual time that advances with the tokens that a holder receives. The
+provider's *clock* is the tag that a newcomer gets.
 
-A waiter leaves a *claim* on some tokens, and a caller gets only those that are neither held nor claimed
-by anyone ahead of it. A waiter's tag stands still, so it reaches the front, where the refill accumulates
-for it however large its call is.
+A waiter leaves a *claim* on some tokens, and a caller gets only those that are neither held nor
+claimed by anyone ahead of it. A waiter's tag stands still, so it reaches the front, where the
+refill accumulates for it however large its call is.
 
-For example, a bucket that gains 10 tokens a second is empty, and a caller waits for 8. Half a second
-later it has 5, but a newcomer of the same rank gets none of them. At 0.8 s the waiter gets its 8.
+For example, a bucket that gains 10 tokens a second is empty, and a caller waits for 8. Half a
+second later it has 5, but a newcomer of the same rank gets none of them. At 0.8 s the waiter gets
+its 8.
 
-A caller's limits are listed narrowest first, and a claim's *depth* is the number of them that it covers:
-those up to the first one that is short. A caller that waits for its own limit therefore holds up no one
-outside that limit.
+A caller's limits are listed narrowest first, and a claim's *depth* is the number of them that it
+covers: those up to the first one that is short. A caller that waits for its own limit therefore
+holds up no one outside that limit.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Compute the rate set aside for clients that cannot reach a quorum.
 
 It is split into a fixed number of shares, each leased to one holder. A lease outlasts the time for
-which its holder may use it, so a partitioned client never shares it with a successor. The set-aside is
-taken out of the replicated buckets, so both together stay within the limit.
+which its holder may use it, so a partitioned client never shares it with a successor. The set-aside
+is taken out of the replicated buckets, so both together stay within the limit.
 
-For example, a limit of 1,000 per minute sets aside 10% for four clients. Each share is 25 per minute,
-and the replicated bucket refills at 900.
+For example, a limit of 1,000 per minute sets aside 10% for four clients. Each share is 25 per
+minute, and the replicated bucket refills at 900.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Find the request rates granted to allocations, in thousandths of a request per minute.
 
-Two resource kinds grant a rate: `api_quota` is per minute, and `query_capacity` is per second. The rate
-applies to the limit named by the kind's subtype (`api_quota.llm` applies to `llm`), or else to the limit
-named after the allocation's supplier.
+Two resource kinds grant a rate: `api_quota` is per minute, and `query_capacity` is per second. The
+rate applies to the limit named by the kind's subtype (`api_quota.llm` applies to `llm`), or else to
+the limit named after the allocation's supplier.
 
 Rates are read from the allocation table and the usage totals on demand. Granting, resizing and
 ending an allocation therefore need no hook, on either the slow path or the fast path.

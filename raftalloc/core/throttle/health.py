@@ -5,9 +5,10 @@
 A breaker opens when too many calls fail. After `open_ms` it is half-open, and admits a few calls as
 *probes*. It closes once enough of them have succeeded, and opens again if one fails.
 
-AIMD (additive increase, multiplicative decrease) adapts the provider's rate to 429s. All the 429s of one
-*episode* cause a single cut, and the rate never falls below `min_percent`. For example, with the defaults
-a 429 halves the rate. Once its pause is over, the rate regains 10 percentage points every 5 seconds.
+AIMD (additive increase, multiplicative decrease) adapts the provider's rate to 429s. All the 429s
+of one *episode* cause a single cut, and the rate never falls below `min_percent`. For example, with
+the defaults a 429 halves the rate. Once its pause is over, the rate regains 10 percentage points
+every 5 seconds.
 """
 
 from __future__ import annotations

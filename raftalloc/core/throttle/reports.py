@@ -1,7 +1,8 @@
 """Accept the feedback in draws and settlements, from the callers that a limit covers.
 
-Under the rule `contained_errors`, this identifies the caller and the circuits that it was probing, and
-passes a `Report` to `containment`. Before that rule, all feedback applies to the whole provider.
+Under the rule `contained_errors`, this identifies the caller and the circuits that it was probing,
+and passes a `Report` to `containment`. Before that rule, all feedback applies to the whole
+provider.
 """
 
 from __future__ import annotations

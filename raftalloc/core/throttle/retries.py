@@ -1,7 +1,8 @@
 """Recognize a retry that would change nothing, which the leader answers without a log entry.
 
-The leader rehearses the decision without applying its events. If it would only throttle the holder again
-for the same wait, the answer is returned directly. A grant, a charge or a renewal always goes to the log.
+The leader rehearses the decision without applying its events. If it would only throttle the holder
+again for the same wait, the answer is returned directly. A grant, a charge or a renewal always goes
+to the log.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 A holder with a long wait *sleeps* instead of polling: it keeps its place in the fair queue, and the
 leader wakes it. The leader never grants on its behalf. It only asks `sleep_ms` whether a draw would
-change anything: a grant, a rejection, a different claim or a timeout. Waking a holder too early costs
-only a draw.
+change anything: a grant, a rejection, a different claim or a timeout. Waking a holder too early
+costs only a draw.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """Count outcomes by caller, team and model, and find the widest breaker that they should open.
 
-The circuits form a tree: a caller's own, then its team's for that model, then the model's, then the whole
-provider. Each has a *tally* of recent outcomes. A tally also has *witnesses*: the last few circuits just
-below it that reported, and when a caller in each was last succeeding. So a report takes constant work.
+The circuits form a tree: a caller's own, then its team's for that model, then the model's, then the
+whole provider. Each has a *tally* of recent outcomes. A tally also has *witnesses*: the last few
+circuits just below it that reported, and when a caller in each was last succeeding. So a report
+takes constant work.
 
-A breaker opens only if its tally is failing and none of its witnesses is succeeding. For example, one
-agent fails all its calls, while another agent of the same team succeeds. Only the first agent's own
-breaker opens, however many of the team's calls it made.
+A breaker opens only if its tally is failing and none of its witnesses is succeeding. For example,
+one agent fails all its calls, while another agent of the same team succeeds. Only the first agent's
+own breaker opens, however many of the team's calls it made.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Keep priority preemption from taking another quota's nominal amount.
 
-A victim's quota may lose only what it borrows, at every level of the tree that it does not share with
-the request. For example, a quota with a nominal amount of 4 CPUs uses 6. An allocation of 2 CPUs may
-be preempted, but not one of 3, nor two of 2 together.
+A victim's quota may lose only what it borrows, at every level of the tree that it does not share
+with the request. For example, a quota with a nominal amount of 4 CPUs uses 6. An allocation of 2
+CPUs may be preempted, but not one of 3, nor two of 2 together.
 """
 
 from __future__ import annotations
