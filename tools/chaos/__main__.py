@@ -28,6 +28,7 @@ from tools.chaos.runner import run
 from tools.support.namespaces import Network
 from tools.support.releases import RELEASES
 from tools.support.reporting import say, write
+from tools.support.seeds import fresh_seed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -52,6 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if not faults or (report.skipped and os.environ.get("CI") == "true"):
         say("CI must not skip a fault" if faults else "no fault is left to inject")
         return int(Exit.LOCAL)
+    say(f"seed {arguments.seed}")
     plan = Plan(
         faults,
         arguments.rounds,
@@ -123,7 +125,12 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
         default=LATEST_RELEASE,
         help=f"version that an upgrade starts from (default {LATEST_RELEASE})",
     )
-    add("--seed", type=int, default=1, help="seed of the load and the faults (default 1)")
+    add(
+        "--seed",
+        type=int,
+        default=fresh_seed(),
+        help="seed of the load and faults (default random)",
+    )
     add("--agents", type=int, help=f"demo agents (default {AGENTS}; {SOAK_AGENTS} in a soak)")
     add(
         "--soak",

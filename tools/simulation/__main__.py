@@ -28,6 +28,7 @@ from tools.simulation.seed import prepare_worker, simulate_without_gc
 from tools.simulation.verdict import Verdict
 from tools.simulation.world import FAULT_SECONDS
 from tools.support.reporting import STDOUT, say, write
+from tools.support.seeds import fresh_seed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,6 +42,10 @@ def main() -> int:
     """Run the command and return its exit code."""
     arguments = _parse()
     _pin_hashes()
+    if arguments.start is None:
+        # A mutant is a test of the simulator, so its result must be repeatable.
+        arguments.start = 0 if arguments.mutant or arguments.table else fresh_seed()
+    say(f"starting at seed {arguments.start}")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         return _table(arguments) if arguments.table else _campaign(arguments)
@@ -210,7 +215,7 @@ def _parse() -> argparse.Namespace:
         prog="simulate", description="Run whole clusters under faults, in simulated time."
     )
     parser.add_argument("--seeds", type=int, help=f"number of seeds (default {SEEDS})")
-    parser.add_argument("--start", type=int, default=0, help="first seed (default 0)")
+    parser.add_argument("--start", type=int, help="first seed (default random; 0 for mutants)")
     parser.add_argument(
         "--minutes",
         type=float,

@@ -10,6 +10,7 @@ import traceback
 
 from raftalloc.core.fastpath.kernel import KERNEL
 from tools.statemachine.replicas import COMMANDS_PER_SEED, run_seed
+from tools.support.seeds import fresh_seed
 
 PROGRAM = "python -m tools.statemachine"
 SEED_CPU_S = 20
@@ -27,7 +28,9 @@ def _print(line: object) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog=PROGRAM, description=__doc__)
-    parser.add_argument("--seed", type=int, default=0, help="the first seed (default: 0)")
+    parser.add_argument(
+        "--seed", type=int, default=fresh_seed(), help="the first seed (default: random)"
+    )
     parser.add_argument(
         "--commands",
         type=int,
@@ -41,6 +44,7 @@ def main() -> int:
     KERNEL.load()
     signal.signal(signal.SIGVTALRM, _on_timeout)
     seeds = range(options.seed, options.seed - (-options.commands // COMMANDS_PER_SEED))
+    _print(f"starting at seed {seeds[0]}")
     passed = failed = 0
     for seed in seeds:
         trace: list[object] = []

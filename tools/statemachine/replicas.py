@@ -6,10 +6,10 @@ from itertools import zip_longest
 
 from raftalloc.core import invariants, machine
 from raftalloc.core.codec.entries import decode_state, encode_state
-from raftalloc.core.model.commands import Entry
-from raftalloc.core.model.events import Event
+from raftalloc.core.model.commands import Allocate, Entry
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.state.root import RULES_VERSION, State
+from raftalloc.server.convert import explain
 from tools.simulation.rng import RandomSource
 from tools.statemachine.loops import LoopDetector
 from tools.statemachine.workload import Workload
@@ -17,20 +17,25 @@ from tools.statemachine.workload import Workload
 COMMANDS_PER_SEED = 500
 BUSY_ENTRIES_MAX = 12
 """Consecutive entries at one instant that may leave work due at that instant."""
+OLDER_RULES = range(1, RULES_VERSION)
 VERSIONS = (
-    *[(RULES_VERSION, RULES_VERSION)] * 6,
-    (1, 1),
-    (2, 2),
-    (1, RULES_VERSION),
-    (2, RULES_VERSION),
+    *[(RULES_VERSION, RULES_VERSION)] * (3 * len(OLDER_RULES)),
+    *((version, version) for version in OLDER_RULES),
+    *((version, RULES_VERSION) for version in OLDER_RULES),
 )
-"""The first and the highest rules version, by the seed's last digit."""
+"""The first and the highest rules version. Consecutive seeds take these in turn."""
+EXPLAINED_SHARE = 0.1
+"""The share of entries before which requests are explained."""
 
 
 class Replicas:
-    """The two states. Every failed check raises AssertionError."""
+    """The two states. Every failed check raises AssertionError.
 
-    def __init__(self) -> None:
+    `trace` receives each entry and its events before they are checked.
+    """
+
+    def __init__(self, trace: list[object] | None = None) -> None:
+        self.trace = [] if trace is None else trace
         self.live, self.twin = State.genesis(), State.genesis()
         self._loops = LoopDetector()
         self._busy_entries = 0
@@ -43,12 +48,26 @@ class Replicas:
         assert not violations, f"invariants violated: {violations}"
         assert encode_state(self.twin) == encode_state(self.live), "the snapshots differ"
 
-    def apply(self, entry: Entry, *, replay: bool = False) -> list[Event]:
+    def explain_requests(self, entry: Entry) -> None:
+        """Explain the newest pending request and those of the next entry, on the live state only.
+
+        If an explanation changes the state, the twin diverges.
+        """
+        live = self.live
+        if live.queue.requests:
+            explain.for_pending(live, max(live.queue.requests), live.index)
+        for envelope in entry.envelopes:
+            if isinstance(envelope.command, Allocate):
+                explain.for_request(live, envelope.command, envelope.origin.principal, live.index)
+
+    def apply(self, entry: Entry, *, replay: bool = False) -> None:
         """Apply an entry to both. With `replay`, the twin folds its events, as during recovery."""
         live, index = self.live, self.live.index + 1
         forbids_loops, is_same_time = live.rules_version >= RULES_3, entry.at_ms == live.now_ms
+        self.trace.append(entry)
         result = machine.apply(live, entry, index)
         records = list(result.events)
+        self.trace += [record.event for record in records]
         if replay:
             machine.fold(self.twin, records, index=index, at_ms=entry.at_ms)
         else:
@@ -62,21 +81,21 @@ class Replicas:
             is_busy = is_same_time and 0 < machine.next_due_ms(live) <= live.now_ms
             self._busy_entries = self._busy_entries + 1 if is_busy else 0
             assert self._busy_entries <= BUSY_ENTRIES_MAX, "settle reaches no fixed point"
-        return [record.event for record in records]
 
 
 def run_seed(seed: int, trace: list[object] | None = None) -> int:
     """Run one seed and return its number of commands. `trace` receives the entries and events."""
-    replicas, rng = Replicas(), RandomSource(seed, "restarts")
+    replicas, rng = Replicas(trace), RandomSource(seed, "restarts")
     entries = Workload(seed, replicas.live, *VERSIONS[seed % len(VERSIONS)]).entries()
-    count, trace = 0, [] if trace is None else trace
+    count = 0
     while count < COMMANDS_PER_SEED:
         replicas.restore_twin()
         replayed = rng.choice((0, 0, 1, 4))
         for number in range(replayed + rng.choice((1, 1, 2, 8))):
             entry = next(entries)
-            trace.append(entry)
-            trace += replicas.apply(entry, replay=number < replayed)
+            if rng.happens(EXPLAINED_SHARE):
+                replicas.explain_requests(entry)
+            replicas.apply(entry, replay=number < replayed)
             count += len(entry.envelopes)
         if count >= COMMANDS_PER_SEED or rng.random() < 0.2:
             replicas.check_states()

@@ -1,7 +1,7 @@
 """Generate log entries that mix every command on a small, crowded fleet.
 
-Each seed has its own time scale and its own subset of commands and options (swarm testing), so that
-rare combinations persist long enough to interact. Commands stay within what the API accepts.
+Each seed has its own time scale and its own mix of commands and options (see `swarm`). Commands stay
+within what the API accepts.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.state.root import State
 from tools.simulation.rng import RandomSource
+from tools.statemachine.swarm import DENSE, MIXED, SPARSE, Swarm
 
 T = TypeVar("T")
 
@@ -53,6 +54,14 @@ TYPES, QUOTAS = ("a", "b", "c"), ("a", "b", "c", "team")
 WORKFLOWS, PRINCIPALS = ("w", "x"), ("ann", "bob")
 SCOPES = ("", "", "quota:team", "agent:a_1")
 TENANTS = ("team", "a", "b")
+ESSENTIAL_COMMANDS = (c.Allocate, c.RegisterNode, c.Uncordon, c.SwitchRules)
+"""No seed omits these, or it would soon have no work, no fleet or no change of rules."""
+FAVOURED_WEIGHT_MAX = 60
+REQUEST_OPTIONS = (
+    "alternatives", "arrays", "await_release", "exclusive", "gpus", "leases", "policies", "rates",
+    "roles", "subpriorities", "topology", "unplaced",
+)  # fmt: skip
+"""Options that shape a request. Most other options restrict or disturb requests."""
 PENDING_MAX = 6
 """Few requests join a queue of this length, because a longer one is slower and finds little more."""
 
@@ -67,17 +76,20 @@ class Workload:
         self.first_rules, self.last_rules = first_rules, last_rules
         self.rng = RandomSource(seed, "state machine")
         self._unit_ms = self.pick(1, 1_000, 1_000, 10_000, 10_000, 200_000)
-        self.has_pauses = seed % 7 == 6
-        self.has_tenants = seed % 3 == 2
-        self._factors: dict[str, int] = {}
+        self.has_pauses = self.rng.happens(1 / 7)
+        self.has_tenants = self.rng.happens(1 / 3)
+        self._commands = Swarm(seed, "commands", (SPARSE, MIXED, MIXED))
+        self._request_options = Swarm(seed, "request options", (MIXED, DENSE))
+        self._other_options = Swarm(seed, "other options", (SPARSE, SPARSE, MIXED, MIXED, DENSE))
         self._recent: deque[c.CommandEnvelope] = deque(maxlen=8)
         self._generators = [generate for _, generate in GENERATORS.values()]
-        self._weights = [
-            weight
-            and weight
-            * (1 if kind in (c.Allocate, c.RegisterNode, c.Uncordon) else self.pick(0, 1, 1, 2))
-            for kind, (weight, _) in GENERATORS.items()
-        ]
+        self._weights = [self._weight(command_type) for command_type in GENERATORS]
+
+    def _weight(self, command_type: type[c.Command]) -> int:
+        usual_weight, _ = GENERATORS[command_type]
+        if command_type in ESSENTIAL_COMMANDS:
+            return usual_weight
+        return min(usual_weight * self._commands.factor(command_type.__name__), FAVOURED_WEIGHT_MAX)
 
     def entries(self) -> Iterator[c.Entry]:
         """Yield entries without end."""
@@ -175,9 +187,8 @@ class Workload:
 
     def uses(self, option: str, chance: float) -> bool:
         """Return whether to use an option, which this seed may never use or may favour."""
-        if option not in self._factors:
-            self._factors[option] = self.pick(0, 1, 3)
-        return self.rng.random() < chance * self._factors[option]
+        swarm = self._request_options if option in REQUEST_OPTIONS else self._other_options
+        return self.rng.happens(swarm.chance(option, chance))
 
     def period(self) -> int:
         return self.pick(0, 1, 2, 5, 5, 20, 60) * self._unit_ms or 1
@@ -206,9 +217,9 @@ class Workload:
     def demand(self) -> Vector:
         rate = (("api_quota", self.pick(1_000, 4_000)),) * self.uses("rates", 0.15)
         gpu = (("gpu", self.pick(500, 1_000, 2_000)),) * self.uses("gpus", 0.1)
-        return (
-            rate if rate and self.pick(True, False) else rate + self.cores(1, 1, 2, 2, 3, 4) + gpu
-        )
+        if rate and self.uses("rates alone", 0.4):
+            return rate
+        return rate + self.cores(1, 1, 2, 2, 3, 4) + gpu
 
     def owner(self) -> tuple[str, str, str, int]:
         """Return an agent, its type, a workflow and a priority."""
@@ -242,7 +253,7 @@ class Workload:
 
     def allocate(self) -> c.Allocate:
         count = self.pick(2, 3) if self.uses("arrays", 0.15) else 1
-        gang = count > 1 and self.pick(True, False)
+        gang = count > 1 and not self.uses("independent members", 0.4)
         waits = self.rng.random() < (0.8 if self.state.pending_count() < PENDING_MAX else 0.05)
         demand, duration_ms, terms = self.demand(), self.period_or_zero(), self._terms(gang=gang)
         reservation_id = self.reservation_id() if self.uses("draws", 0.06) else 0
@@ -308,8 +319,12 @@ class Workload:
     ) -> placement.PlacementSpec:
         if self.uses("subpriorities", 0.25):
             terms = replace(terms, has_subpriority=True, subpriority=self.pick(-1, 0, 1, 2))
-        may_be_unplaced = terms.is_simple and not (is_draw or terms.gang_layout)
-        return replace(terms, unplaced=may_be_unplaced and self.uses("unplaced", 0.06))
+        if not is_draw and self.uses("unplaced", 0.08):
+            # Drop the terms that need nodes. Otherwise they would make this option rare.
+            return replace(
+                terms, unplaced=True, spread=(), affinity=(), alternatives=(), gang_layout=0
+            )
+        return terms
 
     def rebind(self) -> bindings.Rebind:
         demand = tuple(each for each in self.demand() if kind_scope(each[0]) == NODE)
@@ -543,9 +558,9 @@ class Workload:
             ageing_ms=self.pick(0, self.period(), self.period(), 3_600_000),
             backfill=self.pick(c.CONSERVATIVE, *c.BACKFILL_NAMES),
             depth=self.pick(1, 2, 8),
-            preemption=self.pick(*c.PREEMPTIONS),
+            preemption=self.pick(c.LOWER_PRIORITY, *c.PREEMPTIONS),
             grace_ms=self.period_or_zero(),
-            min_run_ms=self.period_or_zero(),
+            min_run_ms=self.period() * self.uses("minimum run time", 0.5),
             per_hour=self.pick(0, 0, 0, 3),
             half_life_ms=half_life_ms,
             reset=reset,

@@ -39,7 +39,7 @@ async def run_plan(plan: Plan, directory: Path) -> Report:
 
 
 def chaos(directory: Path, arguments: str) -> tuple[subprocess.CompletedProcess[str], Any]:
-    common = f"--agents 10 --etcd off --json report.json --directory {directory}"
+    common = f"--seed 1 --agents 10 --etcd off --json report.json --directory {directory}"
     result = subprocess.run(
         [sys.executable, "-m", "tools.chaos", *common.split(), *arguments.split()],
         cwd=directory, env={**os.environ, "PYTHONPATH": str(ROOT)},

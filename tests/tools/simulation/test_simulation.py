@@ -28,7 +28,7 @@ def simulate(
 ) -> tuple[int, dict[str, Any], str]:
     """Run the command and return its exit code, JSON report and stderr."""
     done = subprocess.run(
-        [sys.executable, "-m", "tools.simulation", "--json", "-", *arguments],
+        [sys.executable, "-m", "tools.simulation", "--start", "0", "--json", "-", *arguments],
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONMALLOC": allocator},
         capture_output=True,
