@@ -100,7 +100,9 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize(
-    ("release", "side"), [("0.1.0", "server"), ("0.2.0", "server"), ("0.2.0", "client")]
+    ("release", "side"),
+    [(release, "server") for release in releases.RELEASES]
+    + [(release, "client") for release in releases.RELEASES if release != "0.1.0"],
 )
 def test_grants_and_ends_arrive_beside_a_release(side, start_release, tmp_path, run):
     async def scenario():
@@ -133,7 +135,7 @@ async def make_limited_call(client):
     await registry.close()
 
 
-@pytest.mark.parametrize(("release", "rules"), [("0.1.0", 1), ("0.2.0", 2)])
+@pytest.mark.parametrize(("release", "rules"), releases.RULES_VERSIONS.items())
 def test_rolling_upgrade_loses_no_write(release, rules, start_release, tmp_path, run):
     async def upgrade(cluster, client, acks):
         leader = await cluster.wait_leader()
@@ -189,7 +191,7 @@ def test_rolling_upgrade_loses_no_write(release, rules, start_release, tmp_path,
     run(scenario(), timeout=280)
 
 
-@pytest.mark.parametrize("release", releases.RELEASES)
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
 def test_acquire_waits_without_a_lease_on_older_servers_and_rules(start_release, tmp_path, run):
     async def check(cluster):
         async with ResourceManager(cluster.config.path, timeout=WAIT_TIMEOUT_S) as manager:

@@ -1,6 +1,6 @@
 """Describe, as JSON values, the names and bytes that this build stores, sends or prints.
 
-The files in golden/ hold the output of these functions at release 0.1.0, and golden/0.2.0/ at that release. Never
+The files in golden/ hold the output of these functions at release 0.1.0, and golden/VERSION/ at later ones. Never
 regenerate them: a difference means that existing data, a mixed-version cluster or a user's program would break.
 """
 
@@ -49,8 +49,11 @@ from raftalloc.service.fsm.indexing import build_index_keys, event_attributes
 from raftalloc.service.fsm.recovery import Manifest
 from raftalloc.service.peers.gossip import Gossip
 from raftalloc.storage.backups import BackupHeader
+from tools.support.releases import RELEASES
 
 GOLDEN = Path(__file__).with_name("golden")
+LATER_RELEASES = list(RELEASES)[1:]
+"""The releases whose recordings are in directories named for them."""
 PACKAGE = Path(raftalloc.__file__).parent
 
 

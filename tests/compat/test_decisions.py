@@ -1,17 +1,18 @@
-"""Rules versions 1 and 2 decide exactly as their releases did."""
+"""Every released rules version decides exactly as its release did."""
 
 import pytest
 
 from tests.compat.decisions import first_difference, recorded_logs
 
 SUBJECTS = sorted({name.rpartition("/")[0] for name in recorded_logs()})
+QUICK_SUBJECTS = ("/scenarios", "/backfill")
 
 
 @pytest.mark.parametrize(
     "subject",
     [
-        pytest.param(each, marks=() if "scenarios" in each else pytest.mark.slow)
-        for each in SUBJECTS
+        pytest.param(subject, marks=() if subject.endswith(QUICK_SUBJECTS) else pytest.mark.slow)
+        for subject in SUBJECTS
     ],
 )
 def test_recorded_logs_produce_the_released_events(subject):

@@ -18,12 +18,19 @@ from raftalloc.core.model.required_rules import (
 from raftalloc.core.model.rules import RULES
 from tests.compat import surface
 from tests.core.support.commands import allocate
+from tools.support.releases import RULES_VERSIONS
 
 SCHEMAS = {
     0: {},
     1: dict(surface.load("command_schemas")),
-    2: dict(surface.load("0.2.0/surface")["command_schemas"]),
-    3: dict(surface.command_schemas()),
+    **{
+        RULES_VERSIONS[release]: dict(surface.load(f"{release}/surface")["command_schemas"])
+        for release in surface.LATER_RELEASES
+    },
+    max(RULES): dict(surface.command_schemas()),
+}
+RECORDS = {"inputs": 1} | {
+    f"{release}/records": RULES_VERSIONS[release] for release in surface.LATER_RELEASES
 }
 
 
@@ -42,7 +49,7 @@ def added_paths(old, new, prefix):
 
 @pytest.mark.parametrize("version", RULES)
 def test_every_added_command_is_listed(version):
-    listed = {command.__name__ for command in ADDED_COMMANDS[version]}
+    listed = {command.__name__ for command in ADDED_COMMANDS.get(version, ())}
     exempt = {command.__name__ for command in RECOVERY_COMMANDS}
     assert listed == SCHEMAS[version].keys() - SCHEMAS[version - 1].keys() - exempt
 
@@ -58,7 +65,7 @@ def test_every_added_field_is_listed(version):
     assert listed == {path for name in old for path in added_paths(old[name], new[name], name)}
 
 
-@pytest.mark.parametrize(("source", "version"), [("inputs", 1), ("0.2.0/records", 2)])
+@pytest.mark.parametrize(("source", "version"), RECORDS.items())
 def test_released_commands_need_no_newer_rules(source, version):
     entry = decode_entry(b64decode(surface.load(source)["commands"]))
     assert max(required_rules(each.command) for each in entry.envelopes) == version

@@ -9,7 +9,7 @@ import pytest
 
 import raftalloc
 from tests.compat import surface
-from tests.compat.surface import differences
+from tests.compat.surface import LATER_RELEASES, differences
 
 LOGS = surface.load("logs")
 
@@ -25,13 +25,15 @@ def test_only_additions_are_compatible():
 def test_released_names_are_unchanged(section):
     name, current = section.__name__, section()
     assert list(differences(surface.load(name), current)) == []
-    assert list(differences(surface.load("0.2.0/surface")[name], current)) == []
+    for release in LATER_RELEASES:
+        assert list(differences(surface.load(f"{release}/surface")[name], current, release)) == []
 
 
 @pytest.mark.parametrize("section", [surface.command_fingerprints, surface.event_rendering])
-def test_records_added_in_0_2_0_are_hashed_and_rendered_alike(section):
-    released = surface.load("0.2.0/records")[section.__name__]
-    assert list(differences(released, section("0.2.0/records"))) == []
+@pytest.mark.parametrize("release", LATER_RELEASES)
+def test_released_records_are_hashed_and_rendered_alike(release, section):
+    released = surface.load(f"{release}/records")[section.__name__]
+    assert list(differences(released, section(f"{release}/records"))) == []
 
 
 @pytest.mark.parametrize("name", LOGS)
@@ -47,7 +49,9 @@ def test_stored_rejection_strings_are_still_in_the_core():
 
 
 def test_released_exports_resolve():
-    exports = surface.load("exports") + surface.load("0.2.0/surface")["exports"]
+    exports = surface.load("exports")
+    for release in LATER_RELEASES:
+        exports += surface.load(f"{release}/surface")["exports"]
     assert [name for name in exports if not hasattr(raftalloc, name)] == []
 
 

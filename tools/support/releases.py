@@ -6,8 +6,10 @@ import tarfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-RELEASES = {"0.1.0": "5423865", "0.2.0": "3f2352fa"}
+RELEASES = {"0.1.0": "5423865", "0.2.0": "3f2352fa", "0.3.0": "7b53df51"}
 """The commit of each version. Only add to this: every later version must run beside all of them."""
+RULES_VERSIONS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3}
+"""The newest rules version of each release."""
 
 
 def has_commit(commit: str) -> bool:
@@ -16,9 +18,9 @@ def has_commit(commit: str) -> bool:
     return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
 
 
-def extract(version: str, directory: Path) -> Path:
-    """Extract a release into a directory that can go on PYTHONPATH, and return the directory."""
-    command = ["git", "archive", RELEASES[version], "raftalloc"]
+def extract(version: str, directory: Path, *, path: str = "raftalloc") -> Path:
+    """Extract `path` from a release into a directory that can go on PYTHONPATH, and return that."""
+    command = ["git", "archive", RELEASES[version], path]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
     with tarfile.open(fileobj=io.BytesIO(result.stdout)) as archive:
         archive.extractall(directory, filter="data")

@@ -1,12 +1,9 @@
-"""Record a release's encrypted data directory, backup, audit archive, signed export and query results.
+"""Record the release's encrypted data directory, backup, audit archive, signed export and query results.
 
-Never regenerate existing fixtures. To record a new release, run this in its checkout:
-
-    python -m tests.compat.write_fixtures tests/compat/fixtures/VERSION
-
-RocksDB records the host name in its table files, so run it under `unshare -ru` after `hostname fixture`.
+Before recording a release, add steps that write each new kind of stored data.
 """
 
+import asyncio
 import json
 import os
 import shutil
@@ -15,6 +12,7 @@ import tempfile
 from base64 import b64encode
 from pathlib import Path
 
+from raftalloc import ResourceManager, TokenUsage
 from raftalloc.cli.local_cluster import free_ports
 from tests.compat.deployment import Deployment
 
@@ -36,7 +34,9 @@ STEPS = (
     ("node register safe cpu=2 --attribute pool=vault", 0),
     ("reservation create on_call cpu=1 --type secure --standing --pool vault", 0),
     ("limit set openai requests=600/min", 0),
-    ("price set cpu=0.04 gpu=2", 0),
+    ("limit set billed requests=6000/s", 0),
+    ("price set cpu=0.04 gpu=2 billed:input_tokens=2.5 billed:output_tokens=10", 0),
+    ("quota set research --budget tokens.billed=20000/day --workflow-budget cost=5", 0),
     ("auth bind alice --role agent --scope auditor", 0),
     ("submit cpu=4 memory=8 api_quota=1000 --agent auditor_1 --workflow audit --key first", 0),
     ("submit cpu=1 --count 2 --gang --agent trainer_1 --workflow training", 0),
@@ -72,6 +72,14 @@ def without_read_time(result):
     return {key: result[key] for key in result if key not in ("index", "read", "now_ms", "to_ms")}
 
 
+async def make_billed_call(deployment):
+    tls = deployment.directory / "certs"
+    async with ResourceManager(endpoints=[deployment.endpoint], tls=tls) as manager:
+        limiter = manager.rate_limiter("billed", agent_id="research_1", workflow_id="finished")
+        async with limiter.acquire(model="large", input_tokens=900, output_tokens=500) as permit:
+            permit.settle(usage=TokenUsage(input=900, output=40))
+
+
 def write_fixtures(directory, output):
     os.environ.update({KEY_VARIABLE: KEY, "RAFTALLOC_TLS_DIRECTORY": str(directory / "certs")})
     deployment = Deployment(directory, free_ports(3), settings=SETTINGS, tls="mutual")
@@ -81,6 +89,7 @@ def write_fixtures(directory, output):
     with deployment.running():
         for command, exit_code in STEPS:
             deployment.online(command, exit_code)
+        asyncio.run(make_billed_call(deployment))
         (finished,) = deployment.online("allocation list --workflow finished")["allocations"]
         deployment.online(f"allocation release {finished['id']}")
         expected = {"usage": finished_usage(deployment)}

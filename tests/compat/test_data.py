@@ -1,0 +1,79 @@
+"""Encrypted data, rollups and audit files written by each release from 0.2.0 open without loss."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from raftalloc.core.state.root import RULES_VERSION
+from tests.compat.deployment import Deployment
+from tests.compat.recording.data import KEY, KEY_OPTION, KEY_VARIABLE, SETTINGS, finished_usage
+from tests.compat.surface import LATER_RELEASES, differences
+from tools.support.releases import RULES_VERSIONS
+
+FIXTURES = Path(__file__).with_name("fixtures")
+HISTORY = "events history --workflow training"
+
+pytestmark = pytest.mark.parametrize("release", LATER_RELEASES)
+
+
+def load_expected(release):
+    return json.loads((FIXTURES / release / "expected.json").read_text(encoding="utf-8"))
+
+
+@pytest.fixture
+def deployment(release, tmp_path, free_ports, monkeypatch):
+    monkeypatch.setenv(KEY_VARIABLE, KEY)
+    shutil.copytree(FIXTURES / release, tmp_path, dirs_exist_ok=True)
+    return Deployment(tmp_path, free_ports(3), settings=SETTINGS)
+
+
+def assert_complete_and_upgradable(deployment, release, *, is_restored=False):
+    expected = load_expected(release)
+    results = {query: deployment.online(query) for query in expected["queries"]}
+    if is_restored:
+        # The history lacks the time between the backup and the restore.
+        (lost,) = results[HISTORY]["lost"]
+        expected["queries"][HISTORY]["complete_from_ms"] = lost["until_ms"]
+    assert list(differences(expected["queries"], results)) == []
+    assert list(differences(expected["usage"], finished_usage(deployment))) == []
+    assert any(each["capacity"] for each in deployment.online("analyze forecast")["kinds"])
+    (status,) = deployment.online("status")["replicas"].values()
+    assert status["rules_version"] == RULES_VERSIONS[release]
+
+    deployment.online(f"admin raise-rules {RULES_VERSION}")
+    rejection = deployment.online("submit cpu=6 --agent auditor_3", exit_code=1)
+    assert "QUOTA_EXCEEDED" in json.dumps(rejection)
+    deployment.online("submit cpu=4 --agent auditor_3")
+    *kept, new = deployment.online("allocation list")["allocations"]
+    assert kept == results["allocation list"]["allocations"]
+    assert new["fencing_token"] > max(each["fencing_token"] for each in kept)
+
+
+@pytest.mark.cluster
+def test_encrypted_data_directory_opens(deployment, release, capfd):
+    verified = deployment.offline(f"log verify data/n1 {KEY_OPTION}")
+    assert list(differences(load_expected(release)["log verify"], verified)) == []
+    with deployment.running():
+        assert_complete_and_upgradable(deployment, release)
+        deployment.online("audit verify audit.jsonl --ca ca.pem --live")
+    # Recovery falls back to the event log if it cannot read a snapshot, which would hide a format change.
+    snapshot = max(FIXTURES.glob(f"{release}/data/n1/events/snapshots/snap-*"))
+    assert f"snapshot_index={int(snapshot.name.removeprefix('snap-'))}" in capfd.readouterr().err
+
+
+@pytest.mark.cluster
+@pytest.mark.slow
+def test_encrypted_backup_restores(deployment, release, free_ports):
+    shutil.rmtree(deployment.directory / "data")
+    restored = Deployment(deployment.directory, free_ports(3), "restored", settings=SETTINGS)
+    result = restored.offline("restore backup.bin -c cluster.toml")
+    assert list(differences(load_expected(release)["restore"], result)) == []
+    with restored.running():
+        assert_complete_and_upgradable(restored, release, is_restored=True)
+
+
+def test_audit_export_and_archive_read_as_in_the_release(deployment, release):
+    for command, expected in load_expected(release)["audit"].items():
+        assert list(differences(expected, deployment.offline(command), command)) == []
