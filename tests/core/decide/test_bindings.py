@@ -104,7 +104,7 @@ def test_an_unplaced_request_needs_quota_and_providers_but_no_node(core):
     assert core.values(Preempting, "allocation_id") == [first.subject]
     core.release(first.subject)
     core.release(urgent.subject)
-    assert core.state.fleet.inventory.row(UNPLACED) < 0
+    assert core.state.fleet.row(UNPLACED) < 0
 
 
 def test_a_victim_that_frees_its_node_is_spared(core):
@@ -122,7 +122,7 @@ def test_a_victim_is_replaced_only_if_another_will_do(core):
     urgent = core.submit(allocate(cpu=8000, **URGENT))
     for excluded, victim in (((older.subject,), newer), ((), older)):
         core.submit(ReplaceVictims(newer.subject, newer.token, "a", excluded))
-        assert core.state.allocations.table.victim_ids(urgent.subject) == [victim.subject]
+        assert core.state.allocations.victim_ids(urgent.subject) == [victim.subject]
 
 
 @pytest.mark.parametrize("priority", [commands.LOW, commands.HIGH])
