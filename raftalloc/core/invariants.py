@@ -16,7 +16,6 @@ from raftalloc.core import work
 from raftalloc.core.access.invariants import check_access
 from raftalloc.core.model.events import DRAINING
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, kind_scope
-from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.placement.invariants import check_reservation_caches
 from raftalloc.core.placement.label_counts import rows_with_label
 from raftalloc.core.placement.timeline import project_row
@@ -130,8 +129,8 @@ def _check_devices(state: State) -> Iterator[str]:
             for kind, amount, _ in state.allocations.parts(row)
             if state.kinds.names[kind] == "gpu"
         )
-        # From rules 3, an unplaced or overcommitted allocation may have no devices.
-        if (bits or state.rules_version < RULES_3) and gpu != units * len(unpack_devices(bits)):
+        is_unassigned = not bits and state.rules.external_bindings  # Unplaced or overcommitted.
+        if not is_unassigned and gpu != units * len(unpack_devices(bits)):
             yield f"allocation {state.allocations.get(row, 'id')}: devices do not add up to {gpu}"
     for reservation in state.reservations.by_id.values():
         node = state.fleet.row(reservation.event.node_id)

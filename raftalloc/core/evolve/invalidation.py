@@ -19,7 +19,6 @@ from raftalloc.core.model.events import (
     Promised,
     Queued,
 )
-from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.placement import timeline
 from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.quota import burst
@@ -244,7 +243,7 @@ def on_batch_applied(state: State) -> None:
 
 
 def before_resize(state: State, row: int) -> None:
-    state.quotas.needs_overrun_check |= state.rules_version >= RULES_3  # `Rebind` ignores quotas.
+    state.quotas.needs_overrun_check |= state.rules.external_bindings  # `Rebind` ignores quotas.
     if not state.allocations.get(row, "ends_ms"):
         state.caches.unplannable.clear()
     on_order_changed(state)
