@@ -352,7 +352,7 @@ def _nodes_within_group(
 
 
 def _tentative_supplier(state: State, reservation: Reservation) -> str:
-    """Return the occupied node or provider that a tentative reservation waits for. Others have none."""
+    """Return the occupied supplier that a tentative reservation waits for, or an empty string."""
     risk = state.reservations.at_risk.get(reservation.event.reservation_id)
     return risk.node_id if risk and risk.reason == AWAITING_CAPACITY else ""
 
