@@ -9,7 +9,7 @@ from importlib.metadata import version
 
 import pytest
 
-from raftalloc import ErrorScope, Priority, ResourceManager
+from raftalloc import ErrorScope, GangRole, Priority, ResourceManager, Terms
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.commands.demo import collect, oracle
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
@@ -119,6 +119,39 @@ def test_grants_and_ends_arrive_beside_a_release(side, start_release, tmp_path, 
             assert result.split() == [b"DURATION_ENDED", b"True"]
 
     run(scenario(), timeout=280)
+
+
+@pytest.mark.parametrize("release", releases.RELEASES)
+def test_gang_roles_are_granted_or_rejected_but_never_ignored(
+    release, start_release, tmp_path, run
+):
+    terms = Terms(roles=[GangRole(2, {"cpu": 8})])
+
+    async def scenario():
+        async with LocalCluster.create(tmp_path / "cluster", replicas=1, any_ports=True) as cluster:
+            start_release(cluster)
+            await cluster.wait_leader()
+            async with ResourceManager(config_path=cluster.config.path) as manager:
+                await manager.register_node("box", {"cpu": 32})
+                gang = manager.acquire(cpu=1, agent_id="a", count=3, gang=True, terms=terms)
+                if release not in ("0.1.0", "0.2.0"):
+                    async with gang:
+                        assert await used_cores(manager) == 17
+                    return
+                with pytest.raises(Rejected, match=r"terms\.roles requires rules version 3"):
+                    async with gang:
+                        pass
+                assert await used_cores(manager) == 0
+                labelled = Terms(labels={"job": "a"})
+                async with manager.acquire(cpu=1, agent_id="a", terms=labelled):
+                    assert await used_cores(manager) == 1
+
+    run(scenario(), timeout=280)
+
+
+async def used_cores(manager):
+    (cpu,) = (await manager.client.usage.utilization()).kinds
+    return cpu.used / 1000
 
 
 async def make_limited_call(client):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import pools_pb2, types_pb2
 from raftalloc.client.model.names import check_name
+from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.requests import Policy, check_bool, check_int, check_names
 from raftalloc.client.model.reservations import positive_ms
 from raftalloc.client.model.results import PoolUtilization
@@ -206,6 +207,7 @@ class PoolChange:
 
     def apply(self, current: pools_pb2.PoolSpec) -> pools_pb2.PoolSpec:
         """Return the changed definition, or raise `InvalidRequest`."""
+        require_known_settings(f"pool {current.name}", current)
         spec = pools_pb2.PoolSpec(
             name=check_name(current.name, field="name"),
             policy=current.policy

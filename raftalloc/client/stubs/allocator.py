@@ -9,6 +9,7 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.batching.columns import decode_allocations, pack, unpack
 from raftalloc.client.batching.pipeline import allocate_stream, apply_stream
 from raftalloc.client.batching.reads import ReadBatcher
+from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import PAGE_SIZE, background_delay
 
@@ -36,6 +37,7 @@ class AllocatorService(generated.AllocatorService):
         super().__init__(caller)
         self._writer = shared or caller
         self._background_writer = background or caller
+        self._terms = TermsCheck(caller)
         # These calls change what an open `Notices.Follow` covers.
         self.on_followed: Callable[[allocator_pb2.AllocateResponse], None] = lambda _: None
         self.on_release: Callable[[int], None] = lambda _: None
@@ -56,6 +58,8 @@ class AllocatorService(generated.AllocatorService):
             A response with `granted`, `queued` or `rejected` set. A rejection is not raised, and a
             queued request returns without waiting.
         """
+        if request.HasField("terms"):
+            await self._terms.check([request], timeout)
         response = await self._writer.write(
             self._method("Allocate"), request, allocator_pb2.AllocateResponse, timeout=timeout
         )
@@ -67,6 +71,7 @@ class AllocatorService(generated.AllocatorService):
         self, request: allocator_pb2.AllocateBatchRequest, *, timeout: float | None = None
     ) -> allocator_pb2.AllocateBatchResponse:
         """Submit several requests in one log entry and return an outcome for each."""
+        await self._terms.check(request.requests, timeout)
         return await self._caller.write(
             self._method("AllocateBatch"),
             request,
@@ -123,6 +128,7 @@ class AllocatorService(generated.AllocatorService):
 
         Each row has its own outcome. Sessions and sequence numbers are assigned if absent.
         """
+        await self._terms.check(request.forms, timeout)
         return await self._caller.write(
             self._method("Apply"), request, allocator_pb2.ApplyResponse, timeout=timeout
         )
@@ -242,6 +248,7 @@ class AllocatorService(generated.AllocatorService):
         self, request: allocator_pb2.ExplainRequest, *, timeout: float | None = None
     ) -> allocator_pb2.ExplainResponse:
         """Explain why a request is pending, or evaluate one without submitting it."""
+        await self._terms.check([request.request], timeout)
         return await self._read("Explain", request, allocator_pb2.ExplainResponse, timeout=timeout)
 
     def allocate_stream(
@@ -263,7 +270,8 @@ class AllocatorService(generated.AllocatorService):
             OutcomeUnknown: The stream failed and outstanding requests may have been applied.
         """
         method = self._method("AllocateStream")
-        return allocate_stream(self._caller, method, requests, timeout=timeout)
+        checked = self._terms.check_stream(requests, timeout)
+        return allocate_stream(self._caller, method, checked, timeout=timeout)
 
     def apply_stream(
         self,
@@ -276,7 +284,8 @@ class AllocatorService(generated.AllocatorService):
         Yields one response per batch, in order. Timeouts and failover work as in `allocate_stream`.
         """
         method = self._method("AllocateStream")
-        return apply_stream(self._caller, method, requests, timeout=timeout)
+        checked = self._terms.check_batch_stream(requests, timeout)
+        return apply_stream(self._caller, method, checked, timeout=timeout)
 
     async def list_all(
         self, request: allocator_pb2.ListRequest, *, stale: bool = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import analytics_pb2
+from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.prices import Price, merge_prices, to_price_list
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ async def edit_prices(
 ) -> analytics_pb2.PriceList:
     """Read, change and write the cluster's list. The currency and time zone stay unless given."""
     stored = (await service.get_prices()).prices
+    require_known_settings("prices", stored)
     prices = change([*stored.rates, *stored.token_rates])
     changed = to_price_list(
         prices, stored.currency if currency is None else currency, timezone or stored.timezone

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
+from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.quotas import (
     merge_quota_node,
     node_from_usage,
@@ -75,6 +76,7 @@ async def remove_adjustment(
 
 async def _fetch_node(quotas: QuotasService, name: str) -> quotas_pb2.QuotaNode:
     response = await quotas.get_quota_usage(quotas_pb2.GetQuotaUsageRequest(agent_type=name))
+    require_known_settings(f"quota {name}", response.quota.allowance)
     return node_from_usage(response.quota, name)
 
 
@@ -100,6 +102,7 @@ async def prepare_update(
     node = node_from_usage(known, name)
     if known is None or known.implicit:
         node.allowance.MergeFrom(await fetch_defaults(quotas))
+    require_known_settings(f"quota {name}", node)
     update_quota_node(node, settings)
     return node, known
 
@@ -113,6 +116,7 @@ async def prepare_merge(
     if response.quota.implicit:
         node.parent = response.quota.parent
         node.allowance.MergeFrom(response.defaults)
+    require_known_settings(f"quota {name}", node)
     merge_quota_node(node, settings)
     return node, response.quota
 

@@ -12,6 +12,7 @@ from raftalloc.api.v1 import (
     simulation_pb2,
 )
 from raftalloc.client.batching.watch_mux import WatchMultiplexer
+from raftalloc.client.rpc.newer_terms import TermsCheck
 from raftalloc.client.rpc.streams import watch
 from raftalloc.client.stubs import generated
 from raftalloc.client.stubs.base import HISTORICAL_TIMEOUT_S, PAGE_SIZE, background_delay
@@ -206,6 +207,10 @@ class AdminService(generated.AdminService):
 class SimulationService(generated.SimulationService):
     """What-if evaluation. See `Client` for common arguments and errors."""
 
+    def __init__(self, caller: Caller) -> None:
+        super().__init__(caller)
+        self._terms = TermsCheck(caller)
+
     async def what_if(
         self, request: simulation_pb2.WhatIfRequest, *, timeout: float | None = None
     ) -> simulation_pb2.WhatIfResponse:
@@ -216,6 +221,7 @@ class SimulationService(generated.SimulationService):
             Compacted: The starting state is no longer retained.
         """
         seconds = HISTORICAL_TIMEOUT_S if timeout is None else timeout
+        await self._terms.check((step.allocate for step in request.steps), seconds)
         return await self._caller.call_replica(
             "",
             self._method("WhatIf"),

@@ -10,8 +10,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from google.protobuf.message import Message
+
 from raftalloc.api.v1 import access_pb2
 from raftalloc.client.client import IN_PROCESS, Client
+from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.client.model.setup import ConfigChange
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.client.stubs.quotas import check_subtypes
@@ -98,7 +101,14 @@ class Plan:
                 if name not in before or before[name].settings != each.settings
             }
             deleted = {name: each for name, each in before.items() if name not in after}
-            for step in handler.steps(changed, deleted, context) if changed or deleted else ():
+            if not (changed or deleted):
+                continue
+            for name, entry in before.items():
+                # Prices are written as one list, so a change to one rewrites the others.
+                is_rewritten = name in changed or (handler.section == "prices" and name in after)
+                if is_rewritten and isinstance(entry.request, Message):
+                    require_known_settings(f"{handler.section}.{name}", entry.request)
+            for step in handler.steps(changed, deleted, context):
                 changes = [
                     _describe(handler.section, name, before.get(name), after.get(name))
                     for name in step.names

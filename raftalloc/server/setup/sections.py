@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from google.protobuf.message import Message
+
+from raftalloc.api.unparsed import has_unknown_fields
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.status import UnknownMethod
 from raftalloc.errors import Forbidden, RaftallocError
@@ -40,7 +43,7 @@ def create_handlers() -> list[Handler[Any]]:
 
 
 async def export_setup(client: Client, warn: Callable[[str], None]) -> dict[str, Any]:
-    """Return the set-up as the values of a file. Sections that cannot be read are named to `warn`."""
+    """Return the set-up as the values of a file. Anything that is left out is named to `warn`."""
     document: dict[str, Any] = {}
     failures: dict[str, RaftallocError] = {}
     for handler in create_handlers():
@@ -49,6 +52,9 @@ async def export_setup(client: Client, warn: Callable[[str], None]) -> dict[str,
         except (Forbidden, UnknownMethod) as error:
             failures[handler.section] = error
             continue
+        for name, entry in entries.items():
+            if isinstance(entry.request, Message) and has_unknown_fields(entry.request):
+                warn(f"left out settings of {handler.section}.{name} that need a newer client")
         document |= handler.export(
             {name: entries[name] for name in sorted(entries) if entries[name].is_declared}
         )

@@ -16,6 +16,7 @@ from raftalloc.cli.commands.auth import roles, tokens
 from raftalloc.cli.commands.auth.calls import Principal, change, fetch
 from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.suggestions import closest_quota_names
+from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.core.model.access import describe_scope
 from raftalloc.errors import Forbidden, InvalidRequest
 
@@ -263,6 +264,7 @@ def limit(
         raise InvalidRequest("", "no limit to change", "see `raftalloc auth limit --help`")
     current = fetch(connection, principal).limits
     limits = current[0] if current else pb.PrincipalLimits(principal=principal)
+    require_known_settings(f"principal {principal}", limits)
     for name, value in given.items():
         setattr(limits, name, value)
     request = pb.SetPrincipalLimitsRequest(limits=limits)
