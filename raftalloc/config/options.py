@@ -16,6 +16,15 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import TlsFiles
 from raftalloc.security.names import is_dialable
+from raftalloc.values.settings import (
+    QUEUE_BOUNDS,
+    Backfill,
+    Order,
+    Preemption,
+    Reclaim,
+    Reset,
+    choice_names,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,14 +36,6 @@ EMBEDDED_REPLICA: Final = "local"
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 WEIGHT_MAX: Final = 100
 """Maximum weight of one placement policy in a weighted list."""
-ORDERS: Final = (
-    "fifo",
-    "priority",
-    "fair_share",
-    "priority_with_fairshare",
-    "fair_tree",
-    "priority_with_fair_tree",
-)
 _ADDRESS: Final = re.compile(r"(?:\[([0-9a-fA-F:]+)\]|([^:\[\]]+)):([0-9]{1,5})")
 _DAY_MS: Final = 86_400_000
 
@@ -84,25 +85,31 @@ class Placement:
     policy: str = option("best_fit", choices=_POLICIES, weighted=True)
 
 
+def _queue_option(name: str, default: int) -> Any:
+    """Declare an option with the bounds that the API has for it."""
+    low, high = QUEUE_BOUNDS[name]
+    return option(default, low=low, high=high)
+
+
 @dataclass(frozen=True, slots=True)
 class Queue:
     """Initial queue settings. After bootstrap, change them with `raftalloc queue set`."""
 
-    order: str = option("priority_with_fairshare", choices=ORDERS)
-    ageing_ms: int = option(3_600_000, low=0, high=10 * 366 * _DAY_MS)
-    backfill: str = option("conservative", choices=("greedy", "easy", "conservative", "none"))
-    backfill_depth: int = option(4, low=1, high=256)
-    preemption: str = option("none", choices=("none", "lower_priority"))
-    reclaim: str = option("none", choices=("none", "own", "fair"))
-    grace_ms: int = option(30_000, low=0, high=10 * 366 * _DAY_MS)
-    min_run_ms: int = option(60_000, low=0, high=10 * 366 * _DAY_MS)
-    preemptions_per_hour: int = option(60, low=0, high=1_000_000)
-    half_life_ms: int = option(0, low=0, high=10 * 366 * _DAY_MS)
-    reset: str = option("none", choices=("none", "daily", "weekly", "monthly"))
-    past_weight: int = option(0, low=0, high=100_000)
-    cpu_threshold: int = option(0, low=0, high=100)
-    memory_threshold: int = option(0, low=0, high=100)
-    lost_timeout_ms: int = option(0, low=0, high=366 * _DAY_MS)
+    order: str = option("priority_with_fairshare", choices=choice_names(Order))
+    ageing_ms: int = _queue_option("ageing_ms", 3_600_000)
+    backfill: str = option("conservative", choices=choice_names(Backfill))
+    backfill_depth: int = _queue_option("backfill_depth", 4)
+    preemption: str = option("none", choices=choice_names(Preemption))
+    reclaim: str = option("none", choices=choice_names(Reclaim))
+    grace_ms: int = _queue_option("grace_ms", 30_000)
+    min_run_ms: int = _queue_option("min_run_ms", 60_000)
+    preemptions_per_hour: int = _queue_option("preemptions_per_hour", 60)
+    half_life_ms: int = _queue_option("half_life_ms", 0)
+    reset: str = option("none", choices=choice_names(Reset))
+    past_weight: int = _queue_option("past_weight", 0)
+    cpu_threshold: int = _queue_option("cpu_threshold", 0)
+    memory_threshold: int = _queue_option("memory_threshold", 0)
+    lost_timeout_ms: int = _queue_option("lost_timeout_ms", 0)
 
 
 @dataclass(frozen=True, slots=True)

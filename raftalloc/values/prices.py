@@ -32,7 +32,8 @@ def parse_price(value: object, *, field: str) -> int:
                 period[0], field=field
             )
     price = parse_number(number, field=field, remedy=remedy) * HOUR_MS
-    if not period_ms or not 0 <= price <= PRICE_MAX * period_ms:
+    # The API bounds the whole millionths, and allows any fraction of one beyond that.
+    if not period_ms or not 0 <= price * 10**6 < (PRICE_MAX * 10**6 + 1) * period_ms:
         raise InvalidRequest(field, f"{quote(value)} is not a valid rate", remedy)
     picos = round(price * PICO / period_ms)
     if price and not picos:

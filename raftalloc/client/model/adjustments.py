@@ -223,7 +223,7 @@ def _parse_amount(kind: str, text: str, field: str) -> int:
 
 
 def _parse_count(text: str, amount: str, field: str) -> int:
-    if not (amount.isascii() and amount.isdigit() and len(amount) <= 9):
+    if not (amount.isascii() and amount.isdigit() and len(amount) <= 18):
         raise InvalidRequest(field, f"{text!r:.40} needs an integer", "for example, waiting>100")
     return int(amount)
 

@@ -15,6 +15,7 @@ from raftalloc.core.model.quantities import GPU
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_keyword
 from raftalloc.values.quantities import vector_to_whole_units
+from raftalloc.values.settings import POOL_NODES_MAX, POOL_PREFERENCE_MAX
 from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import events_pb2
     from raftalloc.values.times import Duration
 
-POOL_NODES_MAX: Final = 10_000
-PREFERENCE_MAX: Final = 100
 _TEMPLATE_SETTINGS: Final = (
     *("capacity", "devices", "attributes"),
     *("min_nodes", "max_nodes", "cooldown", "startup_timeout", "preference", "consolidate"),
@@ -253,7 +252,7 @@ class PoolChange:
             or old.startup_timeout_ms,
             preference=old.preference
             if self.preference is None
-            else check_int(self.preference, "preference", 0, PREFERENCE_MAX),
+            else check_int(self.preference, "preference", 0, POOL_PREFERENCE_MAX),
             consolidate=old.consolidate
             if self.consolidate is None
             else check_bool(self.consolidate, "consolidate"),

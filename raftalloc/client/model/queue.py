@@ -9,43 +9,23 @@ from raftalloc.api.v1 import queue_pb2
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_keyword
 from raftalloc.values.numbers import parse_thousandths
+from raftalloc.values.settings import (
+    QUEUE_BOUNDS,
+    Backfill,
+    Order,
+    Preemption,
+    Reclaim,
+    Reset,
+    choice_names,
+)
 from raftalloc.values.times import Duration, to_duration_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from enum import StrEnum
     from typing import Self
 
     from raftalloc.values.quantities import Amount
 
-_ORDERS: Final = {
-    "fifo": queue_pb2.QueueSettings.ORDER_FIFO,
-    "priority": queue_pb2.QueueSettings.ORDER_PRIORITY,
-    "fair_share": queue_pb2.QueueSettings.ORDER_FAIR_SHARE,
-    "priority_with_fairshare": queue_pb2.QueueSettings.ORDER_PRIORITY_WITH_FAIRSHARE,
-    "fair_tree": queue_pb2.QueueSettings.ORDER_FAIR_TREE,
-    "priority_with_fair_tree": queue_pb2.QueueSettings.ORDER_PRIORITY_WITH_FAIR_TREE,
-}
-_RESETS: Final = {
-    "none": queue_pb2.QueueSettings.RESET_NONE,
-    "daily": queue_pb2.QueueSettings.RESET_DAILY,
-    "weekly": queue_pb2.QueueSettings.RESET_WEEKLY,
-    "monthly": queue_pb2.QueueSettings.RESET_MONTHLY,
-}
-_BACKFILLS: Final = {
-    "greedy": queue_pb2.QueueSettings.BACKFILL_GREEDY,
-    "easy": queue_pb2.QueueSettings.BACKFILL_EASY,
-    "conservative": queue_pb2.QueueSettings.BACKFILL_CONSERVATIVE,
-    "none": queue_pb2.QueueSettings.BACKFILL_NONE,
-}
-_PREEMPTIONS: Final = {
-    "none": queue_pb2.QueueSettings.PREEMPTION_NONE,
-    "lower_priority": queue_pb2.QueueSettings.PREEMPTION_LOWER_PRIORITY,
-}
-_RECLAIMS: Final = {
-    "none": queue_pb2.QueueSettings.RECLAIM_NONE,
-    "own": queue_pb2.QueueSettings.RECLAIM_OWN,
-    "fair": queue_pb2.QueueSettings.RECLAIM_FAIR,
-}
 WEIGHT_MAX: Final = 1_000_000
 
 
@@ -93,18 +73,18 @@ class QueueSettings:
     def of(cls, message: queue_pb2.QueueSettings) -> Self:
         """Convert from the protobuf message."""
         return cls(
-            order=_enum_name(_ORDERS, message.order),
+            order=_enum_name(Order, message.order),
             ageing=message.ageing_ms / 1000,
-            backfill=_enum_name(_BACKFILLS, message.backfill),
+            backfill=_enum_name(Backfill, message.backfill),
             backfill_depth=message.backfill_depth,
-            preemption=_enum_name(_PREEMPTIONS, message.preemption),
+            preemption=_enum_name(Preemption, message.preemption),
             grace=message.grace_ms / 1000,
             min_run=message.min_run_ms / 1000,
             preemptions_per_hour=message.preemptions_per_hour,
             half_life=message.half_life_ms / 1000,
-            reset=_enum_name(_RESETS, message.reset),
+            reset=_enum_name(Reset, message.reset),
             past_weight=message.past_weight / 1000,
-            reclaim=_enum_name(_RECLAIMS, message.reclaim),
+            reclaim=_enum_name(Reclaim, message.reclaim),
             cpu_threshold=message.cpu_threshold,
             memory_threshold=message.memory_threshold,
             lost_timeout=message.lost_timeout_ms / 1000,
@@ -131,13 +111,13 @@ def build_set_queue_request(
 ) -> queue_pb2.SetQueueRequest:
     """Build a request that changes only the given settings, or raise `InvalidRequest`."""
     request = queue_pb2.SetQueueRequest(
-        order=_enum_value("order", order, _ORDERS),
-        backfill=_enum_value("backfill", backfill, _BACKFILLS),
-        preemption=_enum_value("preemption", preemption, _PREEMPTIONS),
-        reclaim=_enum_value("reclaim", reclaim, _RECLAIMS),
+        order=_enum_value("order", order, Order),
+        backfill=_enum_value("backfill", backfill, Backfill),
+        preemption=_enum_value("preemption", preemption, Preemption),
+        reclaim=_enum_value("reclaim", reclaim, Reclaim),
         backfill_depth=backfill_depth,
         preemptions_per_hour=preemptions_per_hour,
-        reset=_enum_value("reset", reset, _RESETS),
+        reset=_enum_value("reset", reset, Reset),
         past_weight=None if past_weight is None else parse_weight(past_weight, field="past_weight"),
         cpu_threshold=_check_threshold("cpu_threshold", cpu_threshold),
         memory_threshold=_check_threshold("memory_threshold", memory_threshold),
@@ -158,21 +138,28 @@ def build_set_queue_request(
 def _check_threshold(field: str, percent: int | None) -> int | None:
     if percent is None:
         return None
-    if isinstance(percent, bool) or percent not in range(101):
+    low, high = QUEUE_BOUNDS[field]
+    if isinstance(percent, bool) or percent not in range(low, high + 1):
         problem = f"{percent!r:.40} is not a whole percentage"
         raise InvalidRequest(field, problem, "use 1 to 100, such as 80, or 0 to turn it off")
     return int(percent)
 
 
-def _enum_value(field: str, name: str, choices: Mapping[str, Any]) -> Any:
-    """Return the enum value for a name, or None for an empty name."""
+def choice_number(choice: StrEnum) -> int:
+    """Return the protobuf value of a choice: that of `ORDER_FIFO` for `Order.FIFO`."""
+    prefix = type(choice).__name__.upper()
+    return int(getattr(queue_pb2.QueueSettings, f"{prefix}_{choice.name}"))
+
+
+def _enum_value(field: str, name: str, choices: type[StrEnum]) -> Any:
+    """Return the protobuf value for a name, or None for an empty name."""
     if not name:
         return None
-    return choices[parse_keyword(name, choices, field=field)]
+    return choice_number(choices(parse_keyword(name, choice_names(choices), field=field)))
 
 
-def _enum_name(choices: Mapping[str, int], value: int) -> str:
-    return next((name for name, number in choices.items() if number == value), "")
+def _enum_name(choices: type[StrEnum], number: int) -> str:
+    return next((choice.value for choice in choices if choice_number(choice) == number), "")
 
 
 def parse_weight(weight: Amount, *, field: str = "weight") -> int:

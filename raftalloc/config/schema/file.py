@@ -22,7 +22,7 @@ from pydantic import (
     model_validator,
 )
 
-from raftalloc.config.options import NAME_PATTERN, ORDERS, SECTIONS, WEIGHT_MAX, Address
+from raftalloc.config.options import NAME_PATTERN, SECTIONS, WEIGHT_MAX, Address
 from raftalloc.config.schema.setup import CustomRoles, Setup
 from raftalloc.config.schema.types import (
     NULL_IS_EMPTY,
@@ -38,6 +38,7 @@ from raftalloc.config.schema.types import (
 from raftalloc.errors import InvalidRequest
 from raftalloc.security.names import is_host_name, is_ip_address
 from raftalloc.values.rates import PER, parse_rate
+from raftalloc.values.settings import Order, choice_names
 
 if TYPE_CHECKING:
     from raftalloc.config.source import Source
@@ -123,7 +124,7 @@ class Replica(Table):
 class SchedulingPolicy(Table):
     """`policies.scheduling`."""
 
-    algorithm: Annotated[str, PlainValidator(partial(check_choice, ORDERS))] = ""
+    algorithm: Annotated[str, PlainValidator(partial(check_choice, choice_names(Order)))] = ""
     preemption_enabled: bool = False
     backfill_enabled: bool = True
 

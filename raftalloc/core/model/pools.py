@@ -14,9 +14,6 @@ from raftalloc.core.model.quantities import Vector
 
 POOL_ATTRIBUTE: Final = "pool"
 POOLS_MAX: Final = 1_000
-POOL_NODES_MAX: Final = 10_000
-"""Largest maximum size of an elastic pool."""
-PREFERENCE_MAX: Final = 100
 CREATE: Final = 0
 """The expected version of a pool that must not exist yet."""
 

@@ -18,7 +18,6 @@ from raftalloc.core.model.commands import Command, RegisterNode
 from raftalloc.core.model.events import Ended, Event, Granted, NodeRegistered
 from raftalloc.core.model.pools import (
     ORDERED,
-    POOL_NODES_MAX,
     POOLS_MAX,
     REMOVED,
     REMOVING,
@@ -33,6 +32,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.replay.offline.runner import ORIGIN_MS, OfflineReplay
 from raftalloc.replay.traces.fleet import NodeSpec
 from raftalloc.replay.traces.workload import Submission, Workload
+from raftalloc.values.settings import POOL_NODES_MAX
 
 STARTUP_MS: Final = 120_000
 """Time from a node's order to its registration."""

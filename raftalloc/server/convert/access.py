@@ -14,13 +14,13 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.security.names import is_valid_name
 from raftalloc.server import validation
 from raftalloc.server.convert.requests import parse_priority
+from raftalloc.values.settings import PRINCIPAL_LIMIT_MAX
 
 if TYPE_CHECKING:
     from raftalloc.core.model.records import Outcome
     from raftalloc.core.state.root import State
 
 TTL_MS_MAX: Final = 366 * 86_400_000
-LIMIT_MAX: Final = 1 << 30
 _SERIAL: Final = re.compile(r"(?:0x)?0*([0-9a-f]{1,64})")
 _TOKEN: Final = re.compile(r"[!-~]+")
 
@@ -100,7 +100,10 @@ def parse_set_limits(request: pb.SetPrincipalLimitsRequest) -> access.SetPrincip
     names = ("sessions", "keys", "pending", "watchers", "calls_per_second")
     return access.SetPrincipalLimits(
         _parse_name("principal", limits.principal),
-        *(validation.int_in_range(name, getattr(limits, name), 0, LIMIT_MAX) for name in names),
+        *(
+            validation.int_in_range(name, getattr(limits, name), 0, PRINCIPAL_LIMIT_MAX)
+            for name in names
+        ),
     )
 
 

@@ -15,6 +15,7 @@ from raftalloc.core.query import pools as views
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests, responses
+from raftalloc.values.settings import POOL_NODES_MAX, POOL_PREFERENCE_MAX
 
 if TYPE_CHECKING:
     from raftalloc.core.model.records import Outcome
@@ -64,8 +65,8 @@ def _with_template(command: pools.SetPool, elastic: pools_pb2.Elasticity) -> poo
             raise InvalidRequest(f"capacity.{kind}", "is cluster-wide", remedy)
     if pools.POOL_ATTRIBUTE in elastic.attributes:
         raise InvalidRequest("attributes.pool", "is set automatically", "omit it")
-    max_nodes = validation.int_in_range("max_nodes", elastic.max_nodes, 0, pools.POOL_NODES_MAX)
-    min_nodes = validation.int_in_range("min_nodes", elastic.min_nodes, 0, pools.POOL_NODES_MAX)
+    max_nodes = validation.int_in_range("max_nodes", elastic.max_nodes, 0, POOL_NODES_MAX)
+    min_nodes = validation.int_in_range("min_nodes", elastic.min_nodes, 0, POOL_NODES_MAX)
     if min_nodes > max_nodes:
         problem = f"{min_nodes} is above the maximum of {max_nodes}"
         raise InvalidRequest("min_nodes", problem, "lower the minimum or raise the maximum")
@@ -81,7 +82,7 @@ def _with_template(command: pools.SetPool, elastic: pools_pb2.Elasticity) -> poo
         or COOLDOWN_DEFAULT_MS,
         startup_ms=startup_ms or STARTUP_DEFAULT_MS,
         preference=validation.int_in_range(
-            "preference", elastic.preference, 0, pools.PREFERENCE_MAX
+            "preference", elastic.preference, 0, POOL_PREFERENCE_MAX
         ),
         consolidate=elastic.consolidate,
     )

@@ -55,6 +55,7 @@ from raftalloc.core.model.quantities import (
 )
 from raftalloc.core.model.quota_spec import (
     ANY_VERSION,
+    AT_ZERO_NAMES,
     BUDGETS_MAX,
     NO_QUOTA_SPEC,
     PREEMPT,
@@ -252,6 +253,9 @@ def _parse_budget(field: str, message: quotas_pb2.Budget) -> Budget:
         raise InvalidRequest(
             f"{field}.period", "is missing or invalid", "use day, week, month or rolling"
         )
+    if message.at_zero and message.at_zero not in AT_ZERO_NAMES:
+        problem = f"{message.at_zero} is not a valid choice"
+        raise InvalidRequest(f"{field}.at_zero", problem, "use refuse or preempt")
     minimum, maximum = (ROLLING_MS_MIN, ROLLING_MS_MAX) if message.period == ROLLING else (0, 0)
     validation.max_items(f"{field}.warnings", message.warnings, WARNINGS_MAX)
     for index, item in enumerate(message.warnings):

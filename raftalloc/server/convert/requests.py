@@ -13,7 +13,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api import node_values
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, types_pb2
 from raftalloc.core import work
 from raftalloc.core.model import commands, node_layers
 from raftalloc.core.model.bindings import UNCHECKED_AMOUNT_MAX
@@ -25,7 +25,6 @@ from raftalloc.core.model.quantities import (
     ATTRIBUTES_MAX,
     DEVICE_UNITS,
     DEVICES_PER_NODE_MAX,
-    DURATION_MS_MAX,
     GPU,
     KINDS_MAX,
     KINDS_PER_REQUEST_MAX,
@@ -36,17 +35,16 @@ from raftalloc.core.model.quantities import (
     kind_scope,
 )
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
-from raftalloc.core.state.queue.planned_starts import PLANNED_STARTS_MAX
-from raftalloc.core.state.quotas.usage_history import HALF_LIFE_MS_MIN, PAST_WEIGHT_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import placement
 from raftalloc.service.leader.heartbeats import REPORT_TTL_MS
+from raftalloc.values.settings import HALF_LIFE_MS_MIN, QUEUE_BOUNDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from raftalloc.api.v1 import queue_pb2, quotas_pb2
+    from raftalloc.api.v1 import quotas_pb2
 
 CONSTRAINTS_MAX: Final = 16
 CONSTRAINT_VALUES_MAX: Final = 64
@@ -71,6 +69,8 @@ _OPERATORS: Final = {
     types_pb2.Constraint.OPERATOR_LE: commands.LE,
     types_pb2.Constraint.OPERATOR_NOT_EXISTS: commands.NOT_EXISTS,
 }
+_RESET_NONE: Final = queue_pb2.QueueSettings.RESET_NONE
+"""The core numbers reset periods from 0. The API starts here, because its 0 means unset."""
 SHARES_MAX: Final = 10_000
 """Measurements per heartbeat: enough for ten kinds on each of 1,000 nodes."""
 
@@ -413,34 +413,34 @@ def parse_set_queue(request: queue_pb2.SetQueueRequest) -> commands.SetQueue:
     _check_enum("reclaim", request.reclaim, commands.RECLAIM_NAMES)
     return commands.SetQueue(
         order=request.order or commands.UNCHANGED,
-        ageing_ms=_parse_optional_int(request, "ageing_ms"),
+        ageing_ms=_parse_queue_number(request, "ageing_ms"),
         backfill=request.backfill or commands.UNCHANGED,
-        depth=_parse_optional_int(request, "backfill_depth", 1, PLANNED_STARTS_MAX),
+        depth=_parse_queue_number(request, "backfill_depth"),
         preemption=request.preemption or commands.UNCHANGED,
-        grace_ms=_parse_optional_int(request, "grace_ms"),
-        min_run_ms=_parse_optional_int(request, "min_run_ms"),
-        per_hour=_parse_optional_int(request, "preemptions_per_hour", 0, 1_000_000),
+        grace_ms=_parse_queue_number(request, "grace_ms"),
+        min_run_ms=_parse_queue_number(request, "min_run_ms"),
+        per_hour=_parse_queue_number(request, "preemptions_per_hour"),
         half_life_ms=_parse_half_life(request),
-        reset=request.reset - 1 if request.reset else commands.UNCHANGED,
-        past_weight=_parse_optional_int(request, "past_weight", 0, PAST_WEIGHT_MAX),
+        reset=request.reset - _RESET_NONE if request.reset else commands.UNCHANGED,
+        past_weight=_parse_queue_number(request, "past_weight"),
         reclaim=request.reclaim or commands.UNCHANGED,
-        cpu_threshold=_parse_optional_int(request, "cpu_threshold", 0, 100),
-        memory_threshold=_parse_optional_int(request, "memory_threshold", 0, 100),
-        lost_timeout_ms=_parse_optional_int(request, "lost_timeout_ms"),
+        cpu_threshold=_parse_queue_number(request, "cpu_threshold"),
+        memory_threshold=_parse_queue_number(request, "memory_threshold"),
+        lost_timeout_ms=_parse_queue_number(request, "lost_timeout_ms"),
     )
 
 
 def _parse_half_life(request: queue_pb2.SetQueueRequest) -> int:
     """Validate `half_life_ms`, which cannot be combined with a periodic reset."""
-    _check_enum(
-        "reset", request.reset, {1: "none", **{n + 1: name for n, name in PERIOD_NAMES.items()}}
-    )
+    periods = {_RESET_NONE + period: name for period, name in PERIOD_NAMES.items()}
+    _check_enum("reset", request.reset, {_RESET_NONE: "none", **periods})
     if not request.half_life_ms:
-        return _parse_optional_int(request, "half_life_ms")
-    if request.reset > 1:
+        return _parse_queue_number(request, "half_life_ms")
+    if request.reset in periods:
         problem = "cannot be combined with half_life_ms"
         raise InvalidRequest("reset", problem, "set only one of them")
-    return _parse_optional_int(request, "half_life_ms", HALF_LIFE_MS_MIN)
+    high = QUEUE_BOUNDS["half_life_ms"].high
+    return validation.int_in_range("half_life_ms", request.half_life_ms, HALF_LIFE_MS_MIN, high)
 
 
 def _check_enum(field: str, value: int, names: Mapping[int, str]) -> None:
@@ -451,13 +451,11 @@ def _check_enum(field: str, value: int, names: Mapping[int, str]) -> None:
         )
 
 
-def _parse_optional_int(
-    request: queue_pb2.SetQueueRequest, field: str, low: int = 0, high: int = DURATION_MS_MAX
-) -> int:
-    """Return the range-checked field, or the "unchanged" sentinel if it is unset."""
+def _parse_queue_number(request: queue_pb2.SetQueueRequest, field: str) -> int:
+    """Return the range-checked field, or `UNCHANGED` if it is unset."""
     if not request.HasField(field):  # type: ignore[arg-type]  # The stubs require a literal.
         return commands.UNCHANGED
-    return validation.int_in_range(field, getattr(request, field), low, high)
+    return validation.int_in_range(field, getattr(request, field), *QUEUE_BOUNDS[field])
 
 
 def parse_demand(

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import fields
 from datetime import timedelta
 from decimal import Decimal
-from typing import Any
+from typing import Any, Final
 
 from raftalloc.api.v1.queue_pb2 import SetQueueRequest
 from raftalloc.client.client import Client
@@ -17,6 +17,9 @@ from raftalloc.core.model import access
 from raftalloc.core.model.commands import Command
 from raftalloc.server.convert.requests import parse_set_queue
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step
+
+_SUSPICIOUS_PAST_WEIGHTS: Final = range(1, 11)
+"""Negligible as thousandths, but typical arguments of `--past-weight`, which takes whole units."""
 
 
 class QueueHandler(Handler[SetQueueRequest]):
@@ -54,6 +57,7 @@ class QueueHandler(Handler[SetQueueRequest]):
     ) -> Entries[SetQueueRequest]:
         old = context.current[self.section][""].settings
         new = wanted[""].settings
+        context.notes += queue_warnings(context.config)
         # An older cluster rejects even the default of an option that it does not have.
         differing = {key: value for key, value in new.items() if value != old[key]}
         return {"": Entry(old | new, _build_request(differing))}
@@ -68,6 +72,17 @@ class QueueHandler(Handler[SetQueueRequest]):
         self, changed: Entries[SetQueueRequest], deleted: Entries[SetQueueRequest], context: Context
     ) -> Iterator[Step]:
         yield Step([""], lambda client: client.queue.set_queue(changed[""].request))
+
+
+def queue_warnings(config: Config) -> list[str]:
+    """Describe valid queue options that probably do not mean what the author intended."""
+    weight = config.queue.past_weight
+    if weight not in _SUSPICIOUS_PAST_WEIGHTS:
+        return []
+    return [
+        f"queue.past_weight is in thousandths, so {weight} means {weight / 1000:g}; "
+        f"write {weight * 1000} for the effect of `--past-weight {weight}`"
+    ]
 
 
 def _build_request(options: Mapping[str, Any]) -> SetQueueRequest:

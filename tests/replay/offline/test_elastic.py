@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.core.model.commands import BEST_FIT
-from raftalloc.core.model.pools import POOL_NODES_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.offline.elastic import ElasticReplay, MeteredReplay, pools_for
 from raftalloc.replay.report import build_report
 from raftalloc.replay.traces.fleet import NodeSpec
 from raftalloc.replay.traces.workload import make_workload
+from raftalloc.values.settings import POOL_NODES_MAX
 from tests.replay.offline.support import task, waits_of
 
 SMALL = [NodeSpec(f"s{number}", (("cpu", 1000),)) for number in range(2)]

@@ -1,4 +1,9 @@
-"""A set-up file with every section, and a way to apply text."""
+"""A set-up file with every section, and ways to apply text and read the result."""
+
+import json
+
+from raftalloc.api.json_form import to_json
+from raftalloc.api.v1 import quotas_pb2, reservations_pb2
 
 FLEET = """
 policies:
@@ -46,3 +51,38 @@ def apply_text(manager, path, text, **options):
     """Apply text or bytes as a file, and return the title of each change."""
     path.write_bytes(text.encode() if isinstance(text, str) else text)
     return [change.title for change in manager.apply_config(path, **options)]
+
+
+def read_through_api(manager):
+    """Return the stored settings without the exporter, so that one that it drops is noticed."""
+    client, run = manager.asynchronous.client, manager.run
+    access = run(client.access.list_access())
+    nodes = run(client.fleet.list_nodes()).nodes
+    for node in nodes:
+        node.ClearField("moved")
+        node.ClearField("reserved")
+    quotas = []
+    for each in run(client.quotas.list_quotas(quotas_pb2.ListQuotasRequest())).quotas:
+        each.allowance.budgets.sort(key=str)
+        limits = {kind.kind: kind.limit for kind in each.kinds if kind.limited}
+        quotas.append(
+            quotas_pb2.QuotaNode(
+                name=each.agent_type,
+                parent=each.parent,
+                weight=each.weight,
+                limits=limits,
+                allowance=each.allowance,
+            )
+        )
+    reservations = run(
+        client.reservations.list(reservations_pb2.ListReservationsRequest())
+    ).reservations
+    messages = [
+        run(client.queue.get_queue()).settings,
+        run(client.analytics.get_prices()).prices,
+        *(*nodes, *quotas, *access.bindings, *access.roles, *access.limits),
+        *(each.spec for each in run(client.pools.list_pools()).pools),
+        *(each.limit for each in run(client.throttle.list_limits()).limits),
+        *(each.definition for each in reservations if each.name),
+    ]
+    return access.default_role, sorted(json.dumps(to_json(each)) for each in messages)

@@ -12,12 +12,11 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from raftalloc import ConfigError, Constraint, SyncResourceManager
-from raftalloc.api.json_form import to_json
-from raftalloc.api.v1 import access_pb2, fleet_pb2, quotas_pb2, reservations_pb2
+from raftalloc.api.v1 import access_pb2, fleet_pb2
 from raftalloc.config.document import Document
 from raftalloc.config.writer import to_toml
 from tests.marks import campaign
-from tests.server.setup.support import FLEET, apply_text
+from tests.server.setup.support import FLEET, apply_text, read_through_api
 
 ROOT = Path(__file__).parents[3]
 SCHEMA = jsonschema.Draft202012Validator(json.loads((ROOT / "config/schema.json").read_text()))
@@ -176,41 +175,6 @@ def build_random_setup(manager, rng):
         manager.run(
             client.access.set_principal_limits(access_pb2.SetPrincipalLimitsRequest(limits=limits))
         )
-
-
-def read_through_api(manager):
-    """Return the stored settings without the exporter, so that one that it drops is noticed."""
-    client, run = manager.asynchronous.client, manager.run
-    access = run(client.access.list_access())
-    nodes = run(client.fleet.list_nodes()).nodes
-    for node in nodes:
-        node.ClearField("moved")
-        node.ClearField("reserved")
-    quotas = []
-    for each in run(client.quotas.list_quotas(quotas_pb2.ListQuotasRequest())).quotas:
-        each.allowance.budgets.sort(key=str)
-        limits = {kind.kind: kind.limit for kind in each.kinds if kind.limited}
-        quotas.append(
-            quotas_pb2.QuotaNode(
-                name=each.agent_type,
-                parent=each.parent,
-                weight=each.weight,
-                limits=limits,
-                allowance=each.allowance,
-            )
-        )
-    reservations = run(
-        client.reservations.list(reservations_pb2.ListReservationsRequest())
-    ).reservations
-    messages = [
-        run(client.queue.get_queue()).settings,
-        run(client.analytics.get_prices()).prices,
-        *(*nodes, *quotas, *access.bindings, *access.roles, *access.limits),
-        *(each.spec for each in run(client.pools.list_pools()).pools),
-        *(each.limit for each in run(client.throttle.list_limits()).limits),
-        *(each.definition for each in reservations if each.name),
-    ]
-    return access.default_role, sorted(json.dumps(to_json(each)) for each in messages)
 
 
 @pytest.mark.slow

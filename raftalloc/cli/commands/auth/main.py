@@ -19,6 +19,7 @@ from raftalloc.cli.suggestions import closest_quota_names
 from raftalloc.client.model.newer_settings import require_known_settings
 from raftalloc.core.model.access import describe_scope
 from raftalloc.errors import Forbidden, InvalidRequest
+from raftalloc.values.settings import PRINCIPAL_LIMIT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -38,7 +39,7 @@ Pool = Annotated[str, typer.Option("--pool", metavar="POOL", help="A pool.")]
 
 
 def _limit(text: str) -> typer.models.OptionInfo:
-    option: typer.models.OptionInfo = typer.Option(min=0, max=1 << 30, help=text)
+    option: typer.models.OptionInfo = typer.Option(min=0, max=PRINCIPAL_LIMIT_MAX, help=text)
     return option
 
 

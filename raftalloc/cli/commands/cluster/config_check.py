@@ -41,10 +41,13 @@ def check_config(
     The Helm chart runs this command before an upgrade.
     """
     from raftalloc.server.setup.plan import Plan
+    from raftalloc.server.setup.queue import queue_warnings
     from raftalloc.server.wiring.bootstrap import initial_commands
 
     config = load_config(file)
     initial_commands(config)
+    for warning in queue_warnings(config):
+        output.print_line(f"warning: {warning}", error=True)
     plan = Plan(load_config(setup, {}, embedded=True)) if setup else None
     is_compared = current is not None and _compare(config, load_connection(current), plan, timeout)
     if as_json:

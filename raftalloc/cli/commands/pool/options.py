@@ -11,13 +11,12 @@ import typer
 from raftalloc.cli import arguments
 from raftalloc.cli.commands.fleet.node import NONE, parse_capacity
 from raftalloc.client.model.pools import (
-    POOL_NODES_MAX,
-    PREFERENCE_MAX,
     PoolChange,
     build_move_request,
 )
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import parse_keyword
+from raftalloc.values.settings import POOL_NODES_MAX, POOL_PREFERENCE_MAX
 
 if TYPE_CHECKING:
     from raftalloc.api.v1 import pools_pb2
@@ -129,7 +128,7 @@ class PoolOptions:
         typer.Option(
             metavar="N",
             min=0,
-            max=PREFERENCE_MAX,
+            max=POOL_PREFERENCE_MAX,
             help="Pools with a higher number grow first, whatever they cost. Default: 0.",
             rich_help_panel=_PANEL,
         ),

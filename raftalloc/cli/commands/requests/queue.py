@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Annotated
 
 import typer
@@ -12,80 +11,12 @@ from raftalloc.api.v1 import queue_pb2, types_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.requests.explain import RANGE_BASIS, RANGE_NOT_READY, format_range
 from raftalloc.cli.connection import Connection, cluster_command, read_command
-from raftalloc.client.model.queue import parse_weight
+from raftalloc.client.model.queue import build_set_queue_request
+from raftalloc.values.settings import QUEUE_BOUNDS, Backfill, Order, Preemption, Reclaim, Reset
 
 app = typer.Typer(no_args_is_help=True, help="List pending requests and configure scheduling.")
 
 PAGE_SIZE: int = 50
-
-
-class Order(StrEnum):
-    """Order in which pending requests are scheduled."""
-
-    FIFO = "fifo"
-    PRIORITY = "priority"
-    FAIR_SHARE = "fair_share"
-    PRIORITY_WITH_FAIRSHARE = "priority_with_fairshare"
-    FAIR_TREE = "fair_tree"
-    PRIORITY_WITH_FAIR_TREE = "priority_with_fair_tree"
-
-    @property
-    def message(self) -> queue_pb2.QueueSettings.Order.ValueType:
-        """The protobuf enum value."""
-        return queue_pb2.QueueSettings.Order.Value(f"ORDER_{self.name}")
-
-
-class Backfill(StrEnum):
-    """Rule for starting later requests ahead of a blocked one."""
-
-    GREEDY = "greedy"
-    EASY = "easy"
-    CONSERVATIVE = "conservative"
-    NONE = "none"
-
-    @property
-    def message(self) -> queue_pb2.QueueSettings.Backfill.ValueType:
-        """The protobuf enum value."""
-        return queue_pb2.QueueSettings.Backfill.Value(f"BACKFILL_{self.name}")
-
-
-class Preemption(StrEnum):
-    """Priority preemption mode."""
-
-    NONE = "none"
-    LOWER_PRIORITY = "lower_priority"
-
-    @property
-    def message(self) -> queue_pb2.QueueSettings.Preemption.ValueType:
-        """The protobuf enum value."""
-        return queue_pb2.QueueSettings.Preemption.Value(f"PREEMPTION_{self.name}")
-
-
-class Reset(StrEnum):
-    """Schedule for resetting historical usage."""
-
-    NONE = "none"
-    DAILY = "daily"
-    WEEKLY = "weekly"
-    MONTHLY = "monthly"
-
-    @property
-    def message(self) -> queue_pb2.QueueSettings.Reset.ValueType:
-        """The protobuf enum value."""
-        return queue_pb2.QueueSettings.Reset.Value(f"RESET_{self.name}")
-
-
-class Reclaim(StrEnum):
-    """Rule for reclaiming capacity from quotas above their nominal quota."""
-
-    NONE = "none"
-    OWN = "own"
-    FAIR = "fair"
-
-    @property
-    def message(self) -> queue_pb2.QueueSettings.Reclaim.ValueType:
-        """The protobuf enum value."""
-        return queue_pb2.QueueSettings.Reclaim.Value(f"RECLAIM_{self.name}")
 
 
 @app.command("show")
@@ -120,8 +51,8 @@ class QueueOptions:
     backfill_depth: Annotated[
         int | None,
         typer.Option(
-            min=1,
-            max=256,
+            min=QUEUE_BOUNDS["backfill_depth"].low,
+            max=QUEUE_BOUNDS["backfill_depth"].high,
             help="Number of queue buckets (sets of similar requests) that conservative backfill protects.",
         ),
     ] = None
@@ -144,7 +75,9 @@ class QueueOptions:
     preemptions_per_hour: Annotated[
         int | None,
         typer.Option(
-            min=0, help="Maximum allocations preempted per agent type per hour; 0 for no limit."
+            min=0,
+            max=QUEUE_BOUNDS["preemptions_per_hour"].high,
+            help="Maximum allocations preempted per agent type per hour; 0 for no limit.",
         ),
     ] = None
     half_life: Annotated[
@@ -171,7 +104,7 @@ class QueueOptions:
         int | None,
         typer.Option(
             min=0,
-            max=100,
+            max=QUEUE_BOUNDS["cpu_threshold"].high,
             metavar="PERCENT",
             help="Keep non-critical work off nodes whose measured CPU use is above this; 0 for off.",
         ),
@@ -180,7 +113,7 @@ class QueueOptions:
         int | None,
         typer.Option(
             min=0,
-            max=100,
+            max=QUEUE_BOUNDS["memory_threshold"].high,
             metavar="PERCENT",
             help="Keep non-critical work off nodes whose measured memory use is above this; 0 for off.",
         ),
@@ -188,24 +121,18 @@ class QueueOptions:
 
     def to_request(self) -> queue_pb2.SetQueueRequest:
         """Build a request with only the options that were passed."""
-        request = queue_pb2.SetQueueRequest(
+        request = build_set_queue_request(
+            order=self.order or "",
+            backfill=self.backfill or "",
             backfill_depth=self.backfill_depth,
+            preemption=self.preemption or "",
             preemptions_per_hour=self.preemptions_per_hour,
+            reclaim=self.reclaim or "",
+            reset=self.reset or "",
+            past_weight=self.past_weight or None,
             cpu_threshold=self.cpu_threshold,
             memory_threshold=self.memory_threshold,
         )
-        if self.reset is not None:
-            request.reset = self.reset.message
-        if self.past_weight:
-            request.past_weight = parse_weight(self.past_weight, field="past_weight")
-        if self.order is not None:
-            request.order = self.order.message
-        if self.backfill is not None:
-            request.backfill = self.backfill.message
-        if self.preemption is not None:
-            request.preemption = self.preemption.message
-        if self.reclaim is not None:
-            request.reclaim = self.reclaim.message
         for field, text in (
             ("ageing", self.ageing),
             ("grace", self.grace),

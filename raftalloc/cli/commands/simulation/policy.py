@@ -9,11 +9,12 @@ import typer
 
 from raftalloc.cli import arguments, output
 from raftalloc.cli.arguments import Policy
-from raftalloc.cli.commands.requests.queue import Backfill, Order, Preemption, Reclaim
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, open_client
 from raftalloc.cli.key_options import KeyOptions
 from raftalloc.cli.progress import ProgressBar
+from raftalloc.client.model.queue import choice_number
 from raftalloc.core.model.commands import UNCHANGED, SetQueue
+from raftalloc.values.settings import Backfill, Order, Preemption, Reclaim
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -75,11 +76,11 @@ def evaluate(
     change = Overrides(
         policy=int(policy.message) if policy else 0,
         queue=SetQueue(
-            order=int(queue_policy.message) if queue_policy else UNCHANGED,
+            order=choice_number(queue_policy) if queue_policy else UNCHANGED,
             ageing_ms=arguments.parse_duration(ageing, field="ageing") if ageing else UNCHANGED,
-            backfill=int(backfill.message) if backfill else UNCHANGED,
-            preemption=int(preemption.message) if preemption else UNCHANGED,
-            reclaim=int(reclaim.message) if reclaim else UNCHANGED,
+            backfill=choice_number(backfill) if backfill else UNCHANGED,
+            preemption=choice_number(preemption) if preemption else UNCHANGED,
+            reclaim=choice_number(reclaim) if reclaim else UNCHANGED,
         ),
     )
     with ProgressBar() as progress_bar:

@@ -18,11 +18,11 @@ import typer
 
 from raftalloc.cli import output
 from raftalloc.cli.arguments import Policy
-from raftalloc.cli.commands.requests.queue import Backfill, Order, Preemption
 from raftalloc.cli.commands.simulation import elastic as replay_elastic
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.output import Exit, format_duration
 from raftalloc.cli.progress import ProgressBar
+from raftalloc.client.model.queue import choice_number
 from raftalloc.core.model.commands import (
     BALANCED,
     BEST_FIT,
@@ -47,6 +47,7 @@ from raftalloc.replay.traces.formats import read_trace
 from raftalloc.replay.traces.mismatches import find_mismatches
 from raftalloc.replay.traces.tasks import use_time_limit
 from raftalloc.replay.traces.workload import make_workload
+from raftalloc.values.settings import Backfill, Order, Preemption
 from raftalloc.values.times import to_duration_ms
 
 if TYPE_CHECKING:
@@ -347,9 +348,9 @@ def _load_tasks(trace: str, options: ReplayOptions, fleet: list[NodeSpec]) -> li
 def _queue_settings(options: ReplayOptions) -> SetQueue:
     """Build the queue settings, leaving omitted options unchanged."""
     return SetQueue(
-        order=int(options.order.message) if options.order else UNCHANGED,
-        backfill=int(options.backfill.message) if options.backfill else UNCHANGED,
-        preemption=int(options.preemption.message) if options.preemption else UNCHANGED,
+        order=choice_number(options.order) if options.order else UNCHANGED,
+        backfill=choice_number(options.backfill) if options.backfill else UNCHANGED,
+        preemption=choice_number(options.preemption) if options.preemption else UNCHANGED,
         ageing_ms=to_duration_ms(options.ageing, field="ageing") if options.ageing else UNCHANGED,
     )
 

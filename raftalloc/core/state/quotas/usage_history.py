@@ -31,9 +31,6 @@ FIXED_ONE: Final = 1 << 64
 """1.0 in fixed point: the decay weight at `since_ms`."""
 DEFAULT_HALF_LIFE_MS: Final = 604_800_000
 """Seven days, as in Slurm. Used if the queue order needs a half-life and none is set."""
-HALF_LIFE_MS_MIN: Final = 600_000
-PAST_WEIGHT_MAX: Final = 100_000
-"""In thousandths: historical usage counts at most 100 times as much as current usage."""
 SAMPLE_INTERVAL_MS: Final = 300_000
 """Queue ordering projects usage to the next multiple of this interval. The order is then stable
 between grants, and a new grant counts immediately. Compare Slurm's PriorityCalcPeriod, and
