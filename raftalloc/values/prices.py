@@ -13,7 +13,6 @@ from raftalloc.values.times import HOUR_MS, to_period_ms
 
 PICO: Final = 10**12
 PRICE_MAX: Final = 10**6
-MONEY_MAX: Final = 10**9
 _BILLING_PERIODS: Final = {"month": 730 * HOUR_MS, "mo": 730 * HOUR_MS, "year": 8760 * HOUR_MS}
 """A month is a twelfth of 365 days."""
 _CURRENCY_SIGNS: Final = "$€£¥"
@@ -44,21 +43,13 @@ def parse_price(value: object, *, field: str) -> int:
 def parse_token_price(value: object, *, field: str) -> int:
     """Return the price of a million tokens, in millionths of the currency unit."""
     remedy = f"use 0 to {PRICE_MAX} per million, with at most six decimals, such as 2.5"
-    micros = _to_micros(value, field, remedy)
+    micros = remove_noise(parse_money(value, field=field, remedy=remedy) * 10**6)
     if micros.denominator != 1 or not 0 <= micros <= PRICE_MAX * 10**6:
         raise InvalidRequest(field, f"{quote(value)} is not a valid price", remedy)
     return micros.numerator
 
 
-def parse_money(value: object, *, field: str) -> int:
-    """Return a positive amount such as 500 or "$2.50", in millionths of the currency unit."""
-    remedy = f"use more than 0 and at most {MONEY_MAX}, with at most six decimals, such as 2.50"
-    micros = _to_micros(value, field, remedy)
-    if micros.denominator != 1 or not 0 < micros <= MONEY_MAX * 10**6:
-        raise InvalidRequest(field, f"{quote(value)} is not a valid amount of money", remedy)
-    return micros.numerator
-
-
-def _to_micros(value: object, field: str, remedy: str) -> Fraction:
+def parse_money(value: object, *, field: str, remedy: str) -> Fraction:
+    """Return an amount such as 500 or "$2.50" exactly, in currency units."""
     number = tidy(value).strip(f" {_CURRENCY_SIGNS}") if isinstance(value, str) else value
-    return remove_noise(parse_number(number, field=field, remedy=remedy) * 10**6)
+    return parse_number(number, field=field, remedy=remedy)

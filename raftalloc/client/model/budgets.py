@@ -34,7 +34,7 @@ from raftalloc.core.model.periods import (
 from raftalloc.errors import InvalidRequest
 from raftalloc.values.keywords import find_keyword
 from raftalloc.values.kinds import by_kind, parse_budget_kind
-from raftalloc.values.numbers import split_unit
+from raftalloc.values.numbers import parse_percentage, remove_noise, split_unit
 from raftalloc.values.prices import parse_money
 from raftalloc.values.quantities import is_rate
 from raftalloc.values.rates import PERIOD_MS_MAX, parse_count, parse_rate
@@ -43,6 +43,7 @@ from raftalloc.values.times import HOUR_MS, exact_ms, to_datetime, to_period_ms
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from datetime import datetime
+    from fractions import Fraction
 
 Budget = quotas_pb2.Budget
 _PERIODS: Final = {
@@ -52,6 +53,7 @@ _PERIODS: Final = {
 }
 _AT_ZERO: Final = {"refuse": Budget.AT_ZERO_REFUSE, "preempt": Budget.AT_ZERO_PREEMPT}
 _WARN: Final = "warn="
+_WARNING_PERCENT: Final = re.compile(r"[0-9]{1,2}(\.[0-9])?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,10 +232,25 @@ def _parse_period_ms(period: str, field: str) -> int:
 
 
 def parse_unit_seconds(kind: str, text: str, field: str) -> int:
-    """Convert `2h` or a request count to exact unit-seconds, or raise `InvalidRequest`."""
+    """Convert `2h`, a request count or money to exact unit-seconds, or raise `InvalidRequest`."""
     unit_size, count_unit = budget_unit(parse_budget_kind(kind, field))
     if kind == COST:
-        return parse_money(text, field=field) * unit_size // 10**6
+        amount = parse_money(text, field=field, remedy="use an amount of money such as 2.50")
+        precision = "with at most nine decimals"
+    else:
+        amount = _parse_count_or_hours(kind, text, field)
+        precision = f"in whole {count_unit or 'seconds'}"
+    # An export can give a fraction such as 1/60000 of a request only as a rounded decimal.
+    exact = remove_noise(amount * unit_size)
+    if exact.denominator != 1 or not 0 < exact <= AMOUNT_S_MAX:
+        largest = format_unit_seconds(kind, AMOUNT_S_MAX - AMOUNT_S_MAX % unit_size)
+        remedy = f"use more than 0 and at most {largest}, {precision}"
+        raise InvalidRequest(field, f"{text!r:.40} is out of range or too precise", remedy)
+    return exact.numerator
+
+
+def _parse_count_or_hours(kind: str, text: str, field: str) -> Fraction:
+    _, count_unit = budget_unit(kind)
     remedy = (
         f"use a number of {count_unit}" if count_unit else "use a time such as 100h, 600m or 2d"
     )
@@ -241,17 +258,11 @@ def parse_unit_seconds(kind: str, text: str, field: str) -> int:
     if not (count_unit or split_unit(text)[1]):
         raise invalid  # A bare number could be seconds or hours.
     try:
-        units = (
-            parse_count(text, field=field) if count_unit else exact_ms(text, field=field) / HOUR_MS
-        )
+        if count_unit:
+            return parse_count(text, field=field)
+        return exact_ms(text, field=field) / HOUR_MS
     except InvalidRequest:
         raise invalid from None
-    exact = units * unit_size
-    if exact.denominator != 1 or not 0 < exact <= AMOUNT_S_MAX:
-        largest = format_unit_seconds(kind, AMOUNT_S_MAX)
-        remedy = f"use more than 0 and at most {largest}, in whole {count_unit or 'seconds'}"
-        raise InvalidRequest(field, f"{text!r:.40} is out of range or too precise", remedy)
-    return exact.numerator
 
 
 def _set_option(budget: quotas_pb2.Budget, option: str, field: str) -> None:
@@ -261,8 +272,8 @@ def _set_option(budget: quotas_pb2.Budget, option: str, field: str) -> None:
         budget.at_zero = _AT_ZERO[option]
     elif option == f"{_WARN}none":
         budget.warnings.append(EXHAUSTED)
-    elif option.startswith(_WARN) and share.isascii() and share.isdigit() and 0 < int(share) < 100:
-        budget.warnings.append(int(share) * 10)
+    elif option.startswith(_WARN) and _WARNING_PERCENT.fullmatch(share) and float(share) > 0:
+        budget.warnings.append(parse_percentage(share, field=field))
     else:
         remedy = "use preempt, refuse, warn=50% or warn=none"
         raise InvalidRequest(field, f"unknown option {option!r:.40}", remedy)

@@ -19,7 +19,7 @@ from raftalloc.config.quotas import DEFAULT, ROOT, check_parents
 from raftalloc.config.source import Section
 from raftalloc.core.model import access
 from raftalloc.core.model.commands import PRIORITY_NAMES, WEIGHT_ONE, Command
-from raftalloc.core.model.periods import budget_unit, format_unit_seconds, is_billed_kind
+from raftalloc.core.model.periods import COST, budget_unit, format_unit_seconds
 from raftalloc.server.convert import quotas as convert
 from raftalloc.server.setup.handler import Context, Entries, Entry, Handler, Step, without_empty
 from raftalloc.values.quantities import vector_to_whole_units
@@ -194,12 +194,17 @@ def _file_value(kind: FieldType, value: Any) -> Any:
 
 def _format_budget(budget: quotas_pb2.Budget) -> str:
     """Format a budget exactly. `format_budget` would show 100 minutes as 1.666h."""
-    text, (scale, counted) = budgets.format_budget(budget), budget_unit(budget.kind)
-    if counted or is_billed_kind(budget.kind) or budget.amount_unit_s * 1000 % scale == 0:
-        return text
-    time_ms = Decimal(budget.amount_unit_s * HOUR_MS) / scale
-    exact = f"{time_ms / 1000:f}s" if time_ms % 1 else format_exact_duration(int(time_ms))
-    return exact + text.removeprefix(format_unit_seconds(budget.kind, budget.amount_unit_s))
+    rounded_amount = format_unit_seconds(budget.kind, budget.amount_unit_s)
+    period_and_options = budgets.format_budget(budget).removeprefix(rounded_amount)
+    scale, count_unit = budget_unit(budget.kind)
+    if count_unit or budget.kind == COST:
+        amount = f"{Decimal(budget.amount_unit_s) / scale:f}"
+    elif budget.amount_unit_s * 1000 % scale == 0:  # Three decimals of an hour are exact.
+        amount = rounded_amount
+    else:
+        time_ms = Decimal(budget.amount_unit_s * HOUR_MS) / scale
+        amount = f"{time_ms / 1000:f}s" if time_ms % 1 else format_exact_duration(int(time_ms))
+    return amount + period_and_options
 
 
 def _thousandths(value: int) -> int | float:

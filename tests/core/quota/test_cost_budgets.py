@@ -125,7 +125,7 @@ def test_full_table_forgets_the_longest_idle_workflow(monkeypatch):
                 "0/day",
                 "nan/day",
                 "1e30/day",
-                "1e-7/day",
+                "1e-10/day",
                 "5h/day",
                 "",
                 -5,
