@@ -2,4 +2,9 @@
 
 Start with `requests`, `responses` and the table in `write_rpcs`. The batch modules perform the same
 conversions on whole columns.
+
+A `parse_*` function validates a request without reading the state, and raises InvalidRequest with
+the path of the field. Unknown fields are rejected earlier, by `server/unknown_fields.py`. A
+`*_to_proto` or `*_response` function builds a message. Calls to `work.spend` and `work.counted`
+mark where a long conversion may pause, so that it cannot block the event loop.
 """

@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 TTL_MS_MAX: Final = 366 * 86_400_000
 _SERIAL: Final = re.compile(r"(?:0x)?0*([0-9a-f]{1,64})")
+"""A hexadecimal serial number. The group omits any prefix and leading zeros."""
 _TOKEN: Final = re.compile(r"[!-~]+")
+"""Printable ASCII without spaces, which an HTTP header can carry."""
 
 
 def parse_bind(request: pb.BindRequest) -> access.Bind:
@@ -48,12 +50,14 @@ def parse_unbind(request: pb.UnbindRequest) -> access.Unbind:
 
 def parse_set_role(request: pb.SetRoleRequest) -> access.SetRole:
     name = _parse_custom_role(request.role.name)
-    listed = request.role.permissions
-    if not listed:
+    permissions = request.role.permissions
+    if not permissions:
         raise InvalidRequest("permissions", "is empty", f"use: {', '.join(access.PERMISSIONS)}")
-    validation.max_items("permissions", listed, 4 * len(access.PERMISSIONS))
-    chosen = {parse_permission("permissions", each) for each in listed}
-    return access.SetRole(name, tuple(each for each in access.PERMISSIONS if each in chosen))
+    # Repeated names are allowed, so this bound only limits the work.
+    validation.max_items("permissions", permissions, 4 * len(access.PERMISSIONS))
+    chosen = {parse_permission("permissions", text) for text in permissions}
+    in_standard_order = tuple(known for known in access.PERMISSIONS if known in chosen)
+    return access.SetRole(name, in_standard_order)
 
 
 def parse_permission(field: str, name: str) -> str:
@@ -88,7 +92,9 @@ def parse_revoke_token(request: pb.RevokeTokenRequest) -> access.RevokeToken:
 
 def parse_revoke_certificate(request: pb.RevokeCertificateRequest) -> access.RevokeCertificate:
     text = validation.required_name("serial", request.serial)
-    match = _SERIAL.fullmatch(text.strip().lower().removeprefix("serial=").replace(":", ""))
+    # Accept the forms that OpenSSL prints: `serial=0AB1` and `0a:b1`.
+    digits = text.strip().lower().removeprefix("serial=").replace(":", "")
+    match = _SERIAL.fullmatch(digits)
     if match is None:
         problem = f"{validation.quote(text)} is not a hexadecimal serial number"
         raise InvalidRequest("serial", problem, "copy it from `raftalloc certs show`")
@@ -96,15 +102,12 @@ def parse_revoke_certificate(request: pb.RevokeCertificateRequest) -> access.Rev
 
 
 def parse_set_limits(request: pb.SetPrincipalLimitsRequest) -> access.SetPrincipalLimits:
-    limits = request.limits
-    names = ("sessions", "keys", "pending", "watchers", "calls_per_second")
-    return access.SetPrincipalLimits(
-        _parse_name("principal", limits.principal),
-        *(
-            validation.int_in_range(name, getattr(limits, name), 0, PRINCIPAL_LIMIT_MAX)
-            for name in names
-        ),
-    )
+    principal = _parse_name("principal", request.limits.principal)
+    limits = [
+        validation.int_in_range(name, getattr(request.limits, name), 0, PRINCIPAL_LIMIT_MAX)
+        for name in ("sessions", "keys", "pending", "watchers", "calls_per_second")
+    ]
+    return access.SetPrincipalLimits(principal, *limits)
 
 
 def change_response(_request: object, outcome: Outcome, _state: State) -> pb.AccessChangeResponse:

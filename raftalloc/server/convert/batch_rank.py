@@ -1,5 +1,7 @@
 """Rank a batch without parsing its requests, so that shedding it costs little.
 
+An overloaded replica sheds calls of the lowest rank first (`api/ranks.py`).
+
 Concatenated protobuf messages parse as one, in which a repeated field collects the values of all
 of them (Protocol Buffers, "Encoding"). One call into C therefore reads every priority.
 """
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
 
 
 def _build_priorities_type() -> Any:
+    """Build a message type that reads only `AllocateRequest.priority`, as a repeated field."""
     field = descriptor_pb2.FieldDescriptorProto
     file = descriptor_pb2.FileDescriptorProto(name="priorities.proto", syntax="proto3")
     file.message_type.add(name="Priorities").field.add(
@@ -41,7 +44,7 @@ _Priorities: Final = _build_priorities_type()
 def rank_unparsed(request: Message) -> int:
     """Rank a write like `rank_write`, but also accept the `unparsed` variants of batches."""
     if isinstance(request, unparsed.ApplyRequest):
-        if request.agents:
+        if request.agents:  # Only releases and renewals name agents, and they are essential.
             return CRITICAL if request.forms else ESSENTIAL
         return _rank_requests(request.forms)
     if isinstance(request, unparsed.BatchRequest):
@@ -50,11 +53,12 @@ def rank_unparsed(request: Message) -> int:
 
 
 def _rank_requests(requests: Sequence[bytes]) -> int:
+    """Return the highest priority of serialized requests. An invalid one counts as MEDIUM."""
     try:
         priorities = _Priorities.FromString(b"".join(requests)).values
     except DecodeError:
         return MEDIUM
-    ranks = {each if LOW <= each <= CRITICAL else MEDIUM for each in set(priorities)}
+    ranks = {priority if LOW <= priority <= CRITICAL else MEDIUM for priority in set(priorities)}
     if len(priorities) < len(requests):  # Some have the default priority.
         ranks.add(MEDIUM)
     return max(ranks, default=MEDIUM)

@@ -3,18 +3,26 @@
 allocator.proto describes both formats. Common rows need no per-row objects. A row that the columns
 cannot represent becomes a message in `others`; a failed row carries the same details as the status
 of a single call.
+
+The `place` column of an ApplyResponse gives each row's outcome. For example, `[1, 0, -1, 1]` means
+that rows 0 and 3 were granted at `places[0]`, row 1 was released, and row 2 is in `others`.
+
+Three kinds of index occur here. A *row* is a position in the request. An *offset* is a position
+among the submitted commands, which lack the invalid rows and may have been sorted. A *position*
+refers to the allocations that the log entry granted or renewed.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.v1.allocator_pb2 import AllocationColumns
 from raftalloc.core import work
 from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.unique import distinct
@@ -46,6 +54,7 @@ if TYPE_CHECKING:
     from raftalloc.service.leader.proposer import ProposalResult
 
 IN_OTHERS: Final = -1
+"""The `place` of a row whose outcome is a message in `others`."""
 _GRANT_COLUMNS: Final = {
     "id": "allocation_id",
     "token": "fencing_token",
@@ -55,9 +64,9 @@ _GRANT_COLUMNS: Final = {
 """Maps the per-grant columns of the allocation table to response fields."""
 _TRANSITION_COLUMNS: Final = ("preempt_ms", "replacement", "replaces")
 """Zero in a new grant unless it is already being preempted or is part of a migration."""
-Message = allocator_pb2.AllocationColumns
 _LENGTH_DELIMITED: Final = 2
-_COLUMNS: Final = {
+"""The wire type of a packed column."""
+_LISTING_COLUMNS: Final = {
     "node_id": "node",
     "devices": "devices",
     "agent_id": "agent",
@@ -76,6 +85,14 @@ _COLUMNS: Final = {
 """Maps message fields to listing columns."""
 
 
+class _Candidates(NamedTuple):
+    """Masks of the outcomes that the columns may be able to represent."""
+
+    is_grant: Mask
+    is_release: Mask
+    is_renewal: Mask
+
+
 def build_response(
     state: State, rows: ParsedBatch, result: ProposalResult | None
 ) -> allocator_pb2.ApplyResponse:
@@ -91,27 +108,20 @@ def build_response(
     if result is not None:
         message.index = result.index
         message.at_ms = result.at_ms
-        offset = 0
+        part_start = 0
         outcomes = result.outcomes
-        row_numbers = (
-            np.arange(rows.count)
-            if rows.row_numbers == range(rows.count)
-            else np.array(rows.row_numbers)
-        )
-        for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):
-            is_grant, is_release, is_renewal = _classify_outcomes(state, rows, part, offset)
-            encoded = table.add(
-                row_numbers[offset : offset + len(is_grant)],
-                is_grant,
-                is_release,
-                is_renewal,
-                result,
-                offset,
-            )
-            for each in (offset + np.flatnonzero(~encoded)).tolist():
-                row = rows.row_numbers[each]
-                others[row] = _row_outcome(row, state, rows.envelopes[each], result, each)
-            offset += len(is_grant)
+        is_whole_request = rows.row_numbers == range(rows.count)  # `arange` is much faster.
+        row_numbers = np.arange(rows.count) if is_whole_request else np.array(rows.row_numbers)
+        # The fast and slow paths each return their run of commands as a separate part.
+        parts = outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,)
+        for part in parts:
+            candidates = _classify_outcomes(state, rows, part, part_start)
+            part_end = part_start + len(candidates.is_grant)
+            is_encoded = table.add(row_numbers[part_start:part_end], candidates, result, part_start)
+            for offset in (part_start + np.flatnonzero(~is_encoded)).tolist():
+                row = rows.row_numbers[offset]
+                others[row] = _row_outcome(row, state, rows.envelopes[offset], result, offset)
+            part_start = part_end
     message.MergeFromString(table.serialize())
     message.others.extend(others[row] for row in work.counted(sorted(others), 3))
     return message
@@ -119,29 +129,27 @@ def build_response(
 
 def _classify_outcomes(
     state: State, rows: ParsedBatch, part: OutcomeColumns | Sequence[Outcome], offset: int
-) -> tuple[Mask, Mask, Mask]:
-    """Return masks of candidate single grants, simple releases and brief renewals."""
+) -> _Candidates:
+    """Find the single grants, simple releases and brief renewals in a part that starts at `offset`."""
     if isinstance(part, OutcomeColumns):
         is_done = part.status == DONE
-        has_token = part.token != 0
-        return (
-            (part.status == GRANTED) & (part.count == 1),
-            is_done & ~has_token,
-            is_done & has_token & rows.brief_renewals,
+        has_token = part.token != 0  # The outcome of a renewal has one, and that of a release not.
+        return _Candidates(
+            is_grant=(part.status == GRANTED) & (part.count == 1),
+            is_release=is_done & ~has_token,
+            is_renewal=is_done & has_token & rows.brief_renewals,
         )
-    is_grant, is_release, is_renewal = np.array(
-        [
-            (
-                _is_single_grant(*each) and not _has_imposed_end(state, *each),
-                _is_simple_release(state, *each),
-                _is_renewal(*each),
-            )
-            for each in zip(
-                rows.envelopes[offset : offset + len(part)], work.counted(part, 4), strict=True
-            )
-        ]
-    ).T
-    return is_grant, is_release, is_renewal & rows.brief_renewals
+    envelopes = rows.envelopes[offset : offset + len(part)]
+    flags_by_outcome = [
+        (
+            _is_single_grant(envelope, outcome) and not _has_imposed_end(state, envelope, outcome),
+            _is_simple_release(state, envelope, outcome),
+            _is_renewal(envelope, outcome),
+        )
+        for envelope, outcome in zip(envelopes, work.counted(part, 4), strict=True)
+    ]
+    is_grant, is_release, is_renewal = np.array(flags_by_outcome).T
+    return _Candidates(is_grant, is_release, is_renewal & rows.brief_renewals)
 
 
 def incomplete_renewals(
@@ -164,32 +172,29 @@ class _ResponseColumns:
         self._places: Sequence[Location] = ()
 
     def add(
-        self,
-        rows: Column,
-        is_grant: Mask,
-        is_release: Mask,
-        is_renewal: Mask,
-        result: ProposalResult,
-        offset: int,
+        self, rows: Column, candidates: _Candidates, result: ProposalResult, offset: int
     ) -> Mask:
         """Record outcomes from `offset` on. Return a (rows,) mask of those fully encoded."""
+        is_grant, is_release, is_renewal = candidates
         self._place[rows[is_release]] = 0
         allocations = result.granted.batch
         if len(allocations):
-            positions = result.granted.single_positions(offset, offset + len(rows))
-            (selected,) = ((is_grant | is_renewal) & (positions >= 0)).nonzero()
-            sources = positions[selected]
-            is_simple = is_renewal[selected] | (
-                allocations.column("granted_ms")[sources] == result.at_ms
-            )
+            all_positions = result.granted.single_positions(offset, offset + len(rows))
+            (selected,) = ((is_grant | is_renewal) & (all_positions >= 0)).nonzero()
+            positions = all_positions[selected]
+            # The response has one grant time for all rows, and no columns for transitions.
+            is_granted_now = allocations.column("granted_ms")[positions] == result.at_ms
+            is_simple = is_renewal[selected] | is_granted_now
             for name in _TRANSITION_COLUMNS:
-                is_simple &= allocations.column(name)[sources] == 0
+                is_simple &= allocations.column(name)[positions] == 0
             selected = selected[is_simple]
-            sources = sources[is_simple]
-            self._places, targets = allocations.locations, rows[selected]
-            self._place[targets] = (1 + allocations.location_index[sources]) * is_grant[selected]
+            positions = positions[is_simple]
+            simple_rows = rows[selected]
+            self._places = allocations.locations
+            grant_places = 1 + allocations.location_index[positions]
+            self._place[simple_rows] = np.where(is_grant[selected], grant_places, 0)
             for name, column in zip(_GRANT_COLUMNS, self._columns, strict=True):
-                column[targets] = allocations.column(name)[sources]
+                column[simple_rows] = allocations.column(name)[positions]
         encoded: Mask = self._place[rows] != IN_OTHERS
         return encoded
 
@@ -199,9 +204,10 @@ class _ResponseColumns:
         place = self._place.copy()
         if self._places:
             (grants,) = (place > 0).nonzero()
-            unique, inverse = distinct(place[grants] - 1)
-            place[grants] = 1 + inverse
-            message.places.extend(map(_place_bytes, map(self._places.__getitem__, unique)))
+            # Send only the locations that a row refers to, and number them again from 1.
+            used_locations, new_indexes = distinct(place[grants] - 1)
+            place[grants] = 1 + new_indexes
+            message.places.extend(map(_place_bytes, map(self._places.__getitem__, used_locations)))
             for field, column in zip(_GRANT_COLUMNS.values(), self._columns, strict=True):
                 if np.count_nonzero(column):
                     getattr(message, field).append(varints.write(column))
@@ -225,10 +231,12 @@ def _is_single_grant(envelope: CommandEnvelope, outcome: Outcome) -> bool:
     command = envelope.command
     if outcome.replayed or outcome.status != GRANTED or not isinstance(command, Allocate):
         return False
+    # The client fills in the rest of a grant from its request, which these options would override.
     return command.count == 1 and not (command.terms.alternatives or command.reservation)
 
 
 def _has_imposed_end(state: State, envelope: CommandEnvelope, outcome: Outcome) -> bool:
+    """Return whether the scheduler gave an end time to a request without a duration."""
     command = envelope.command
     if not isinstance(command, Allocate) or command.duration_ms or command.reservation_id:
         return False
@@ -291,7 +299,7 @@ def _failed_row(row: int, error: Exception) -> allocator_pb2.RowOutcome:
 
 
 def fill_columns(
-    message: Message,
+    message: AllocationColumns,
     state: State,
     ids: Column,
     rows: Column,
@@ -305,30 +313,29 @@ def fill_columns(
     live = rows >= 0
     is_simple = live.copy()
     is_simple[live] = fits_listing(state, rows[live])
-    others = [
-        *_fallback_rows(state, np.flatnonzero(live & ~is_simple), rows),
-        *(
-            Message.Other(row=row, allocation=responses.pending_to_proto(each))
-            for row, each in waiting
-        ),
-    ]
+    others = list(_fallback_rows(state, np.flatnonzero(live & ~is_simple), rows))
+    for row, pending in waiting:
+        allocation = responses.pending_to_proto(pending)
+        others.append(AllocationColumns.Other(row=row, allocation=allocation))
     message.others.extend(sorted(others, key=lambda other: other.row))
     row_numbers = np.flatnonzero(is_simple)
     listed = build_listing(state, rows[row_numbers])
     message.texts.extend(listed.strings)
-    for each in listed.holdings:
-        message.holdings.add(resources=dict(each.demand), providers=dict(each.providers))
+    for holding in listed.holdings:
+        message.holdings.add(resources=dict(holding.demand), providers=dict(holding.providers))
     message.MergeFromString(b"".join(_encode_columns(listed, row_numbers, ids)))
 
 
-def _fallback_rows(state: State, row_numbers: Column, rows: Column) -> Iterator[Message.Other]:
+def _fallback_rows(
+    state: State, row_numbers: Column, rows: Column
+) -> Iterator[AllocationColumns.Other]:
     """Yield full messages for allocations that the columns cannot represent."""
     if not len(row_numbers):  # The common case.
         return
     allocations = AllocationBatch(state, rows[row_numbers])
-    for position, place in enumerate(row_numbers.tolist()):
-        yield Message.Other(
-            row=place, allocation=responses.allocation_to_proto(allocations.record(position))
+    for position, row in enumerate(row_numbers.tolist()):
+        yield AllocationColumns.Other(
+            row=row, allocation=responses.allocation_to_proto(allocations.record(position))
         )
 
 
@@ -336,16 +343,16 @@ def _encode_columns(listed: Listing, row_numbers: Column, ids: Column) -> Iterat
     """Yield the columns in wire format, copied from the arrays without building lists."""
     yield _encode_field("id", ids)
     yield _encode_field("holding", _scatter(listed.holding + 1, row_numbers, len(ids)))
-    for name, source in _COLUMNS.items():
+    for name, source in _LISTING_COLUMNS.items():
         column = listed.columns[source]
         if source in STRING_COLUMNS:
-            column = column + 1
+            column = column + 1  # The listing marks an empty text with -1, and the message with 0.
         if not column.any():
             continue
-        is_shared = (column == column[0]).all()
-        yield _encode_field(
-            name, column[:1] if is_shared else _scatter(column, row_numbers, len(ids))
-        )
+        if (column == column[0]).all():  # A single value stands for every row.
+            yield _encode_field(name, column[:1])
+        else:
+            yield _encode_field(name, _scatter(column, row_numbers, len(ids)))
 
 
 def _scatter(column: Column, row_numbers: Column, count: int) -> Column:
@@ -358,7 +365,8 @@ def _scatter(column: Column, row_numbers: Column, count: int) -> Column:
 
 
 def _encode_field(name: str, column: Column) -> bytes:
-    field = Message.DESCRIPTOR.fields_by_name[name]
+    """Encode a packed fixed-width field: its tag, its length and the little-endian values."""
+    field = AllocationColumns.DESCRIPTOR.fields_by_name[name]
     width = "<i8" if field.type == field.TYPE_SFIXED64 else "<u4"
     data = column.astype(width).tobytes()
     return _varint(field.number << 3 | _LENGTH_DELIMITED) + _varint(len(data)) + data

@@ -1,4 +1,8 @@
-"""Convert the bills in draws and permits."""
+"""Convert the bills in draws and permits.
+
+A bill counts the requests and tokens of API calls, by priced dimension. A limiter reports its bills
+with each draw, and the cluster charges them to budgets through that limiter's meter.
+"""
 
 from __future__ import annotations
 
@@ -19,34 +23,36 @@ if TYPE_CHECKING:
 
 _TOTAL_MAX: Final = 1 << 62
 _HOLDS: Final = ("keep", "need", "want")
+"""The bills of a reading that set budget aside. The others are running totals, which grow larger."""
 
 
 def parse_bill(field: str, bill: pb.Bill, maximum: int = COST_MAX) -> Vector:
-    counts = sorted((each.name, count) for each, count in bill.ListFields())
+    counts = sorted((dimension.name, count) for dimension, count in bill.ListFields())
     for name, count in counts:
         int_in_range(f"{field}.{name}", count, 0, maximum)
     return tuple(counts)
 
 
 def parse_estimate(request: pb.AcquireRequest) -> Vector:
+    """Return the expected bill of one call, which includes at least the requests of its cost."""
     if not request.HasField("usage"):
         return ()
-    return max_costs(parse_bill("usage", request.usage), ((REQUESTS, request.cost.requests or 1),))
+    minimum = ((REQUESTS, request.cost.requests or 1),)
+    return max_costs(parse_bill("usage", request.usage), minimum)
 
 
 def parse_reading(request: pb.DrawRequest) -> MeterReading:
     if not request.HasField("billing"):
         return NO_READING
-    bills = {
-        each.name: parse_bill(
-            f"billing.{each.name}", bill, COST_MAX if each.name in _HOLDS else _TOTAL_MAX
-        )
-        for each, bill in request.billing.ListFields()
-    }
+    bills = {}
+    for field, bill in request.billing.ListFields():
+        maximum = COST_MAX if field.name in _HOLDS else _TOTAL_MAX
+        bills[field.name] = parse_bill(f"billing.{field.name}", bill, maximum)
     return MeterReading(True, **bills)
 
 
 def grant_to_proto(state: State, record: RateDrawn) -> pb.BudgetGrant | None:
+    """Describe the budget that a draw set aside. Return None unless its holder reports bills."""
     if not record.metered:
         return None
     meter = state.meters.find(record.name, record.holder)

@@ -1,4 +1,7 @@
-"""Convert the requests and responses of an external scheduler."""
+"""Convert the calls of an external scheduler, such as Kubernetes, that chooses nodes itself.
+
+A binding here is the node on which an allocation runs. Role bindings are in `access`.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.core.model import bindings
-from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.query.restrictions import closed_pools, restrictions
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
@@ -22,7 +25,9 @@ IDS_MAX: Final = 10_000
 
 
 def parse_rebind(request: allocator_pb2.RebindRequest) -> bindings.Rebind:
-    demand = requests.parse_demand(request.resources, ())[0] if request.resources else ()
+    demand: Vector = ()
+    if request.resources:
+        demand, _ = requests.parse_demand(request.resources, ())
     for kind, amount in demand:
         if kind_scope(kind) != NODE:
             raise InvalidRequest(f"resources.{kind}", "comes from a provider", "use Resize")
@@ -48,7 +53,7 @@ def parse_replace_victims(request: allocator_pb2.ReplaceVictimsRequest) -> bindi
 
 def _parse_ids(field: str, ids: Sequence[int]) -> tuple[int, ...]:
     validation.max_items(field, ids, IDS_MAX)
-    return tuple(sorted({validation.required_id(field, each) for each in ids}))
+    return tuple(sorted({validation.required_id(field, allocation_id) for allocation_id in ids}))
 
 
 def replace_victims_response(
@@ -68,12 +73,12 @@ def list_restrictions(
         closed_pools=closed_pools(state, agent_type),
         nodes=[
             fleet_pb2.NodeRestriction(
-                node_id=each.node_id,
-                closed=each.is_closed,
-                avoided=each.is_avoided,
-                limited=each.limit is not None,
-                limit=dict(each.limit or ()),
+                node_id=restriction.node_id,
+                closed=restriction.is_closed,
+                avoided=restriction.is_avoided,
+                limited=restriction.limit is not None,
+                limit=dict(restriction.limit or ()),
             )
-            for each in restrictions(state, principal, cluster, agent_type, until_ms)
+            for restriction in restrictions(state, principal, cluster, agent_type, until_ms)
         ],
     )

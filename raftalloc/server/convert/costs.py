@@ -39,36 +39,31 @@ def parse_set_prices(request: analytics_pb2.SetPricesRequest) -> SetPrices:
     return SetPrices(prices.prices, prices.token_prices, prices.currency, prices.timezone)
 
 
-def parse_price_list(given: analytics_pb2.PriceList) -> PricesSet:
+def parse_price_list(message: analytics_pb2.PriceList) -> PricesSet:
     """Convert a price list, sorted so that equal lists give equal commands."""
-    validation.max_items("prices.rates", given.rates, PRICES_MAX)
-    validation.max_items("prices.token_rates", given.token_rates, TOKEN_PRICES_MAX)
-    if given.currency:
-        validation.required_line("prices.currency", given.currency, CURRENCY_LENGTH_MAX)
-    prices = [parse_rate(f"prices.rates[{i}]", each) for i, each in enumerate(given.rates)]
-    tokens = [
-        _parse_token_rate(f"prices.token_rates[{i}]", each)
-        for i, each in enumerate(work.counted(given.token_rates, 20))
+    validation.max_items("prices.rates", message.rates, PRICES_MAX)
+    validation.max_items("prices.token_rates", message.token_rates, TOKEN_PRICES_MAX)
+    if message.currency:
+        validation.required_line("prices.currency", message.currency, CURRENCY_LENGTH_MAX)
+    prices = [
+        parse_rate(f"prices.rates[{index}]", rate) for index, rate in enumerate(message.rates)
     ]
-    _check_unique(
-        "prices.rates",
-        [(each.effective_ms, (each.kind, each.node_class.casefold())) for each in prices],
-    )
-    priced = [(each.effective_ms, (each.provider, each.model, each.dimension)) for each in tokens]
-    _check_unique("prices.token_rates", priced)
-    listed = set(priced)
-    for at_ms, (provider, model, dimension) in priced:
-        if dimension in (INPUT, OUTPUT) and (at_ms, (provider, model, "tokens")) in listed:
-            raise InvalidRequest(
-                "prices.token_rates",
-                f"{validation.quote(model or provider)} has prices for both tokens and {dimension}",
-                "price either tokens, or input_tokens and output_tokens",
-            )
+    token_prices = [
+        _parse_token_rate(f"prices.token_rates[{index}]", rate)
+        for index, rate in enumerate(work.counted(message.token_rates, 20))
+    ]
+    price_keys = [
+        (price.effective_ms, (price.kind, price.node_class.casefold())) for price in prices
+    ]
+    _check_unique("prices.rates", price_keys)
+    _check_token_prices(token_prices)
     parsed = PricesSet(
         tuple(sorted(prices, key=attrgetter("kind", "node_class", "effective_ms"))),
-        tuple(sorted(tokens, key=attrgetter("provider", "model", "dimension", "effective_ms"))),
-        given.currency,
-        given.timezone and parse_zone(given.timezone),
+        tuple(
+            sorted(token_prices, key=attrgetter("provider", "model", "dimension", "effective_ms"))
+        ),
+        message.currency,
+        message.timezone and parse_zone(message.timezone),
     )
     if len(effective_times(parsed)) > PRICE_DATES_MAX:
         problem = f"has more than {PRICE_DATES_MAX} different effective dates"
@@ -76,8 +71,25 @@ def parse_price_list(given: analytics_pb2.PriceList) -> PricesSet:
     return parsed
 
 
+def _check_token_prices(prices: Sequence[TokenPrice]) -> None:
+    """Reject duplicates, and prices that would charge the same tokens twice."""
+    keys = [
+        (price.effective_ms, (price.provider, price.model, price.dimension)) for price in prices
+    ]
+    _check_unique("prices.token_rates", keys)
+    key_set = set(keys)
+    for effective_ms, (provider, model, dimension) in keys:
+        has_total_price = (effective_ms, (provider, model, "tokens")) in key_set
+        if dimension in (INPUT, OUTPUT) and has_total_price:
+            raise InvalidRequest(
+                "prices.token_rates",
+                f"{validation.quote(model or provider)} has prices for both tokens and {dimension}",
+                "price either tokens, or input_tokens and output_tokens",
+            )
+
+
 def parse_rate(field: str, rate: ledger_pb2.Rate) -> Price:
-    validation.vector(f"{field}.kind", {rate.kind: 1}, 1, 1)
+    validation.vector(f"{field}.kind", {rate.kind: 1}, 1, 1)  # Checks only the kind.
     validation.optional_name(f"{field}.node_class", rate.node_class)
     micros = validation.int_in_range(f"{field}.micros_per_hour", rate.micros_per_hour, 0, RATE_MAX)
     picos = validation.int_in_range(
@@ -88,23 +100,23 @@ def parse_rate(field: str, rate: ledger_pb2.Rate) -> Price:
 
 
 def _parse_token_rate(field: str, rate: analytics_pb2.TokenRate) -> TokenPrice:
-    return TokenPrice(
-        validation.required_name(f"{field}.provider", rate.provider),
-        validation.one_of(f"{field}.dimension", rate.dimension, BILLED_DIMENSIONS),
-        PICOS_PER_MICRO
-        * validation.int_in_range(
-            f"{field}.micros_per_million", rate.micros_per_million, 0, RATE_MAX
-        ),
-        validation.optional_name(f"{field}.model", rate.model),
-        validation.time_ms(f"{field}.effective_ms", rate.effective_ms),
+    provider = validation.required_name(f"{field}.provider", rate.provider)
+    dimension = validation.one_of(f"{field}.dimension", rate.dimension, BILLED_DIMENSIONS)
+    micros = validation.int_in_range(
+        f"{field}.micros_per_million", rate.micros_per_million, 0, RATE_MAX
     )
+    model = validation.optional_name(f"{field}.model", rate.model)
+    effective_ms = validation.time_ms(f"{field}.effective_ms", rate.effective_ms)
+    return TokenPrice(provider, dimension, micros * PICOS_PER_MICRO, model, effective_ms)
 
 
 def _check_unique(field: str, keys: Sequence[tuple[int, tuple[str, ...]]]) -> None:
+    """Reject a repeated key: an effective time, and the names of what is priced."""
     seen = set()
     for key in keys:
         if key in seen:
-            name = validation.quote(" ".join(filter(None, key[1])))
+            _, names = key
+            name = validation.quote(" ".join(filter(None, names)))
             raise InvalidRequest(field, f"has two prices for {name}", "remove one of them")
         seen.add(key)
 
@@ -120,13 +132,13 @@ def prices_to_proto(stored: PricesSet) -> analytics_pb2.PriceList:
             picos_per_hour=picos,
             effective_ms=price.effective_ms,
         )
-    for each in stored.token_prices:
+    for token_price in stored.token_prices:
         prices.token_rates.add(
-            provider=each.provider,
-            dimension=each.dimension,
-            micros_per_million=each.picos // PICOS_PER_MICRO,
-            model=each.model,
-            effective_ms=each.effective_ms,
+            provider=token_price.provider,
+            dimension=token_price.dimension,
+            micros_per_million=token_price.picos // PICOS_PER_MICRO,
+            model=token_price.model,
+            effective_ms=token_price.effective_ms,
         )
     return prices
 

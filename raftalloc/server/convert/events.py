@@ -1,4 +1,9 @@
-"""Convert core events to messages of the Events service."""
+"""Convert core events to messages of the Events service.
+
+Every watcher receives each event's fields as JSON, so that encoding is a hot path. Each event type
+therefore has a precomputed format string, such as `{"node_id":%s}`, and one writer per field that
+returns the field's JSON text.
+"""
 
 from __future__ import annotations
 
@@ -35,13 +40,13 @@ def detail_json(event: events.Event) -> str:
     template = _TEMPLATES[type(event)]
     values = template.row(event)
     if values[template.required_count :] == template.defaults:  # The common case.
-        return template.with_defaults % tuple(
-            map(call, template.writers, values[: template.required_count])
-        )
+        required_values = values[: template.required_count]
+        return template.with_defaults % tuple(map(call, template.writers, required_values))
     return template.full % tuple(map(call, template.writers, values))
 
 
 def _non_default_fields(value: object) -> dict[str, object]:
+    """Represent a record inside an event by the fields that differ from their defaults."""
     assert is_dataclass(value), f"cannot encode {type(value).__name__} in an event"
     items = ((item.name, getattr(value, item.name), item.default) for item in fields(value))
     return {name: actual for name, actual, default in items if actual != default}
@@ -54,11 +59,8 @@ _json: Final = json.JSONEncoder(
 
 @lru_cache(maxsize=1_024)
 def _encode_vector(value: Vector) -> str:
-    return (
-        "{"
-        + ",".join([f"{encode_basestring(kind)}:{amount}" for kind, amount in dict(value).items()])
-        + "}"
-    )
+    members = [f"{encode_basestring(kind)}:{amount}" for kind, amount in dict(value).items()]
+    return "{" + ",".join(members) + "}"
 
 
 @lru_cache(maxsize=4_096)
@@ -71,7 +73,9 @@ def _encode_pairs(value: Iterable[tuple[str, object]]) -> str:
 
 
 def _encode_constraints(value: Iterable[Constraint]) -> str:
-    return _json([[each.key, each.operator, list(each.values)] for each in value])
+    return _json(
+        [[constraint.key, constraint.operator, list(constraint.values)] for constraint in value]
+    )
 
 
 # Common field types bypass JSONEncoder, whose overhead dominates for small values. The keys must
@@ -85,11 +89,12 @@ _WRITERS: Final[dict[str, Callable[[Any], str]]] = {
 }
 
 
-def _select_writer(item: Field[Any]) -> Callable[[Any], str]:
-    annotation = str(item.type)
+def _select_writer(event_field: Field[Any]) -> Callable[[Any], str]:
+    annotation = str(event_field.type)
     if annotation in _WRITERS:
         return _WRITERS[annotation]
-    return _encode_pairs if annotation.startswith("tuple[tuple[str") else _json
+    is_keyed_by_name = annotation.startswith("tuple[tuple[str")
+    return _encode_pairs if is_keyed_by_name else _json
 
 
 class _JsonTemplate:
@@ -100,16 +105,17 @@ class _JsonTemplate:
     """
 
     def __init__(self, layout: Layout) -> None:
-        items = fields(layout.record_type)
-        self.row, self.writers = layout.row, list(map(_select_writer, items))
+        event_fields = fields(layout.record_type)
+        self.row = layout.row
+        self.writers = list(map(_select_writer, event_fields))
         self.required_count = layout.defaults.count(MISSING)
         self.defaults = layout.defaults[self.required_count :]
-        self.full = "{" + ",".join(f'"{item.name}":%s' for item in items) + "}"
-        written = map(call, self.writers[self.required_count :], self.defaults)
-        self.with_defaults = self.full % (
-            *["%s"] * self.required_count,
-            *(each.replace("%", "%%") for each in written),
-        )
+        self.full = "{" + ",".join(f'"{field.name}":%s' for field in event_fields) + "}"
+        default_texts = map(call, self.writers[self.required_count :], self.defaults)
+        # The result is a format string again, so it keeps placeholders and escapes percent signs.
+        placeholders = ["%s"] * self.required_count
+        escaped_defaults = [text.replace("%", "%%") for text in default_texts]
+        self.with_defaults = self.full % (*placeholders, *escaped_defaults)
 
 
 _TEMPLATES: Final = {layout.record_type: _JsonTemplate(layout) for layout in EVENTS.layouts}

@@ -1,4 +1,9 @@
-"""Build ExplainResponse messages: verdicts, blocker sets, remedies and past decisions."""
+"""Build ExplainResponse messages: verdicts, blocker sets, remedies and past decisions.
+
+A blocker is one reason why a request cannot start, and a blocker set is a minimal group that suffices
+to block it. A remedy (`Change` in the API) is an action that removes blockers. The core finds them,
+and this module words them.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +58,7 @@ _SUBJECT_REMEDIES: Final = {
     records.FEWER: "reduce {subject} by {count}",
     records.AHEAD: "first make room for the waiting {subject} ahead of it ({count})",
 }
-"""Remedies that usually have no subject."""
+"""Replace those of `_REMEDIES` when the change has a subject, which these usually lack."""
 _QUOTA_RULE_REMEDIES: Final = {
     checks.BORROWING: "raise the borrowing limit of quota {subject} by {amount}",
     checks.ALLOCATIONS: "raise the allocation limit of quota {subject} by {allocations}",
@@ -101,11 +106,9 @@ def for_migration(
     if live is None:
         return None
     result = explain_move(state, command.allocation_id, live.node_id, command.to)
-    return (
-        build_response(result.explanation, result.blocker_sets, index)
-        if result is not None
-        else None
-    )
+    if result is None:
+        return None
+    return build_response(result.explanation, result.blocker_sets, index)
 
 
 def explain_decision(
@@ -126,8 +129,9 @@ def explain_decision(
         ).SerializeToString()
     response = build_response(record.explanation, record.blockers, record.index)
     response.decision.CopyFrom(_decision_to_proto(record))
-    if moving_id := state.waits.claims.get(response.decision.preemptor_id):
-        response.decision.preemptor_id = moving_id
+    # A migration or reservation preempts under the id of its claim. Name its owner instead.
+    if owner_id := state.waits.claims.get(response.decision.preemptor_id):
+        response.decision.preemptor_id = owner_id
     if state.pools.is_eviction(response.decision.preemptor_id):
         response.decision.preemptor_id = 0  # An eviction is not a request that could be looked up.
     return response.SerializeToString()
@@ -141,22 +145,24 @@ def build_response(
     if result.verdict == records.FITS_NOW:
         return response
     for blockers in blocker_sets.sets:
-        response.sets.add(blockers=[responses.blocker_to_proto(each) for each in blockers])
-    for blocker in chain(response.blockers, *(each.blockers for each in response.sets)):
+        response.sets.add(blockers=map(responses.blocker_to_proto, blockers))
+    blockers_of_sets = (blocker_set.blockers for blocker_set in response.sets)
+    for blocker in chain(response.blockers, *blockers_of_sets):
         blocker.message = _describe_blocker(blocker)
-    response.changes.extend(_change_to_proto(each) for each in blocker_sets.changes)
-    added = [
+    response.changes.extend(map(_change_to_proto, blocker_sets.changes))
+    node_additions = [
         (message, change)
         for message, change in zip(response.changes, blocker_sets.changes, strict=True)
         if change.what == records.ADD and kind_scope(change.kind) == NODE
     ]
-    for message, change in added[1:]:
+    # One node must have all the missing kinds, so only the first remedy says to add it.
+    for message, change in node_additions[1:]:
         message.message = f"give the new node {_format_amount(change)}"
     return response
 
 
 def _describe_blocker(blocker: allocator_pb2.Blocker) -> str:
-    """Say what the subject is if it is a pool or a reservation."""
+    """Return the blocker's message, reworded if its subject is a pool or a reservation."""
     if blocker.code == POOL_DEDICATED and not blocker.subject:
         return "some nodes are in pools that are dedicated to other quotas"
     if blocker.code == RESERVATION_EXHAUSTED and blocker.subject.isdecimal():
@@ -180,23 +186,27 @@ def _format_amount(change: records.Change) -> str:
     return f"{number} {unit} of {kind}"
 
 
+def _remedy_template(change: records.Change) -> str:
+    """Return the most specific wording for a change."""
+    if change.rule == checks.BORROWING and change.subject == ROOT:
+        return _ROOT_REMEDY
+    if change.subject and change.what in _SUBJECT_REMEDIES:
+        return _SUBJECT_REMEDIES[change.what]
+    return _QUOTA_RULE_REMEDIES.get(change.rule, _REMEDIES[change.what])
+
+
 def _change_to_proto(change: records.Change) -> allocator_pb2.Change:
     kind = change.kind
     amount = _format_amount(change) if kind else ""
-    template = _QUOTA_RULE_REMEDIES.get(change.rule, _REMEDIES[change.what])
-    if change.subject:
-        template = _SUBJECT_REMEDIES.get(change.what, template)
-    if change.rule == checks.BORROWING and change.subject == ROOT:
-        template = _ROOT_REMEDY
-    allocations = f"{change.amount} allocation{'s' * (change.amount > 1)}"
-    message = template.format(
+    plural = "s" if change.amount > 1 else ""
+    message = _remedy_template(change).format(
         subject=change.subject or "the fleet",
         amount=amount,
         count=change.amount,
-        allocations=allocations,
-        requests=f"{change.amount:,} request{'s' * (change.amount > 1)}",
+        allocations=f"{change.amount} allocation{plural}",
+        requests=f"{change.amount:,} request{plural}",
         kind=kind,
-        percent=change.amount / 10,
+        percent=change.amount / 10,  # From thousandths.
     )
     return allocator_pb2.Change(
         what=change.what,
@@ -211,10 +221,14 @@ def _change_to_proto(change: records.Change) -> allocator_pb2.Change:
 
 
 def _decision_to_proto(record: Decision) -> allocator_pb2.Decision:
+    """Convert a decision. Several event types are decisions, and each has only some fields."""
     event = record.event
     request = record.request
     subject = getattr(event, "allocation_id", 0) or getattr(event, "request_id", 0)
-    chosen, runner_up = (*map(_candidate_to_proto, record.candidates), None, None)[:2]
+    candidates = map(_candidate_to_proto, record.candidates)  # Best first.
+    chosen = next(candidates, None)
+    runner_up = next(candidates, None)
+    event_quota = event.quota if isinstance(event, Preempting) else ""
     return allocator_pb2.Decision(
         event=type(event).__name__,
         index=record.index,
@@ -231,7 +245,7 @@ def _decision_to_proto(record: Decision) -> allocator_pb2.Decision:
         chosen=chosen,
         runner_up=runner_up,
         policy=record.candidates[0].policy if chosen else "",
-        quota=record.quota or (event.quota if isinstance(event, Preempting) else ""),
+        quota=record.quota or event_quota,
     )
 
 

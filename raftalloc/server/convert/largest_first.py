@@ -22,7 +22,7 @@ def sort_largest_first(state: State, rows: ParsedBatch) -> ParsedBatch:
     """Sort requests by descending priority, then size. Ties keep their order."""
     envelopes = list(rows.envelopes)
     _check_sequences(envelopes)
-    ranks = [_rank(state, each.command) for each in work.counted(envelopes, 5)]
+    ranks = [_rank(state, envelope.command) for envelope in work.counted(envelopes, 5)]
     order = sorted(range(len(ranks)), key=ranks.__getitem__, reverse=True)
     return replace(
         rows,
@@ -35,6 +35,7 @@ def _rank(state: State, command: Command) -> tuple[int, list[float]]:
     """Return the priority and the shares of fleet capacity, dominant resource first."""
     assert isinstance(command, Allocate), "only allocation requests have a size"
     members = command.count if command.gang else 1
+    # Floats are safe here, because only the resulting order is written to the log.
     shares = [
         members * amount / max(1, state.fleet.totals[column])
         for kind, amount in command.demand

@@ -53,17 +53,22 @@ def build_page(state: State, rows: list[int], limit: int) -> fleet_pb2.ListNodes
 
 
 def _count_gpus(state: State, rows: list[int]) -> Iterable[fleet_pb2.GpuTotal]:
+    """Count the GPUs of these nodes by pool, model and status."""
     fleet = state.fleet
-    alike: dict[tuple[str, tuple[str, ...], bool], list[int]] = defaultdict(list)
+    # Nodes with the same pool, device list and readiness can be counted as one array.
+    rows_by_group: dict[tuple[str, tuple[str, ...], bool], list[int]] = defaultdict(list)
     work.spend(len(rows))
     for row in rows:
-        if (node := fleet.registered[row]) and node.devices:
-            alike[fleet.pool(row), node.devices, fleet.states[row] == READY].append(row)
+        node = fleet.registered[row]
+        if node and node.devices:
+            is_ready = fleet.states[row] == READY
+            rows_by_group[fleet.pool(row), node.devices, is_ready].append(row)
     totals: dict[tuple[str, str], fleet_pb2.GpuTotal] = {}
-    for (pool, models, is_ready), members in work.counted(alike.items(), 50):
+    for (pool, models, is_ready), members in work.counted(rows_by_group.items(), 50):
         is_used = fleet.device_used[members] > 0
+        is_reserved = ~is_used & (fleet.device_held[members] > 0)
         allocated = is_used.sum(axis=0).tolist()
-        reserved = (~is_used & (fleet.device_held[members] > 0)).sum(axis=0).tolist()
+        reserved = is_reserved.sum(axis=0).tolist()
         for device, model in enumerate(models):
             total = totals.setdefault((pool, model), fleet_pb2.GpuTotal(pool=pool, model=model))
             total.allocated += allocated[device]

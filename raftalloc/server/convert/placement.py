@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
     DemandParser = Callable[[Mapping[str, int], Sequence[str]], tuple[Vector, tuple[str, ...]]]
 
-TOLERATIONS_MAX: Final = 16
 DefaultPolicy = int | tuple[tuple[str, int], ...]
 """The default placement policy: a policy number, or (policy name, weight) pairs."""
 
+TOLERATIONS_MAX: Final = 16
 LABELS_MAX: Final = 16
 SPREAD_MAX: Final = 4
 AFFINITY_MAX: Final = 8
@@ -98,13 +98,13 @@ def _check_gang(message: types_pb2.Terms, count: int, *, gang: bool) -> None:
 
 def check_roles(request: allocator_pb2.AllocateRequest) -> None:
     """Reject `terms.roles` outside a gang, or with an option that needs identical members."""
-    members = sum(each.count for each in request.terms.roles)
-    if not request.gang or members >= request.count:
+    role_members = sum(role.count for role in request.terms.roles)
+    if not request.gang or role_members >= request.count:
         problem = "applies only to a gang with at least one other member"
-        raise InvalidRequest("terms.roles", problem, f"set gang and a count above {members}")
-    terms = ("alternatives", "spread", "affinity", "gang_min", "gang_layout", "gang_key")
+        raise InvalidRequest("terms.roles", problem, f"set gang and a count above {role_members}")
+    excluded_terms = ("alternatives", "spread", "affinity", "gang_min", "gang_layout", "gang_key")
     conflicts = {
-        **{f"terms.{name}": getattr(request.terms, name) for name in terms},
+        **{f"terms.{name}": getattr(request.terms, name) for name in excluded_terms},
         "a reservation": request.reservation or request.reservation_id,
         "on_preempt REQUEUE": request.on_preempt == request.ON_PREEMPT_REQUEUE,
     }
@@ -114,6 +114,7 @@ def check_roles(request: allocator_pb2.AllocateRequest) -> None:
 
 
 def _parse_scorers(scorers: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
+    # An unknown name is kept as written, for the error below.
     weights = {
         find_keyword(name, commands.POLICY_NUMBERS) or name: scorers[name] for name in scorers
     }
@@ -163,15 +164,16 @@ def _parse_label(
 def _parse_spread(message: types_pb2.Terms) -> Iterator[Spread]:
     for row, item in enumerate(message.spread):
         field = f"terms.spread[{row}]"
-        skew = (
-            validation.int_in_range(f"{field}.max_skew", item.max_skew, 0, commands.COUNT_MAX) or 1
+        max_skew = validation.int_in_range(
+            f"{field}.max_skew", item.max_skew, 0, commands.COUNT_MAX
         )
         key = validation.optional_name(f"{field}.key", item.key)
-        yield Spread(key, _parse_label(field, item), skew, item.soft)
+        yield Spread(key, _parse_label(field, item), max_skew or 1, item.soft)
 
 
 def _parse_affinity(message: types_pb2.Terms) -> Iterator[Affinity]:
-    hard: dict[tuple[str, placement_spec.Label], tuple[bool, int]] = {}
+    """Convert affinity rules, and reject two hard ones that require and forbid the same thing."""
+    first_hard_rows: dict[tuple[str, placement_spec.Label], int] = {}
     for row, item in enumerate(message.affinity):
         field = f"terms.affinity[{row}]"
         affinity = Affinity(
@@ -181,9 +183,9 @@ def _parse_affinity(message: types_pb2.Terms) -> Iterator[Affinity]:
             item.soft,
         )
         if not item.soft:
-            anti, first = hard.setdefault((affinity.key, affinity.label), (item.anti, row))
-            if anti != item.anti:
-                problem = f"contradicts terms.affinity[{first}]"
+            first_row = first_hard_rows.setdefault((affinity.key, affinity.label), row)
+            if message.affinity[first_row].anti != item.anti:
+                problem = f"contradicts terms.affinity[{first_row}]"
                 raise InvalidRequest(field, problem, "remove one of them or make it soft")
         yield affinity
 

@@ -45,6 +45,7 @@ def parse_set_pool(request: pools_pb2.SetPoolRequest) -> pools.SetPool:
 
 
 def _with_template(command: pools.SetPool, elastic: pools_pb2.Elasticity) -> pools.SetPool:
+    """Add the settings of an elastic pool. Its node template is validated like a real node."""
     if not _ELASTIC_NAME.fullmatch(command.name):
         problem = f"{validation.quote(command.name)} cannot start the ID of a node"
         remedy = "use up to 40 letters, digits, dots, hyphens and underscores, starting with a letter or digit"
@@ -71,6 +72,8 @@ def _with_template(command: pools.SetPool, elastic: pools_pb2.Elasticity) -> poo
         problem = f"{min_nodes} is above the maximum of {max_nodes}"
         raise InvalidRequest("min_nodes", problem, "lower the minimum or raise the maximum")
     startup_ms = validation.duration_ms("startup_timeout_ms", elastic.startup_timeout_ms)
+    cooldown_ms = validation.duration_ms("cooldown_ms", elastic.cooldown_ms)
+    preference = validation.int_in_range("preference", elastic.preference, 0, POOL_PREFERENCE_MAX)
     return replace(
         command,
         capacity=node.capacity,
@@ -78,12 +81,9 @@ def _with_template(command: pools.SetPool, elastic: pools_pb2.Elasticity) -> poo
         attributes=node.attributes,
         min_nodes=min_nodes,
         max_nodes=max_nodes,
-        cooldown_ms=validation.duration_ms("cooldown_ms", elastic.cooldown_ms)
-        or COOLDOWN_DEFAULT_MS,
+        cooldown_ms=cooldown_ms or COOLDOWN_DEFAULT_MS,
         startup_ms=startup_ms or STARTUP_DEFAULT_MS,
-        preference=validation.int_in_range(
-            "preference", elastic.preference, 0, POOL_PREFERENCE_MAX
-        ),
+        preference=preference,
         consolidate=elastic.consolidate,
     )
 
@@ -104,7 +104,9 @@ def parse_move_nodes(request: pools_pb2.MoveNodesRequest) -> pools.MoveNodes:
         remedy = "drain or preempt the running work, or omit the timeout"
         raise InvalidRequest("timeout_ms", "is set, but running work is kept", remedy)
     return pools.MoveNodes(
-        node_ids=tuple(validation.required_name("node_ids", each) for each in request.node_ids),
+        node_ids=tuple(
+            validation.required_name("node_ids", node_id) for node_id in request.node_ids
+        ),
         pool=validation.optional_name("pool", request.pool),
         running=running,
         timeout_ms=validation.duration_ms("timeout_ms", request.timeout_ms),
@@ -159,7 +161,7 @@ def move_nodes_response(
 ) -> pools_pb2.MoveNodesResponse:
     node_ids = dict.fromkeys(request.node_ids)
     risks = state.reservations.at_risk.values()
-    at_risk = sorted(each.reservation_id for each in risks if each.node_id in node_ids)
+    at_risk = sorted(risk.reservation_id for risk in risks if risk.node_id in node_ids)
     response = pools_pb2.MoveNodesResponse(index=outcome.index, reservations_at_risk=at_risk)
     return _add_misplaced(response, state, tuple(node_ids))
 
@@ -169,7 +171,8 @@ def scale_pool_response(
 ) -> pools_pb2.ScalePoolResponse:
     """List the new orders, except those that were abandoned before a late retry."""
     order_ids = range(outcome.subject, outcome.subject + outcome.count)
-    nodes = (state.pools.managed.get(pools.ordered_node_id(request.name, n)) for n in order_ids)
+    node_ids = (pools.ordered_node_id(request.name, order_id) for order_id in order_ids)
+    nodes = map(state.pools.managed.get, node_ids)
     return pools_pb2.ScalePoolResponse(
         ordered_node_ids=[node.node_id for node in nodes if node and node.stage == pools.ORDERED],
         index=outcome.index,
@@ -177,45 +180,46 @@ def scale_pool_response(
 
 
 def _add_misplaced(response: Response, state: State, node_ids: tuple[str, ...]) -> Response:
-    found = views.misplaced(state, node_ids)
-    response.misplaced_count = len(found)
-    for each in work.counted(found[:MISPLACED_SHOWN_MAX], 5):
+    """List the allocations on these nodes that their pool excludes."""
+    misplaced = views.misplaced(state, node_ids)
+    response.misplaced_count = len(misplaced)
+    for allocation in work.counted(misplaced[:MISPLACED_SHOWN_MAX], 5):
         response.misplaced.add(
-            allocation_id=each.allocation_id,
-            agent_id=each.agent_id,
-            node_id=each.node_id,
-            status=each.status,
-            deadline_ms=each.deadline_ms,
+            allocation_id=allocation.allocation_id,
+            agent_id=allocation.agent_id,
+            node_id=allocation.node_id,
+            status=allocation.status,
+            deadline_ms=allocation.deadline_ms,
         )
     return response
 
 
 def pool_to_proto(view: views.PoolView) -> pools_pb2.Pool:
     work.spend(100)
-    defined = view.definition
+    definition = view.definition
     message = pools_pb2.Pool(
         spec=pools_pb2.PoolSpec(
-            name=defined.name,
-            policy=cast("types_pb2.Policy.ValueType", defined.policy),
-            dedicated_to=defined.dedicated_to,
+            name=definition.name,
+            policy=cast("types_pb2.Policy.ValueType", definition.policy),
+            dedicated_to=definition.dedicated_to,
         ),
-        version=defined.version,
+        version=definition.version,
         nodes_count=len(view.node_ids),
         providers_count=len(view.provider_ids),
         kinds=map(responses.kind_use_to_proto, view.kinds),
     )
-    if view.size is not None:
+    if view.size is not None:  # Only an elastic pool has a size.
         message.spec.elastic.CopyFrom(
             pools_pb2.Elasticity(
-                capacity=dict(defined.capacity),
-                devices=defined.devices,
-                attributes=dict(defined.attributes),
-                min_nodes=defined.min_nodes,
-                max_nodes=defined.max_nodes,
-                cooldown_ms=defined.cooldown_ms,
-                startup_timeout_ms=defined.startup_ms,
-                preference=defined.preference,
-                consolidate=defined.consolidate,
+                capacity=dict(definition.capacity),
+                devices=definition.devices,
+                attributes=dict(definition.attributes),
+                min_nodes=definition.min_nodes,
+                max_nodes=definition.max_nodes,
+                cooldown_ms=definition.cooldown_ms,
+                startup_timeout_ms=definition.startup_ms,
+                preference=definition.preference,
+                consolidate=definition.consolidate,
             )
         )
         message.size.CopyFrom(

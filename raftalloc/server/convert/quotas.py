@@ -1,6 +1,8 @@
 """Convert quotas, budgets and adjustment rules between API messages and core records.
 
-The `parse_*` functions perform all validation that does not depend on cluster state.
+The `parse_*` functions perform all validation that does not depend on cluster state. A quota's
+settings other than its limits are an `Allowance` in the API and a `QuotaSpec` in the core. The table
+in `api/quota_fields.py` drives their conversion.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ from raftalloc.server import validation
 from raftalloc.server.convert import requests
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from raftalloc.core.model import records
 
@@ -97,11 +99,10 @@ def parse_apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.Apply
     deleted = [
         _parse_deletion(f"deleted[{index}]", item) for index, item in enumerate(request.deleted)
     ]
+    named_fields = [(f"nodes[{index}].name", node.name) for index, node in enumerate(nodes)]
+    named_fields += [(f"deleted[{index}].name", name) for index, (name, _) in enumerate(deleted)]
     field_by_name: dict[str, str] = {}
-    for field, name in (
-        *((f"nodes[{index}].name", node.name) for index, node in enumerate(nodes)),
-        *((f"deleted[{index}].name", name) for index, (name, _) in enumerate(deleted)),
-    ):
+    for field, name in named_fields:
         if name in field_by_name:
             raise InvalidRequest(
                 field,
@@ -135,9 +136,11 @@ def _parse_node(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
     limits = validation.vector(f"{field}.limits", message.limits, KINDS_MAX, 0)
     quota_spec = _parse_quota_spec(f"{field}.allowance", name, message.allowance)
     check_targets(f"{field}.allowance.adjustments", limits, quota_spec)
+    if name != ROOT and not parent:
+        parent = ROOT
     return QuotaNode(
         name=name,
-        parent="" if name == ROOT else parent or ROOT,
+        parent=parent,
         limits=limits,
         weight=weight,
         allowance=quota_spec,
@@ -228,11 +231,12 @@ def parse_delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> Delegate
         if not is_valid_kind(kind):
             raise InvalidRequest(field, "is not a valid resource kind", "use a kind such as gpu")
         validation.int_in_range(field, amount, 1, AMOUNT_S_MAX)
+    token = validation.hash_token("token", request.token)
+    agent_type = validation.optional_name("agent_type", request.agent_type)
     return DelegateBudget(
-        token=validation.hash_token("token", request.token),
+        token=token,
         agent_id=agent_id,
-        agent_type=validation.optional_name("agent_type", request.agent_type)
-        or requests.infer_agent_type(agent_id),
+        agent_type=agent_type or requests.infer_agent_type(agent_id),
         amounts=tuple(sorted(request.amounts_unit_s.items())),
         ttl_ms=validation.int_in_range("ttl_ms", request.ttl_ms, 0, 31 * DAY_MS) or DAY_MS,
         parent=validation.hash_token("parent_token", request.parent_token),
@@ -256,23 +260,33 @@ def _parse_budget(field: str, message: quotas_pb2.Budget) -> Budget:
     if message.at_zero and message.at_zero not in AT_ZERO_NAMES:
         problem = f"{message.at_zero} is not a valid choice"
         raise InvalidRequest(f"{field}.at_zero", problem, "use refuse or preempt")
-    minimum, maximum = (ROLLING_MS_MIN, ROLLING_MS_MAX) if message.period == ROLLING else (0, 0)
-    validation.max_items(f"{field}.warnings", message.warnings, WARNINGS_MAX)
-    for index, item in enumerate(message.warnings):
-        validation.int_in_range(f"{field}.warnings[{index}]", item, 1, EXHAUSTED)
-    warnings = tuple(sorted({item for item in message.warnings if item != EXHAUSTED}))
+    # Only a rolling window has a length.
+    length_bounds = (ROLLING_MS_MIN, ROLLING_MS_MAX) if message.period == ROLLING else (0, 0)
+    warnings = _parse_warnings(f"{field}.warnings", message.warnings)
     return Budget(
         kind=message.kind,
         amount=validation.int_in_range(
             f"{field}.amount_unit_s", message.amount_unit_s, 1, AMOUNT_S_MAX
         ),
         period=message.period,
-        length_ms=validation.int_in_range(
-            f"{field}.length_ms", message.length_ms, minimum, maximum
-        ),
+        length_ms=validation.int_in_range(f"{field}.length_ms", message.length_ms, *length_bounds),
         at_zero=message.at_zero or REFUSE,
-        warnings=warnings if message.warnings else DEFAULT_WARNINGS,
+        warnings=warnings,
     )
+
+
+def _parse_warnings(field: str, thresholds: Sequence[int]) -> tuple[int, ...]:
+    """Convert warning thresholds, in thousandths of the budget.
+
+    An empty list selects the defaults. Exhaustion is always reported, so `[EXHAUSTED]` means that
+    there are no other warnings.
+    """
+    if not thresholds:
+        return DEFAULT_WARNINGS
+    validation.max_items(field, thresholds, WARNINGS_MAX)
+    for index, threshold in enumerate(thresholds):
+        validation.int_in_range(f"{field}[{index}]", threshold, 1, EXHAUSTED)
+    return tuple(sorted(set(thresholds) - {EXHAUSTED}))
 
 
 def parse_adjustments(
@@ -295,7 +309,8 @@ def check_targets(field: str, limits: Vector, quota_spec: QuotaSpec) -> None:
     by_target = {LIMIT: limits, NOMINAL: quota_spec.nominal, BORROWING: quota_spec.borrowing}
     for index, rule in enumerate(quota_spec.adjustments):
         kinds = [kind for kind, _ in by_target.get(rule.target, ())]
-        if rule.target == WEIGHT or rule.kind in kinds or (kinds and not rule.kind):
+        has_value = rule.kind in kinds if rule.kind else bool(kinds)
+        if rule.target == WEIGHT or has_value:
             continue
         name = f"{TARGET_NAMES[rule.target]} for {rule.kind or 'any kind'}"
         remedy = "set it first with `raftalloc quota set` (0 is allowed)"
@@ -334,17 +349,23 @@ def _parse_adjustment(field: str, message: quotas_pb2.Adjustment) -> Adjustment:
 
 
 def _parse_duration(field: str, value: int) -> int:
-    return validation.int_in_range(field, value, COOLDOWN_MS_MIN, DURATION_MS_MAX) if value else 0
+    if not value:
+        return 0
+    return validation.int_in_range(field, value, COOLDOWN_MS_MIN, DURATION_MS_MAX)
 
 
 def _parse_condition(field: str, message: quotas_pb2.Adjustment.Condition) -> Condition:
     if message.measure not in MEASURE_NAMES:
         choices = ", ".join(MEASURE_NAMES.values())
         raise InvalidRequest(f"{field}.measure", "is missing or invalid", f"use one of: {choices}")
-    maximum = {OLDEST_WAIT: DURATION_MS_MAX, PENDING_COUNT: _WAITING_MAX}.get(
-        message.measure, _SHARE_MAX
-    )
-    kind = message.kind if message.measure > PENDING_COUNT else ""
+    kind = ""
+    if message.measure == OLDEST_WAIT:
+        maximum = DURATION_MS_MAX
+    elif message.measure == PENDING_COUNT:
+        maximum = _WAITING_MAX
+    else:  # The share of a resource that is in use.
+        maximum = _SHARE_MAX
+        kind = message.kind
     amount = validation.int_in_range(f"{field}.amount", message.amount, 0, maximum)
     return Condition(message.measure, amount, message.below, _parse_kind(f"{field}.kind", kind))
 
@@ -366,13 +387,12 @@ def _parse_step(field: str, message: quotas_pb2.Adjustment) -> int:
             "is required for an absolute amount",
             "set a resource kind, or adjust by a percentage",
         )
-    maximum = (
-        RELATIVE_STEP_MAX
-        if message.share
-        else WEIGHT_MAX
-        if message.target == WEIGHT
-        else AMOUNT_MAX
-    )
+    if message.share:
+        maximum = RELATIVE_STEP_MAX
+    elif message.target == WEIGHT:
+        maximum = WEIGHT_MAX
+    else:
+        maximum = AMOUNT_MAX
     return validation.int_in_range(f"{field}.by", message.by, -maximum, maximum)
 
 
@@ -453,52 +473,49 @@ def budget_to_proto(record: Budget) -> quotas_pb2.Budget:
         period=quotas_pb2.Budget.Period.ValueType(record.period),
         length_ms=record.length_ms,
         at_zero=quotas_pb2.Budget.AtZero.ValueType(record.at_zero),
-        warnings=record.warnings or (EXHAUSTED,),
+        warnings=record.warnings or (EXHAUSTED,),  # An empty list would select the defaults.
     )
 
 
-def usage_to_proto(record: records.Quota) -> quotas_pb2.QuotaUsage:
-    """Convert a quota's usage, listing each kind that it uses or that it or an ancestor limits."""
-    work.spend(100)
-    limits, limits_now, used = map(dict, (record.limits, record.effective_limits, record.used))
+def _kind_usages(record: records.Quota) -> Iterator[quotas_pb2.QuotaUsage.Kind]:
+    """Yield the usage of each kind that a quota uses, or that it or an ancestor limits."""
+    limits = dict(record.limits)
+    effective_limits = dict(record.effective_limits)
+    used = dict(record.used)
     nominal = dict(record.own)
     borrowed = dict(record.borrowed)
     lent = dict(record.lent)
     available = dict(record.available)
     entitlement = dict(record.entitlement)
     historical = dict(record.past)
-    fair_share_kinds = {
-        kind
-        for kind in (*entitlement, *historical)
-        if entitlement.get(kind) or historical.get(kind)
-    }
-    used_kinds = {kind for kind, amount in used.items() if amount}
-    configured_kinds = {*nominal, *record.spec.kinds}
-    kinds = sorted(
-        limits.keys() | available.keys() | used_kinds | configured_kinds | fair_share_kinds
-    )
+    kinds = {*limits, *available, *nominal, *record.spec.kinds}
+    for amounts in (used, entitlement, historical):
+        kinds.update(kind for kind, amount in amounts.items() if amount)
+    for kind in sorted(kinds):
+        yield quotas_pb2.QuotaUsage.Kind(
+            kind=kind,
+            used=used.get(kind, 0),
+            limited=kind in limits,
+            limit=limits.get(kind, 0),
+            limit_now=_if_adjusted(effective_limits.get(kind), limits.get(kind)),
+            nominal=nominal.get(kind, 0),
+            borrowed=borrowed.get(kind, 0),
+            lent=lent.get(kind, 0),
+            bounded=kind in available,
+            available=available.get(kind, 0),
+            scale=unit_scale(kind),
+            entitled=kind in entitlement,
+            entitlement=entitlement.get(kind, 0),
+            past_use=historical.get(kind, 0),
+        )
+
+
+def usage_to_proto(record: records.Quota) -> quotas_pb2.QuotaUsage:
+    work.spend(100)
     message = quotas_pb2.QuotaUsage(
         agent_type=record.name,
         parent=record.parent,
-        kinds=[
-            quotas_pb2.QuotaUsage.Kind(
-                kind=kind,
-                used=used.get(kind, 0),
-                limited=kind in limits,
-                limit=limits.get(kind, 0),
-                limit_now=_if_adjusted(limits_now.get(kind), limits.get(kind)),
-                nominal=nominal.get(kind, 0),
-                borrowed=borrowed.get(kind, 0),
-                lent=lent.get(kind, 0),
-                bounded=kind in available,
-                available=available.get(kind, 0),
-                scale=unit_scale(kind),
-                entitled=kind in entitlement,
-                entitlement=entitlement.get(kind, 0),
-                past_use=historical.get(kind, 0),
-            )
-            for kind in kinds
-        ],
+        kinds=_kind_usages(record),
         allowance=quota_spec_to_proto(record.spec),
         version=record.version,
         overrun_ms=record.overrun_ms,
@@ -569,6 +586,7 @@ def delegation_to_proto(record: records.DelegationUse) -> quotas_pb2.DelegationU
 
 
 def _if_adjusted(effective: int | None, configured: int | None) -> int | None:
+    """Return the effective value if an adjustment rule has changed it, and otherwise None."""
     return effective if effective != configured else None
 
 

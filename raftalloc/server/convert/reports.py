@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE
 from raftalloc.analytics.rates import MODES, PICOS_PER_MICRO, RATE_MAX, SUM, Rates
@@ -30,6 +30,14 @@ RATES_MAX: Final = 1_000
 SECOND_MS: Final = 1000
 
 
+class _Usage(NamedTuple):
+    """An amount times a duration, split to fit 64-bit fields. `exact_ms` is set if it is capped."""
+
+    seconds: int
+    remainder_ms: int
+    exact_ms: str = ""
+
+
 def check_report(request: ledger_pb2.ReportRequest) -> None:
     """Validate a report request and normalize its keywords. Raises InvalidRequest."""
     request.by = validation.one_of("by", request.by, GROUPINGS)
@@ -41,19 +49,21 @@ def check_report(request: ledger_pb2.ReportRequest) -> None:
         if rate.effective_ms:
             remedy = "omit it, or use Analytics.Cost with the stored prices"
             raise InvalidRequest(f"{field}.effective_ms", "is only for a price list", remedy)
-        validation.vector(f"{field}.kind", {rate.kind: 1}, 1, 1)
+        validation.vector(f"{field}.kind", {rate.kind: 1}, 1, 1)  # Checks only the kind.
         validation.optional_name(f"{field}.node_class", rate.node_class)
         validation.int_in_range(f"{field}.micros_per_hour", rate.micros_per_hour, 0, RATE_MAX)
         validation.int_in_range(
             f"{field}.picos_per_hour", rate.picos_per_hour, 0, PICOS_PER_MICRO - 1
         )
-    mode = request.billing = validation.one_of("billing", request.billing or SUM, MODES)
+    mode = validation.one_of("billing", request.billing or SUM, MODES)
+    request.billing = mode
     if mode != SUM and request.by in (KIND, NODE):
         problem = f"{mode!r} bills whole allocations and cannot be grouped by {request.by}"
         raise InvalidRequest("billing", problem, "use 'sum' billing or group by another field")
 
 
 def team_level(request: ledger_pb2.ReportRequest) -> int:
+    """Return the depth in the quota tree at which a quota counts as a team."""
     return request.level if request.HasField("level") else LEVEL_DEFAULT
 
 
@@ -78,39 +88,49 @@ def report_to_proto(report: Report) -> ledger_pb2.ReportResponse:
         warnings=[*describe_gap(period.from_ms, period.complete_from_ms), *report.warnings],
     )
     for line in report.lines:
-        message = response.lines.add(
+        usage = _split_usage(line.unit_ms)
+        response.lines.add(
             group=line.group,
             account=line.account,
             kind=line.kind,
             node_class=line.node_class,
             scale=unit_scale(line.kind),
+            unit_seconds=usage.seconds,
+            unit_ms=usage.remainder_ms,
+            exact_unit_ms=usage.exact_ms,
         )
-        message.unit_seconds, message.unit_ms, message.exact_unit_ms = _split(line.unit_ms)
     for (group, account), micros in report.costs.items():
         exact = str(micros) if micros > INT64_MAX else ""
         response.costs.add(
             group=group, account=account, micros=min(micros, INT64_MAX), exact_micros=exact
         )
     for kind in sorted({**report.capacity, **report.overdrawn}):
-        total = response.totals.add(kind=kind, scale=unit_scale(kind))
-        total.capacity_unit_seconds, total.capacity_unit_ms, total.exact_capacity_unit_ms = _split(
-            report.capacity.get(kind, 0)
-        )
-        total.overdrawn_unit_seconds, total.overdrawn_unit_ms, total.exact_overdrawn_unit_ms = (
-            _split(report.overdrawn.get(kind, 0))
+        capacity = _split_usage(report.capacity.get(kind, 0))
+        overdrawn = _split_usage(report.overdrawn.get(kind, 0))
+        response.totals.add(
+            kind=kind,
+            scale=unit_scale(kind),
+            capacity_unit_seconds=capacity.seconds,
+            capacity_unit_ms=capacity.remainder_ms,
+            exact_capacity_unit_ms=capacity.exact_ms,
+            overdrawn_unit_seconds=overdrawn.seconds,
+            overdrawn_unit_ms=overdrawn.remainder_ms,
+            exact_overdrawn_unit_ms=overdrawn.exact_ms,
         )
     return response
 
 
 def _complete_from_ms(answer: Period | HistoryPage, until_ms: int) -> int:
     """Return the time from which nothing was deleted, and nothing was lost in a restore."""
-    return max([answer.complete_from_ms, *(min(end, until_ms) for _, end in answer.lost)])
+    ends_of_losses = [min(end_ms, until_ms) for _, end_ms in answer.lost]
+    return max([answer.complete_from_ms, *ends_of_losses])
 
 
-def _split(unit_ms: int) -> tuple[int, int, str]:
-    """Return whole unit-seconds, the remainder, and the exact total if the seconds had to be capped."""
-    seconds, rest = divmod(unit_ms, SECOND_MS)
-    return min(seconds, INT64_MAX), rest, str(unit_ms) if seconds > INT64_MAX else ""
+def _split_usage(unit_ms: int) -> _Usage:
+    seconds, remainder_ms = divmod(unit_ms, SECOND_MS)
+    if seconds > INT64_MAX:
+        return _Usage(INT64_MAX, remainder_ms, exact_ms=str(unit_ms))
+    return _Usage(seconds, remainder_ms)
 
 
 def parse_history(request: events_pb2.HistoryRequest) -> HistoryQuery:

@@ -1,8 +1,10 @@
 """Cache converted Allocate requests by their bytes, since agents repeat the same requests.
 
 Commands are immutable and exclude the principal and idempotency fields, so equal bytes give equal
-commands for one scope until the quotas change, which can change their agent type.
-Invalid requests are not cached.
+commands. The exception is the agent type, which is matched against the quotas that the caller may
+use. The key therefore includes those quotas, and a change of quotas or rules empties the cache.
+
+Invalid requests are not cached, so a hit needs no validation.
 """
 
 from __future__ import annotations
@@ -32,8 +34,6 @@ BATCH_MAX: Final = 10_000
 CACHED_REQUESTS_MAX: Final = 16_384
 CACHED_REQUEST_BYTES_MAX: Final = 1_024
 """Largest cached request. This bounds the cache to a few tens of megabytes."""
-
-
 LISTS_MAX: Final = 64
 LIST_BYTES_MAX: Final = 1 << 17
 """Count and size limits for cached request lists and their command columns."""
@@ -63,7 +63,7 @@ class RequestCache:
         self._versions = (0, 0)
 
     def at(self, state: State, within: tuple[str, ...] = ()) -> RequestCache:
-        """Match agent types as `match_agent_type` does from now on, and return the cache."""
+        """Select the state and the caller's quotas for the next conversions, and return the cache."""
         versions = state.rules_version, state.quotas.version
         if versions != self._versions:
             self._commands.clear()
@@ -73,30 +73,35 @@ class RequestCache:
         self._within = within
         return self
 
-    def parse_list(self, key: tuple[bytes, ...]) -> CommandList:
+    def parse_list(self, encoded_requests: tuple[bytes, ...]) -> CommandList:
         """Convert serialized requests that have no idempotency field.
 
         Raises InvalidRequest or DecodeError for the first invalid request.
         """
-        cached = self._lists.get((self._within, key))
-        if cached is None:
-            converted = [
-                self._commands.get((self._within, data)) or self._get_or_parse(data) for data in key
-            ]
-            columns = records_to_columns(
-                COMMANDS.layouts[COMMANDS.type_ids[commands.Allocate]], converted
-            )
-            distinct = {
-                (each.agent_type, each.terms.pool, each.priority, each.protected): each
-                for each in converted
-            }
-            agent_types = [command.agent_type for command in converted]
-            cached = CommandList(agent_types, columns, list(distinct.values()))
-            if sum(map(len, key)) <= LIST_BYTES_MAX:
+        command_list = self._lists.get((self._within, encoded_requests))
+        if command_list is None:
+            command_list = self._build_list(encoded_requests)
+            if sum(map(len, encoded_requests)) <= LIST_BYTES_MAX:
                 if len(self._lists) >= LISTS_MAX:
-                    del self._lists[next(iter(self._lists))]
-                self._lists[self._within, key] = cached
-        return cached
+                    oldest_key = next(iter(self._lists))
+                    del self._lists[oldest_key]
+                self._lists[self._within, encoded_requests] = command_list
+        return command_list
+
+    def _build_list(self, encoded_requests: tuple[bytes, ...]) -> CommandList:
+        # The lookup is repeated here to save a call for each hit.
+        allocates = [
+            self._commands.get((self._within, data)) or self._get_or_parse(data)
+            for data in encoded_requests
+        ]
+        layout = COMMANDS.layouts[COMMANDS.type_ids[commands.Allocate]]
+        columns = records_to_columns(layout, allocates)
+        by_checked_fields = {
+            (command.agent_type, command.terms.pool, command.priority, command.protected): command
+            for command in allocates
+        }
+        agent_types = [command.agent_type for command in allocates]
+        return CommandList(agent_types, columns, list(by_checked_fields.values()))
 
     def parse_command(self, request: allocator_pb2.AllocateRequest) -> commands.Allocate:
         """Convert a request that has no idempotency field. Raises InvalidRequest."""

@@ -1,4 +1,9 @@
-"""Convert the requests and responses of the Reservations service."""
+"""Convert the requests and responses of the Reservations service.
+
+A reservation books capacity for one window. A template is the stored definition of a named,
+recurring or conditional reservation, from which the cluster books windows. The API presents both
+as a `Reservation`.
+"""
 
 from __future__ import annotations
 
@@ -48,17 +53,18 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
     demand, models = _parse_resources(request)
     shared_with = requests.parse_quota_names("shared_with", request.shared_with)
     if request.name and not agent_type and not shared_with:
-        agent_type = (
-            DEFAULT_QUOTA  # Its exported definition names this quota, and must mean the same.
-        )
+        # The exported definition will name this quota, and must mean the same when it is applied.
+        agent_type = DEFAULT_QUOTA
     if request.standing and agent_type and not shared_with:
         shared_with = (agent_type,)
+    if not agent_type:
+        agent_type = shared_with[0] if len(shared_with) == 1 else DEFAULT_QUOTA
     duration_ms = validation.duration_ms("duration_ms", request.duration_ms)
     wait_ms = validation.duration_ms("expires_after_ms", request.expires_after_ms)
     nodes = validation.int_in_range("nodes", request.nodes or 1, 1, NODES_MAX)
     return commands.Reserve(
         agent_id=agent_id,
-        agent_type=agent_type or (shared_with[0] if len(shared_with) == 1 else DEFAULT_QUOTA),
+        agent_type=agent_type,
         workflow_id=workflow_id,
         priority=requests.parse_priority(request.priority),
         demand=demand,
@@ -73,7 +79,7 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
         idle_ms=validation.duration_ms("idle_timeout_ms", request.idle_timeout_ms),
         cron=_parse_cron(request.cron, duration_ms) if request.cron else "",
         timezone=parse_zone(request.timezone or "UTC") if request.cron else "",
-        trigger=condition and validation.required_name(condition, getattr(request, condition)),
+        trigger=_parse_trigger_name(request, condition),
         trigger_on=_CONDITIONS.get(condition, ON_NAME),
         wait_ms=(wait_ms or EXPIRY_DEFAULT_MS) if condition else 0,
         name=_parse_name(request.name),
@@ -81,7 +87,15 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
     )
 
 
+def _parse_trigger_name(request: reservations_pb2.ReserveRequest, condition: str) -> str:
+    """Return the trigger or workflow that the field `condition` names, or "" if there is none."""
+    if not condition:
+        return ""
+    return validation.required_name(condition, getattr(request, condition))
+
+
 def _parse_name(name: str) -> str:
+    """Validate a name, which must not look like an id or like QUOTA/NAME."""
     if name.isdecimal() or "/" in name:
         remedy = "use a name such as nightly: not a number, and without a slash"
         raise InvalidRequest("name", f"{name!r:.60} is not a valid reservation name", remedy)
@@ -90,6 +104,8 @@ def _parse_name(name: str) -> str:
 
 def definition_to_proto(command: commands.Reserve) -> reservations_pb2.ReserveRequest:
     """Return the canonical request that `parse_reserve` converts to a command."""
+    # One node is the default, but without resources the count is what requests a whole node.
+    is_default_count = command.nodes == 1 and bool(command.demand)
     request = reservations_pb2.ReserveRequest(
         name=command.name,
         workflow_id=command.workflow_id,
@@ -100,17 +116,17 @@ def definition_to_proto(command: commands.Reserve) -> reservations_pb2.ReserveRe
         gpu_models=command.gpu_models,
         constraints=[
             types_pb2.Constraint(
-                key=each.key,
-                operator=types_pb2.Constraint.Operator.ValueType(each.operator),
-                values=each.values,
+                key=constraint.key,
+                operator=types_pb2.Constraint.Operator.ValueType(constraint.operator),
+                values=constraint.values,
             )
-            for each in command.constraints
+            for constraint in command.constraints
         ],
         start_ms=command.start_ms,
         duration_ms=command.duration_ms,
         standing=not command.duration_ms,
         pool=command.pool,
-        nodes=0 if command.nodes == 1 and command.demand else max(command.nodes, 0),
+        nodes=0 if is_default_count else _explicit_node_count(command.nodes),
         all_nodes=command.nodes == commands.ALL_NODES,
         earliest=command.earliest,
         tentative=command.tentative,
@@ -124,6 +140,11 @@ def definition_to_proto(command: commands.Reserve) -> reservations_pb2.ReserveRe
         if command.trigger and trigger_on == command.trigger_on:
             setattr(request, field, command.trigger)
     return request
+
+
+def _explicit_node_count(nodes: int) -> int:
+    """Return the API's `nodes`, which is 0 when `all_nodes` is set."""
+    return 0 if nodes == commands.ALL_NODES else nodes
 
 
 def _parse_resources(request: reservations_pb2.ReserveRequest) -> tuple[Vector, tuple[str, ...]]:
@@ -167,42 +188,45 @@ def find(state: State, reservation_id: int) -> reservations_pb2.Reservation | No
     """Return the template or reservation that an ID stands for, or None."""
     if template := views.template(state, reservation_id):
         return _describe_template(state, template)
-    found = views.reservation(state, reservation_id)
-    return reservation_to_proto(found) if found else None
+    reservation = views.reservation(state, reservation_id)
+    return reservation_to_proto(reservation) if reservation else None
 
 
 def find_all(state: State, workflow_id: str) -> list[reservations_pb2.Reservation]:
     """Return the reservations and templates, of one workflow if it is given."""
-    found = [
-        _describe_template(state, each) for each in views.templates(state, workflow_id=workflow_id)
-    ]
-    described = {each.id for each in found if not each.HasField("template")}
-    booked = views.reservations(state, workflow_id=workflow_id)
-    return found + [
-        reservation_to_proto(each) for each in booked if each.template_id not in described
+    templates = views.templates(state, workflow_id=workflow_id)
+    messages = [_describe_template(state, template) for template in templates]
+    # A template that appears as its only window must not have that window listed again.
+    shown_as_window = {message.id for message in messages if not message.HasField("template")}
+    return messages + [
+        reservation_to_proto(reservation)
+        for reservation in views.reservations(state, workflow_id=workflow_id)
+        if reservation.template_id not in shown_as_window
     ]
 
 
 def _describe_template(state: State, view: views.TemplateView) -> reservations_pb2.Reservation:
     """Describe a template. A named one with a single window appears as that window."""
-    defined = view.definition
-    window = None if defined.cron else views.reservation(state, defined.reservation_id)
+    definition = view.definition
+    window = None if definition.cron else views.reservation(state, definition.reservation_id)
     message = reservation_to_proto(window) if window else template_to_proto(view)
-    if defined.name:
-        message.id = defined.reservation_id
+    if definition.name:
+        message.id = definition.reservation_id
         message.template_id = 0
-        message.name = defined.name
-        message.definition.CopyFrom(definition_to_proto(to_command(defined)))
+        message.name = definition.name
+        message.definition.CopyFrom(definition_to_proto(to_command(definition)))
     return message
 
 
 def reserve_response(
     request: reservations_pb2.ReserveRequest, outcome: records.Outcome, state: State
 ) -> reservations_pb2.ReserveResponse:
-    found = find(state, outcome.subject)
-    if found is None:  # This is a retry, and the reservation has ended since the first attempt.
+    reservation = find(state, outcome.subject)
+    if (
+        reservation is None
+    ):  # This is a retry, and the reservation has ended since the first attempt.
         is_fixed = request.start_ms and request.duration_ms and not request.earliest
-        found = _Reservation(
+        reservation = _Reservation(
             id=outcome.subject,
             state=_Reservation.STATE_ENDED,
             workflow_id=request.workflow_id,
@@ -212,11 +236,14 @@ def reserve_response(
             end_ms=request.start_ms + request.duration_ms if is_fixed else 0,
             index=outcome.index,
         )
-    return reservations_pb2.ReserveResponse(reservation=found)
+    return reservations_pb2.ReserveResponse(reservation=reservation)
 
 
 def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reservation:
     work.spend(25)
+    suppliers = None
+    if not record.nodes:  # Otherwise each part in `nodes` has its own.
+        suppliers = responses.suppliers_by_kind(record.demand, record.suppliers)
     return _Reservation(
         id=record.reservation_id,
         state=_Reservation.STATE_OPEN if record.open else _Reservation.STATE_BOOKED,
@@ -230,9 +257,7 @@ def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reserv
         risk_reason=record.risk_reason,
         risk_node_id=record.risk_node_id,
         node_id=record.node_id,
-        suppliers=None
-        if record.nodes
-        else responses.suppliers_by_kind(record.demand, record.suppliers),
+        suppliers=suppliers,
         devices=responses.device_numbers(record.devices),
         start_ms=record.start_ms,
         end_ms=record.end_ms,
@@ -247,37 +272,44 @@ def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reserv
 
 def template_to_proto(view: views.TemplateView) -> reservations_pb2.Reservation:
     work.spend(50 + 5 * len(view.occurrences))
-    defined = view.definition
+    definition = view.definition
     template = reservations_pb2.ReservationTemplate(
-        duration_ms=defined.duration_ms,
-        nodes=max(defined.nodes, 0),
-        all_nodes=defined.nodes == commands.ALL_NODES,
-        cron=defined.cron,
-        timezone=defined.timezone,
-        expires_ms=defined.expires_ms,
+        duration_ms=definition.duration_ms,
+        nodes=_explicit_node_count(definition.nodes),
+        all_nodes=definition.nodes == commands.ALL_NODES,
+        cron=definition.cron,
+        timezone=definition.timezone,
+        expires_ms=definition.expires_ms,
         occurrences=[
             reservations_pb2.Occurrence(
-                start_ms=each.start_ms, reservation_id=each.reservation_id, code=each.code
+                start_ms=occurrence.start_ms,
+                reservation_id=occurrence.reservation_id,
+                code=occurrence.code,
             )
-            for each in view.occurrences
+            for occurrence in view.occurrences
         ],
     )
     for field, trigger_on in _CONDITIONS.items():
-        if trigger_on == defined.trigger_on:
-            setattr(template, field, defined.trigger)
-    state = _Reservation.STATE_TRIGGERED if view.is_triggered else _Reservation.STATE_CONDITIONAL
+        if trigger_on == definition.trigger_on:
+            setattr(template, field, definition.trigger)
+    if definition.cron:
+        state = _Reservation.STATE_RECURRING
+    elif view.is_triggered:
+        state = _Reservation.STATE_TRIGGERED
+    else:
+        state = _Reservation.STATE_CONDITIONAL
     return _Reservation(
-        id=defined.reservation_id,
-        state=_Reservation.STATE_RECURRING if defined.cron else state,
-        agent_id=defined.agent_id,
-        agent_type=defined.agent_type,
-        workflow_id=defined.workflow_id,
-        principal=defined.principal,
-        priority=responses.PRIORITIES[defined.priority],
-        resources=dict(defined.demand),
+        id=definition.reservation_id,
+        state=state,
+        agent_id=definition.agent_id,
+        agent_type=definition.agent_type,
+        workflow_id=definition.workflow_id,
+        principal=definition.principal,
+        priority=responses.PRIORITIES[definition.priority],
+        resources=dict(definition.demand),
         index=view.index,
-        pool=defined.pool,
-        shared_with=defined.shared_with,
-        idle_timeout_ms=defined.idle_ms,
+        pool=definition.pool,
+        shared_with=definition.shared_with,
+        idle_timeout_ms=definition.idle_ms,
         template=template,
     )

@@ -98,8 +98,9 @@ def allocation_to_proto(record: records.Allocation) -> types_pb2.Allocation:
 def _allocation_state(record: records.Allocation) -> types_pb2.Allocation.State.ValueType:
     if record.preempt_ms:
         return types_pb2.Allocation.STATE_PREEMPTING
-    migrating = types_pb2.Allocation.STATE_MIGRATING
-    return migrating if record.replacement else _LIVE
+    if record.replacement:
+        return types_pb2.Allocation.STATE_MIGRATING
+    return _LIVE
 
 
 def pending_to_proto(record: records.PendingRequestView) -> types_pb2.Allocation:
@@ -148,9 +149,9 @@ def outlook_to_proto(
     assumptions = forecast.assumptions if forecast and with_assumptions else ()
     estimate = estimate_to_proto(get_estimate(forecast, request_id), assumptions)
     if ranges is not None:
-        found = ranges.get(request_id)
-        message = UNKNOWN_REASONS.get(found.unknown, "")
-        estimate.likely.CopyFrom(types_pb2.StartRange(**found._asdict(), message=message))
+        start_range = ranges.get(request_id)
+        message = UNKNOWN_REASONS.get(start_range.unknown, "")
+        estimate.likely.CopyFrom(types_pb2.StartRange(**start_range._asdict(), message=message))
     return estimate
 
 
@@ -201,11 +202,8 @@ def ended_member_to_proto(
 ) -> types_pb2.Allocation:
     """Reconstruct an ended member of an earlier grant from the retried request."""
     work.spend(25)
-    demand = command.demand
-    end_id = outcome.subject
-    for each, count in member_demands(demand, command.count, command.terms.roles):
-        demand = each if allocation_id >= end_id else demand
-        end_id = end_id + count
+    # Members of one grant have consecutive ids and fencing tokens.
+    member = allocation_id - outcome.subject
     return types_pb2.Allocation(
         id=allocation_id,
         request_id=outcome.subject,
@@ -215,9 +213,8 @@ def ended_member_to_proto(
         workflow_id=command.workflow_id,
         principal=principal,
         priority=PRIORITIES[command.priority],
-        resources=dict(demand),
-        # Members of one grant have consecutive ids and fencing tokens.
-        fencing_token=outcome.token + allocation_id - outcome.subject,
+        resources=dict(_member_demand(command, member)),
+        fencing_token=outcome.token + member,
         lease_ttl_ms=command.lease_ttl_ms,
         reservation_id=command.reservation_id,
         index=outcome.index,
@@ -226,9 +223,19 @@ def ended_member_to_proto(
     )
 
 
-def suppliers_by_kind(demand: Vector, rows: tuple[str, ...]) -> dict[str, str]:
+def _member_demand(command: Allocate, member: int) -> Vector:
+    """Return the demand of a request's zero-based `member`, which in a gang depends on its role."""
+    members_so_far = 0
+    for demand, count in member_demands(command.demand, command.count, command.terms.roles):
+        members_so_far += count
+        if member < members_so_far:
+            return demand
+    raise AssertionError(f"the request has no member {member}")
+
+
+def suppliers_by_kind(demand: Vector, suppliers: tuple[str, ...]) -> dict[str, str]:
     """Map each resource kind to the node or provider that supplies it."""
-    return {kind: row for (kind, _), row in zip(demand, rows, strict=True)}
+    return {kind: supplier for (kind, _), supplier in zip(demand, suppliers, strict=True)}
 
 
 def device_numbers(devices: Vector) -> list[int]:
@@ -292,7 +299,7 @@ def utilization_to_proto(
 def explanation_to_proto(record: records.Explanation, index: int) -> allocator_pb2.ExplainResponse:
     return allocator_pb2.ExplainResponse(
         verdict=_VERDICTS[record.verdict],
-        blockers=[blocker_to_proto(item) for item in record.blockers],
+        blockers=[blocker_to_proto(blocker) for blocker in record.blockers],
         nodes_count=record.nodes,
         filtered=dict(record.filtered),
         feasible_count=record.feasible,
@@ -325,58 +332,7 @@ def explanation_to_proto(record: records.Explanation, index: int) -> allocator_p
 
 def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
     """Convert a blocker and add a readable message."""
-    subject = record.subject or "the fleet"
-    if record.message:
-        message = record.message
-    elif record.rule in checks.COUNT_RULES:
-        message = (
-            f"{subject}: {record.requested} requested, {record.available} more allowed at a time"
-        )
-    elif record.code == RESERVED:
-        what = "quota" if record.rule else "capacity"
-        message = f"a reservation needs the free {what} before this request would end"
-    elif record.code == NODE_NOT_READY:
-        nodes = [UnreadyNode(subject, record.rule)]
-        message = f"{describe_unready(nodes)}: {suggest_return(nodes)}"
-    elif record.code == NODE_LOST:
-        message = f"allocations on lost node {subject} keep their quota and provider capacity until they end"
-    elif record.code == rejections.RESERVATION_AT_RISK:
-        message = f"{subject} cannot serve the reservation at present"
-    elif record.code == explain_preemption.PREEMPTION:
-        message = explain_preemption.MESSAGES[record.rule].format(subject=record.subject)
-    elif record.code == rejections.SCHEDULING_PAUSED:
-        message = (
-            "scheduling is paused for recovery until an operator runs `raftalloc admin resume`"
-        )
-    elif record.code == rejections.NODE_THROTTLED:
-        message = "nodes throttled for high CPU or memory use accept only critical requests"
-    elif record.code == AWAITED:
-        message = "the free capacity is held for a migration or reservation that is waiting for it"
-    elif record.code == PROMISED:
-        owner = f"pending request {record.subject}" if record.subject else "a pending request"
-        message = f"the free {'quota' if record.rule else 'capacity'} is held for {owner}"
-    elif not record.kind and record.requested == 1:
-        message = _describe_node_filter(record)
-    elif record.code == rejections.BUDGET_EXCEEDED:
-        requested, left = (
-            format_unit_seconds(record.kind, n) for n in (record.requested, record.available)
-        )
-        budget = "workflow's budget" if record.rule == WORKFLOW_BUDGET else "budget"
-        message = f"{subject}: {requested} of {record.kind} requested, {left} left in the {budget}"
-    elif record.kind:
-        requested = format_quantity(record.kind, record.requested)
-        available = format_quantity(record.kind, record.available)
-        message = (
-            f"{subject}: not enough {record.kind}: {requested} requested, "
-            f"{available} {display_unit(record.kind)} available"
-        )
-        if record.available >= record.requested:  # This kind ruled out only some nodes.
-            message = (
-                f"{requested} of {record.kind} requested, more than some nodes have; "
-                f"the most on one node is {available}"
-            )
-    else:
-        message = f"{subject}: {record.requested} needed, {record.available} available"
+    message = _describe_blocker(record)
     if record.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS):
         message += " for this agent"
     return allocator_pb2.Blocker(
@@ -391,11 +347,67 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
     )
 
 
+def _describe_blocker(record: records.Blocker) -> str:
+    subject = record.subject or "the fleet"
+    scarce = "quota" if record.rule else "capacity"
+    if record.message:
+        return record.message
+    if record.rule in checks.COUNT_RULES:
+        return f"{subject}: {record.requested} requested, {record.available} more allowed at a time"
+    if record.code == RESERVED:
+        return f"a reservation needs the free {scarce} before this request would end"
+    if record.code == NODE_NOT_READY:
+        nodes = [UnreadyNode(subject, record.rule)]
+        return f"{describe_unready(nodes)}: {suggest_return(nodes)}"
+    if record.code == NODE_LOST:
+        return f"allocations on lost node {subject} keep their quota and provider capacity until they end"
+    if record.code == rejections.RESERVATION_AT_RISK:
+        return f"{subject} cannot serve the reservation at present"
+    if record.code == explain_preemption.PREEMPTION:
+        return explain_preemption.MESSAGES[record.rule].format(subject=record.subject)
+    if record.code == rejections.SCHEDULING_PAUSED:
+        return "scheduling is paused for recovery until an operator runs `raftalloc admin resume`"
+    if record.code == rejections.NODE_THROTTLED:
+        return "nodes throttled for high CPU or memory use accept only critical requests"
+    if record.code == AWAITED:
+        return "the free capacity is held for a migration or reservation that is waiting for it"
+    if record.code == PROMISED:
+        owner = f"pending request {record.subject}" if record.subject else "a pending request"
+        return f"the free {scarce} is held for {owner}"
+    return _describe_shortage(record, subject)
+
+
+def _describe_shortage(record: records.Blocker, subject: str) -> str:
+    """Describe a blocker that compares a requested amount with an available one."""
+    if not record.kind and record.requested == 1:  # The request needs one matching node.
+        return _describe_node_filter(record)
+    if record.code == rejections.BUDGET_EXCEEDED:
+        requested = format_unit_seconds(record.kind, record.requested)
+        left = format_unit_seconds(record.kind, record.available)
+        budget = "workflow's budget" if record.rule == WORKFLOW_BUDGET else "budget"
+        return f"{subject}: {requested} of {record.kind} requested, {left} left in the {budget}"
+    if not record.kind:
+        return f"{subject}: {record.requested} needed, {record.available} available"
+    requested = format_quantity(record.kind, record.requested)
+    available = format_quantity(record.kind, record.available)
+    if record.available >= record.requested:  # This kind ruled out only some nodes.
+        return (
+            f"{requested} of {record.kind} requested, more than some nodes have; "
+            f"the most on one node is {available}"
+        )
+    return (
+        f"{subject}: not enough {record.kind}: {requested} requested, "
+        f"{available} {display_unit(record.kind)} available"
+    )
+
+
 def _describe_node_filter(record: records.Blocker) -> str:
     """Describe a node filter and how many nodes pass it but fail another check."""
     if record.code in _BLOCKER_MESSAGES:
         return _BLOCKER_MESSAGES[record.code].format(subject=record.subject)
-    rule = record.code.lower().replace("_", " ") + (f" {record.subject}" * bool(record.subject))
+    rule = record.code.lower().replace("_", " ")
+    if record.subject:
+        rule += f" {record.subject}"
     if not record.available:
         return f"{rule}: no node matches"
     plural = "nodes match but fail" if record.available > 1 else "node matches but fails"
@@ -413,7 +425,7 @@ def queue_settings_to_proto(record: QueueSet) -> queue_pb2.QueueSettings:
         min_run_ms=record.min_run_ms,
         preemptions_per_hour=record.per_hour,
         half_life_ms=record.half_life_ms,
-        reset=queue_pb2.QueueSettings.Reset.ValueType(record.reset + 1),
+        reset=queue_pb2.QueueSettings.Reset.ValueType(record.reset + 1),  # The API's 0 is unset.
         past_weight=record.past_weight,
         cpu_threshold=record.cpu_threshold,
         memory_threshold=record.memory_threshold,
@@ -463,6 +475,7 @@ def allocate_response(
         index=outcome.index or result.index, replayed=outcome.replayed
     )
     if outcome.rejection is not None and outcome.status == records.REJECTED:
+        # Older rules cannot queue a request that draws on a reservation.
         may_wait = state.rules.flexible_draws or not envelope.command.reservation_id
         response.rejected.CopyFrom(rejection_to_proto(outcome.rejection, may_wait=may_wait))
         return response
@@ -475,14 +488,12 @@ def allocate_response(
     response.granted.allocations.extend(
         work.counted(_grant_members(state, envelope, outcome, result.granted[row]), 3)
     )
-    if not (envelope.command.duration_ms or envelope.command.reservation_id):
-        ends = (
-            each.ends_ms
-            for each in result.granted[row]
-            if each.ends_ms and not envelope.command.reservation
-        )
-        response.granted.imposed_end_ms = min(ends, default=0)
-    if pending is not None:
+    command = envelope.command
+    if not (command.duration_ms or command.reservation_id):
+        # The request asked for no end, so the scheduler imposed any end that a member has.
+        ends = [member.ends_ms for member in result.granted[row] if member.ends_ms]
+        response.granted.imposed_end_ms = 0 if command.reservation else min(ends, default=0)
+    if pending is not None:  # Only some members have started.
         response.granted.queued.CopyFrom(queued_to_proto(pending, outcome))
     return response
 
@@ -495,9 +506,9 @@ def _grant_members(
 ) -> list[types_pb2.Allocation]:
     """Return all members of a grant. On a retry, some may already have ended."""
     if len(live) == outcome.count:
-        return [allocation_to_proto(item) for item in live]
+        return [allocation_to_proto(allocation) for allocation in live]
     assert isinstance(envelope.command, Allocate)
-    by_id = {item.allocation_id: item for item in live}
+    by_id = {allocation.allocation_id: allocation for allocation in live}
     members = []
     for allocation_id in range(outcome.subject, outcome.subject + outcome.count):
         if allocation_id in by_id:

@@ -1,4 +1,4 @@
-"""Convert rollup queries and results."""
+"""Convert queries and results of rollups: usage history, summed by time and dimension."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ def parse_query(request: rollups_pb2.RollupsRequest) -> Query:
         raise InvalidRequest("measures", "is required", validation.suggest("", MEASURE_NAMES))
     group_by = _parse_keywords("group_by", request.group_by, DIMENSIONS)
     filters = _parse_filters(request)
+    # These dimensions have very many values, so their combinations are not stored.
     wide = [name for name in WIDE_DIMENSIONS if name in group_by or name in filters]
     if len(wide) > 1:
         problem = f"cannot combine {' and '.join(wide)}"
@@ -64,7 +65,8 @@ def check_period(from_ms: int, until_ms: int) -> None:
 
 def describe_gap(from_ms: int, complete_from_ms: int) -> list[str]:
     """Return a warning if the start of a period is incomplete."""
-    start = to_datetime(-(-complete_from_ms // 1000) * 1000)
+    rounded_up_seconds = (complete_from_ms + 999) // 1000
+    start = to_datetime(rounded_up_seconds * 1000)
     if start is None or complete_from_ms <= from_ms:
         return []
     return [f"complete only from {start:%Y-%m-%dT%H:%M:%SZ}: earlier data is no longer kept"]
@@ -100,12 +102,13 @@ def _parse_keywords(field: str, values: Sequence[str], choices: Sequence[str]) -
 
 
 def _parse_filters(request: rollups_pb2.RollupsRequest) -> dict[str, tuple[str, ...]]:
-    names = _parse_keywords("filters", [each.dimension for each in request.filters], DIMENSIONS)
+    dimensions = [message.dimension for message in request.filters]
+    names = _parse_keywords("filters", dimensions, DIMENSIONS)
     filters = {}
-    for position, (name, each) in enumerate(zip(names, request.filters, strict=True)):
+    for position, (name, message) in enumerate(zip(names, request.filters, strict=True)):
         field = f"filters[{position}].values"
-        validation.max_items(field, each.values, FILTER_VALUES_MAX)
-        if not each.values:
+        validation.max_items(field, message.values, FILTER_VALUES_MAX)
+        if not message.values:
             raise InvalidRequest(field, "is empty", "list the values to keep, or omit the filter")
-        filters[name] = tuple(each.values)
+        filters[name] = tuple(message.values)
     return filters

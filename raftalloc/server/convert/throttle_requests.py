@@ -1,4 +1,9 @@
-"""Validate requests of the Throttle service and convert them to commands."""
+"""Validate requests of the Throttle service and convert them to commands.
+
+Callers use a rate limit in one of two ways. A client-side limiter, the *holder*, *draws* tokens in
+bulk and spends them locally. A caller without a limiter acquires a *permit* for each call, and
+settles it afterwards. Both report the provider's responses as *feedback*.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +73,9 @@ def parse_key(
         )
     if quota:
         return name, throttle.QUOTA_PREFIX + quota
-    return name, throttle.AGENT_PREFIX + agent_id if agent_id else throttle.PROVIDER_SCOPE
+    if agent_id:
+        return name, throttle.AGENT_PREFIX + agent_id
+    return name, throttle.PROVIDER_SCOPE
 
 
 def parse_set_limit(request: pb.SetLimitRequest) -> throttle.SetRateLimit:
@@ -85,9 +92,12 @@ def parse_set_limit(request: pb.SetLimitRequest) -> throttle.SetRateLimit:
         raise InvalidRequest("limit.fallback_percent", problem, "remove one of them")
     breaker = _parse_settings("limit.breaker", limit.breaker, _BREAKER_RANGES)
     adaptive = _parse_settings("limit.adaptive", limit.adaptive, _ADAPTIVE_RANGES)
+    rates = _parse_rates(limit)
+    fallback_percent, fallback_clients = _parse_fallback(limit)
     spec = throttle.LimitSpec(
-        _parse_rates(limit),
-        *_parse_fallback(limit),
+        rates,
+        fallback_percent,
+        fallback_clients,
         throttle.BreakerPolicy(limit.breaker.disabled, **breaker),
         throttle.AdaptivePolicy(limit.adaptive.disabled, **adaptive),
         limit.own_account,
@@ -208,10 +218,11 @@ def parse_caller(caller: pb.ThrottleCaller) -> throttle.Caller:
 
 @lru_cache(_CALLERS_CACHED)
 def _parse_caller(data: bytes) -> throttle.Caller:
-    """Cached, because every draw of a limiter repeats its caller."""
+    """Convert a serialized caller. Every draw of a limiter repeats it, so the result is cached."""
     caller = pb.ThrottleCaller.FromString(data)
     allocation_id = validation.optional_id("caller.allocation_id", caller.allocation_id)
-    name = (optional_name if allocation_id else required_name)("caller.name", caller.name)
+    parse_name = optional_name if allocation_id else required_name  # An allocation implies it.
+    name = parse_name("caller.name", caller.name)
     agent_id = optional_name("caller.agent_id", caller.agent_id)
     agent_type = optional_name("caller.agent_type", caller.agent_type) or infer_agent_type(agent_id)
     priority = parse_priority(caller.priority)
@@ -281,23 +292,26 @@ def _parse_rates(limit: pb.RateLimit) -> tuple[throttle.Rate, ...]:
             problem = f"repeats a period for {rate.dimension}"
             raise InvalidRequest(field, problem, "give one rate per dimension and period")
         rates[rate.dimension, rate.period_ms] = rate
-    if slots:
+    if slots:  # The core stores a concurrency limit as one more bucket.
         return (*rates.values(), throttle.Rate(throttle.SLOTS, slots, 1_000, slots))
     return tuple(rates.values())
 
 
 def _parse_fallback(limit: pb.RateLimit) -> tuple[int, int]:
+    """Return the share that is set aside for outages, and the number of clients that divide it."""
     percent = int_in_range("limit.fallback_percent", limit.fallback_percent, 0, 90)
     clients = int_in_range("limit.fallback_clients", limit.fallback_clients, 0, 256)
     if clients and not percent:
         raise InvalidRequest("limit.fallback_clients", "has no effect", "set fallback_percent too")
-    return (percent, clients or _FALLBACK_CLIENTS_DEFAULT) if percent else (0, 0)
+    if not percent:
+        return 0, 0
+    return percent, clients or _FALLBACK_CLIENTS_DEFAULT
 
 
 def _parse_settings(
     field: str, message: Message, ranges: Mapping[str, tuple[int, int]]
 ) -> dict[str, int]:
-    """Return the settings that are not left at 0."""
+    """Validate and return the settings of a policy, except those at 0, which keep their default."""
     return {
         name: int_in_range(f"{field}.{name}", value, low, high)
         for name, (low, high) in ranges.items()

@@ -1,4 +1,4 @@
-"""Build the responses of the Throttle service."""
+"""Build the responses of the Throttle service. `throttle_requests` defines the terms."""
 
 from __future__ import annotations
 
@@ -17,11 +17,13 @@ from raftalloc.server.convert.bills import grant_to_proto
 from raftalloc.server.convert.throttle_requests import parse_key
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftalloc.core.model.records import Outcome
     from raftalloc.core.model.throttle_events import RateDrawn
     from raftalloc.core.query.throttle import LimitStatus
     from raftalloc.core.state.root import State
-    from raftalloc.core.state.throttle.limits import Health
+    from raftalloc.core.state.throttle.limits import Health, Limit
 
 REPORT_MS_MAX: Final = 4_000
 REPORTS_PER_REFILL: Final = 4
@@ -32,18 +34,14 @@ def set_limit_response(
     request: pb.SetLimitRequest, outcome: Outcome, state: State
 ) -> pb.SetLimitResponse:
     name, scope = parse_key(request.limit)
-    found = limit_statuses(state, name, state.now_ms, (scope,))
-    status = status_to_proto(found[0]) if found else None
+    statuses = limit_statuses(state, name, state.now_ms, (scope,))
+    status = status_to_proto(statuses[0]) if statuses else None
     return pb.SetLimitResponse(status=status, index=outcome.index)
 
 
 def draw_response(state: State, record: RateDrawn, index: int) -> pb.DrawResponse:
     stored = state.throttle.provider(record.name).limits
     limits = [stored[scope] for scope in record.scopes if scope in stored]
-    largest: dict[str, int] = {}
-    for limit in limits:
-        for dimension, amount in max_cost(limit).items():
-            largest[dimension] = min(amount, largest.get(dimension, amount))
     throttled = throttle.Throttled(
         record.reason,
         record.retry_after_ms,
@@ -60,11 +58,9 @@ def draw_response(state: State, record: RateDrawn, index: int) -> pb.DrawRespons
         fresh=record.fresh,
         billing=grant_to_proto(state, record),
         probe=record.probe and bool(record.granted),
-        max_cost=pb.Cost(**largest),
+        max_cost=_largest_cost(limits),
         refill_ms=min(fill_ms, throttle.SPEND_MS),
-        report_ms=min(fill_ms // REPORTS_PER_REFILL, REPORT_MS_MAX)
-        if fill_ms > throttle.SPEND_MS
-        else 0,
+        report_ms=_report_interval_ms(fill_ms),
         asleep=bool(record.sleeps_for),
         counts_running=any(limit.spec.concurrency for limit in limits),
         name=record.name,
@@ -77,16 +73,33 @@ def draw_response(state: State, record: RateDrawn, index: int) -> pb.DrawRespons
     return response
 
 
+def _largest_cost(limits: Sequence[Limit]) -> pb.Cost:
+    """Return the largest cost of one call that all of these limits could admit."""
+    largest: dict[str, int] = {}
+    for limit in limits:
+        for dimension, amount in max_cost(limit).items():
+            largest[dimension] = min(amount, largest.get(dimension, amount))
+    return pb.Cost(**largest)
+
+
+def _report_interval_ms(fill_ms: int) -> int:
+    """Return `DrawResponse.report_ms` for buckets that take `fill_ms` to refill."""
+    if fill_ms <= throttle.SPEND_MS:
+        return 0
+    return min(fill_ms // REPORTS_PER_REFILL, REPORT_MS_MAX)
+
+
 def throttled_to_proto(
     state: State, name: str, throttled: throttle.Throttled | None
 ) -> pb.Throttled | None:
     if throttled is None:
         return None
+    _, scope = throttle.split_tenant(throttled.scope)
     return pb.Throttled(
         reason=throttled.reason,
         retry_after_ms=throttled.retry_after_ms,
         message=describe(state, name, throttled),
-        scope=throttle.split_tenant(throttled.scope)[1],
+        scope=scope,
         dimension=throttled.dimension,
         earliest_ms=throttled.earliest_ms,
     )
@@ -112,13 +125,15 @@ def status_to_proto(status: LimitStatus) -> pb.RateLimitStatus:
         if rate.dimension == throttle.SLOTS:
             message.in_flight = limit.held_in(bucket)
             continue
+        # Allocations of `api_quota` reserve thousandths of a request per minute.
         reserved = status.reserved if rate.dimension == throttle.REQUESTS else 0
+        reserved_per_period = reserved * rate.period_ms // (MINUTE_MS * MILLI)
         message.buckets.add(
             rate=_rate_to_proto(rate),
             available=bucket.tokens - limit.held_in(bucket),
             held=limit.held_in(bucket),
             effective_amount=bucket.rate // MILLI,
-            reserved_amount=min(reserved * rate.period_ms // (MINUTE_MS * MILLI), NUMBER_MAX),
+            reserved_amount=min(reserved_per_period, NUMBER_MAX),
         )
     return message
 
@@ -146,7 +161,7 @@ def _limit_to_proto(name: str, scope: str, spec: throttle.LimitSpec) -> pb.RateL
         message.quota = scope.removeprefix(throttle.QUOTA_PREFIX)
     elif scope.startswith(throttle.AGENT_PREFIX):
         message.agent_id = scope.removeprefix(throttle.AGENT_PREFIX)
-    else:
+    else:  # Only the limit of a whole provider has these policies.
         message.breaker.CopyFrom(pb.BreakerPolicy(**asdict(spec.breaker)))
         message.adaptive.CopyFrom(pb.AdaptivePolicy(**asdict(spec.adaptive)))
     return message

@@ -38,6 +38,7 @@ STEPS_MAX: Final = 1_000
 PLACEHOLDER_AGENT: Final = "nobody"
 ADVANCE: Final = "advance_ms"
 _NO_IDEMPOTENCY: Final = types_pb2.Idempotency()
+_READ_ONLY_FIELDS: Final = ("name", "allowance", "version")
 
 
 def check_step_count(steps: Sized) -> None:
@@ -70,7 +71,7 @@ class StepConverter:
         """Convert any step other than `advance_ms`. Raises InvalidRequest."""
         name = step_name(step)
         request = getattr(step, name)
-        if isinstance(request, str):
+        if isinstance(request, str):  # `lose_node` and `return_node` hold just a node id.
             command = _NODE_LIVENESS_STEPS[name](validation.required_name("node_id", request))
             return commands.CommandEnvelope(command, commands.Origin(self._principal))
         if name == "allocate":
@@ -79,7 +80,8 @@ class StepConverter:
             command = _CUSTOM_STEPS[name](request, state)
         else:
             command = WRITE_RPCS[type(request)].to_command(request)
-        command = match_agent_type(state, command, getattr(request, "agent_type", ""), self._within)
+        explicit_type = getattr(request, "agent_type", "")
+        command = match_agent_type(state, command, explicit_type, self._within)
         idempotency = getattr(request, "idempotency", _NO_IDEMPOTENCY)
         return commands.CommandEnvelope(
             command, requests.parse_origin(self._principal, idempotency)
@@ -92,19 +94,21 @@ def _with_holder_defaults(request: HolderRequest, state: State) -> HolderRequest
     If the allocation is not live, placeholders pass validation so that the core rejects it.
     """
     allocation = views.allocation(state, request.allocation_id)
-    full = type(request)()
-    full.CopyFrom(request)
-    full.agent_id = request.agent_id or (allocation.agent_id if allocation else PLACEHOLDER_AGENT)
-    full.fencing_token = request.fencing_token or (allocation.token if allocation else 1)
-    return full
+    completed = type(request)()
+    completed.CopyFrom(request)
+    completed.agent_id = request.agent_id or (
+        allocation.agent_id if allocation else PLACEHOLDER_AGENT
+    )
+    completed.fencing_token = request.fencing_token or (allocation.token if allocation else 1)
+    return completed
 
 
 def _cancel(request: allocator_pb2.CancelRequest, state: State) -> commands.Command:
     waiting = views.pending_request(state, request.request_id)
-    full = allocator_pb2.CancelRequest()
-    full.CopyFrom(request)
-    full.agent_id = request.agent_id or (waiting.agent_id if waiting else PLACEHOLDER_AGENT)
-    return requests.parse_cancel(full)
+    completed = allocator_pb2.CancelRequest()
+    completed.CopyFrom(request)
+    completed.agent_id = request.agent_id or (waiting.agent_id if waiting else PLACEHOLDER_AGENT)
+    return requests.parse_cancel(completed)
 
 
 def _adjust_quota(request: simulation_pb2.AdjustQuotaStep, state: State) -> commands.Command:
@@ -120,13 +124,12 @@ def _adjust_quota(request: simulation_pb2.AdjustQuotaStep, state: State) -> comm
 
 
 def _change_quota(request: simulation_pb2.ChangeQuotaStep, state: State) -> commands.Command:
+    """Change the fields that the step lists in `given`, and keep the rest of the quota."""
     name = validation.required_name("node.name", request.node.name)
     current = quotas.current_quota_node(state, name)
-    node = (
-        quotas_pb2.QuotaNode(name=name)
-        if current is None
-        else convert_quotas.node_to_proto(current)
-    )
+    node = quotas_pb2.QuotaNode(name=name)
+    if current is not None:
+        node = convert_quotas.node_to_proto(current)
     for index, field in enumerate(request.given):
         _copy_field(f"given[{index}]", field, node, request.node)
     return parse_apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
@@ -137,32 +140,32 @@ def _copy_field(
 ) -> None:
     """Copy one field of a quota or its `allowance`, clearing it if unset in `source`."""
     parts: list[tuple[Any, Any]] = [(node, source), (node.allowance, source.allowance)]
-    for old, new in parts:
-        if name in new.DESCRIPTOR.fields_by_name and name not in _READ_ONLY_FIELDS:
-            old.ClearField(name)
-            value = {field.name: value for field, value in new.ListFields()}.get(name)
-            if hasattr(value, "MergeFrom"):
-                getattr(old, name).MergeFrom(value)
+    for target, origin in parts:
+        if name in origin.DESCRIPTOR.fields_by_name and name not in _READ_ONLY_FIELDS:
+            target.ClearField(name)
+            set_values = {field.name: value for field, value in origin.ListFields()}
+            value = set_values.get(name)
+            if hasattr(value, "MergeFrom"):  # Maps and lists cannot be assigned.
+                getattr(target, name).MergeFrom(value)
             elif value is not None:
-                setattr(old, name, value)
+                setattr(target, name, value)
             return
     problem = f"{validation.quote(name)} is not a quota field that can be changed"
     raise InvalidRequest(field_path, problem, "use a field such as limits or grace_ms")
 
 
-_READ_ONLY_FIELDS: Final = ("name", "allowance", "version")
 # Steps that take defaults from the state or have no row in WRITE_RPCS.
 _CUSTOM_STEPS: Final[Mapping[str, Callable[[Any, State], commands.Command]]] = {
-    "renew": lambda given, state: requests.parse_renew(_with_holder_defaults(given, state)),
-    "resize": lambda given, state: requests.parse_resize(_with_holder_defaults(given, state)),
-    "migrate": lambda given, _: requests.parse_migrate(given),
-    "release": lambda given, state: requests.parse_release(_with_holder_defaults(given, state)),
+    "renew": lambda request, state: requests.parse_renew(_with_holder_defaults(request, state)),
+    "resize": lambda request, state: requests.parse_resize(_with_holder_defaults(request, state)),
+    "migrate": lambda request, _: requests.parse_migrate(request),
+    "release": lambda request, state: requests.parse_release(_with_holder_defaults(request, state)),
     "cancel": _cancel,
-    "reserve": lambda given, _: parse_reserve(given),
-    "register_node": lambda given, _: requests.parse_registration(given),
+    "reserve": lambda request, _: parse_reserve(request),
+    "register_node": lambda request, _: requests.parse_registration(request),
     "adjust_quota": _adjust_quota,
     "change_quota": _change_quota,
-    "measure_node": lambda given, _: requests.parse_measure_node(given),
+    "measure_node": lambda request, _: requests.parse_measure_node(request),
 }
 _NODE_LIVENESS_STEPS: Final[Mapping[str, Callable[[str], commands.Command]]] = {
     "lose_node": commands.MarkLost,
