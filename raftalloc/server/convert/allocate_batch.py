@@ -4,6 +4,9 @@ Concatenating serialized protobuf messages merges their fields (Protocol Buffers
 One Wins). A request is therefore a shared body (its `form`) followed by its idempotency field, and
 a grant is a few integers followed by a shared suffix. Rows are split and joined as bytes, without a
 message object per row.
+
+A batch that does not fit this scheme, such as one with idempotency keys or an invalid request, is
+converted row by row instead. Both ways give the same commands and the same responses.
 """
 
 from __future__ import annotations
@@ -82,9 +85,8 @@ def parse(request: Message, principal: str, cache: RequestCache, check: Check) -
     Raises InvalidRequest or Forbidden for the first invalid request.
     """
     reject_top_level_unknown_fields(request)
-    columnar = _parse_columnar(
-        unparsed.as_type(unparsed.BatchRequest, request).requests, principal, cache, check
-    )
+    encoded_requests = unparsed.as_type(unparsed.BatchRequest, request).requests
+    columnar = _parse_columnar(encoded_requests, principal, cache, check)
     if columnar is not None:
         return columnar
     requests = parse_message(AllocateBatchRequest, request.SerializeToString()).requests
@@ -98,7 +100,7 @@ def parse(request: Message, principal: str, cache: RequestCache, check: Check) -
             raise Forbidden(f"requests[{row}].{error}") from error
     agent_types = [command.agent_type for command in commands]
     rows = batch_request.ParsedBatch(
-        len(envelopes), principal, agent_types, envelopes, row_numbers, {}
+        len(envelopes), principal, agent_types, envelopes, row_numbers, failures={}
     )
     return ParsedRequests(rows, list(map(columns.serialize_form, requests)), row_numbers)
 
@@ -142,14 +144,15 @@ def _split_idempotency(data: bytes) -> tuple[bytes, bytes, bytes, bytes]:
 
 def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
     """Build an `unparsed` AllocateBatchResponse whose rows equal single Allocate responses."""
-    shared = columns.GrantDecoder(requests.forms, applied).serialize_shared_fields
+    shared_fields = columns.GrantDecoder(requests.forms, applied).serialize_shared_fields
+    # A positive `place` is a grant's one-based placement. The other rows are replaced below.
     suffixes = [
-        shared(form, place - 1) if place > 0 else b""
+        shared_fields(form, place - 1) if place > 0 else b""
         for form, place in zip(work.counted(requests.form, 5), applied.place[:], strict=True)
     ]
-    responses = list(
-        map(concat, _encode_prefixes(applied, np.array(list(map(len, suffixes)))), suffixes)
-    )
+    suffix_sizes = np.array(list(map(len, suffixes)))
+    prefixes = _encode_prefixes(applied, suffix_sizes)
+    responses = list(map(concat, prefixes, suffixes))
     for other in applied.others:
         work.spend(3 + 2 * len(other.allocate.granted.allocations))
         responses[other.row] = other.allocate.SerializeToString()
@@ -157,22 +160,29 @@ def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
 
 
 def _encode_prefixes(applied: ApplyResponse, suffix_sizes: Column) -> list[bytes]:
-    """Encode each AllocateResponse up to its shared suffix. The prefix is all varints."""
-    columns = unparsed.as_type(unparsed.ApplyResponse, applied)
-    size = suffix_sizes.copy()
-    numbers: list[Column] = []
+    """Encode each AllocateResponse up to its shared suffix.
+
+    A response is `index, granted {allocations {id, fencing_token, ..., SUFFIX}}`. Every tag, length
+    and value before the suffix is a varint, so all prefixes form one matrix of integers with a row
+    per response. It is built from the inside out, because a nested message starts with its length.
+    """
+    row_count = len(suffix_sizes)
+    packed_columns = unparsed.as_type(unparsed.ApplyResponse, applied)
+    sizes = suffix_sizes.copy()  # Of each response, as far as it is built.
+    matrix_columns: list[Column] = []
 
     def prepend(tag: int, values: Column) -> None:
-        numbers[:0] = broadcast(tag, len(suffix_sizes)), values.copy()
-        size[:] += varints.sizes(numbers[0][:1]) + varints.sizes(values)
+        tags = broadcast(tag, row_count)
+        matrix_columns[:0] = tags, values.copy()  # `values` may be `sizes`, which changes next.
+        sizes[:] += varints.sizes(tags[:1]) + varints.sizes(values)
 
-    for field, name in _COLUMNS.items():
-        for data in getattr(columns, name):
-            prepend(field << 3, varints.read(data))
-    prepend(Granted.ALLOCATIONS_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, size)
-    prepend(AllocateResponse.GRANTED_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, size)
-    prepend(AllocateResponse.INDEX_FIELD_NUMBER << 3, broadcast(applied.index, len(suffix_sizes)))
-    data = varints.write(np.stack(numbers, axis=1).reshape(-1))
-    return [
-        data[start:end] for start, end in pairwise([0, *(size - suffix_sizes).cumsum().tolist()])
-    ]
+    # A tag is the field number followed by three bits for the wire type.
+    for field_number, name in _COLUMNS.items():
+        for data in getattr(packed_columns, name):  # Empty for a column of zeros.
+            prepend(field_number << 3, varints.read(data))
+    prepend(Granted.ALLOCATIONS_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, sizes)
+    prepend(AllocateResponse.GRANTED_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, sizes)
+    prepend(AllocateResponse.INDEX_FIELD_NUMBER << 3, broadcast(applied.index, row_count))
+    encoded = varints.write(np.stack(matrix_columns, axis=1).reshape(-1))
+    prefix_ends = (sizes - suffix_sizes).cumsum().tolist()
+    return [encoded[start:end] for start, end in pairwise([0, *prefix_ends])]

@@ -2,6 +2,13 @@
 
 A batch combines operations from many callers, so an invalid row fails alone; malformed columns fail
 the whole call. A large valid batch is decoded straight into arrays, with no per-row objects.
+
+The distinct allocation requests of a batch are its `forms`. The `form` column gives each row's
+operation: `[1, 1, 0, -1]` allocates `forms[0]` twice, then releases one allocation and renews one.
+
+There are two converters. `parse_columnar` handles the common case, and returns None for anything
+unusual or invalid. `_parse_message` handles every batch and words the errors. Both give the same
+commands.
 """
 
 from __future__ import annotations
@@ -49,7 +56,7 @@ _ALLOCATE: Final = COMMANDS.type_ids[Allocate]
 _RELEASE: Final = COMMANDS.type_ids[Release]
 _RENEW: Final = COMMANDS.type_ids[Renew]
 _COMMAND_BY_SIGN: Final = np.array([_RELEASE, _ALLOCATE, _RENEW], np.uint8)
-"""Command type, indexed by the sign of a row's `form` value."""
+"""Command type, indexed by the sign of a row's `form` value. Index -1 is the last item."""
 _AGENT_LISTS_MAX: Final = 8
 _CONTINUATION_BYTES: Final = bytes(range(128, 256))
 """Bytes that do not end a varint. Deleting them leaves one byte per value."""
@@ -57,6 +64,7 @@ BATCH_COST: Final = 500
 """The `core.work` cost of parsing a batch, or of building its response, on top of its rows."""
 RELEASE: Final = 0
 RENEW: Final = -1
+"""The values of the `form` column that do not refer to `forms`."""
 _COLUMNS: Final = (
     "agent",
     "allocation_id",
@@ -99,7 +107,10 @@ def estimate_rows(request: Any) -> int:
     """Count the rows without parsing them. A message that is not canonical may have more."""
     if not isinstance(request, unparsed.ApplyRequest):
         return len(request.form)
-    return len(request.form[0].translate(None, _CONTINUATION_BYTES)) if request.form else 0
+    if not request.form:
+        return 0
+    packed_column = request.form[0]
+    return len(packed_column.translate(None, _CONTINUATION_BYTES))
 
 
 def normalize_and_count(data: bytes) -> tuple[bytes, int]:
@@ -133,7 +144,7 @@ def _parse_message(
     validation.max_items("agents", request.agents, BATCH_MAX)
     columns = [_column(request, name, len(form)) for name in _COLUMNS]
     agents = list(request.agents)
-    templates = [_parse_form(each, cache, check) for each in request.forms]
+    templates = [_parse_form(message, cache, check) for message in request.forms]
     return _parse_rows(form, columns, agents, templates, principal)
 
 
@@ -169,7 +180,9 @@ def _parse_rows(
         envelopes.append(CommandEnvelope(command, origin))
         row_numbers.append(row)
     check_total_count("forms", members)
-    agent_types = [each.agent_type if isinstance(each, Allocate) else "" for each in templates]
+    agent_types = [
+        template.agent_type if isinstance(template, Allocate) else "" for template in templates
+    ]
     return ParsedBatch(len(form), principal, agent_types, envelopes, row_numbers, failures)
 
 
@@ -196,6 +209,7 @@ def parse_columnar(
     except (ValueError, DecodeError, InvalidRequest, Forbidden):
         return None
     templates = cached.columns
+    # Non-preemptible and reserved requests need the checks that `Writer.submit` skips for columns.
     if not (
         templates.is_all_default("protected")
         and templates.is_all_default("reservation")
@@ -248,7 +262,9 @@ def _decode_column(chunks: Sequence[bytes], rows: int = 0) -> Column:
 
 def _is_valid_idempotency(session: Column, sequence: Column) -> bool:
     """Return whether every row sets both session and sequence, or neither."""
-    least = min(bounds(session)[0], bounds(sequence)[0])
+    lowest_session, _ = bounds(session)
+    lowest_sequence, _ = bounds(sequence)
+    least = min(lowest_session, lowest_sequence)
     return least > 0 or (least == 0 and bool(((session == 0) == (sequence == 0)).all()))
 
 
@@ -269,12 +285,12 @@ def _release_or_renew_columns(
         all_in_range(agent, 0, len(agents) - 1) and all_in_range(ids, 1) and all_in_range(tokens, 1)
     ):
         return None
-    streams = {"allocation_id": (ids,), "token": (tokens,), "agent_id": (agent,)}
+    fields = {"allocation_id": (ids,), "token": (tokens,), "agent_id": (agent,)}
     if command_type == _RENEW:
         if not all_in_range(extension_ms, 0, DURATION_MS_MAX):
             return None
-        streams["extension_ms"] = (extension_ms,)
-    return RecordColumns(COMMANDS.layouts[command_type], len(rows), agents, streams)
+        fields["extension_ms"] = (extension_ms,)
+    return RecordColumns(COMMANDS.layouts[command_type], len(rows), agents, fields)
 
 
 @lru_cache(_AGENT_LISTS_MAX)
@@ -313,6 +329,7 @@ def _parse_form(
 
 
 def _lookup_form(templates: Sequence[Allocate | Exception], kind: int) -> Allocate:
+    """Return the command for a positive `form` value, or raise the error of that form."""
     if kind > len(templates):
         raise InvalidRequest(
             "form", f"{kind} is out of range", f"the batch has {len(templates)} forms"

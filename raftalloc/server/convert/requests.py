@@ -53,6 +53,7 @@ MODELS_MAX: Final = 16
 _NEEDS_NODES: Final = frozenset(
     ("reservation", "reservation_id", "spread", "affinity", "alternatives", "gang_layout")
 )
+"""Fields of a request or its terms that only have a meaning if raftalloc chooses the node."""
 LEASE_TTL_MS_MIN: Final = 100
 KEY_BYTES_MAX: Final = 256
 HEARTBEATS_MAX: Final = 1_000
@@ -142,14 +143,15 @@ def parse_allocate(
     )
     if request.terms.roles:
         terms = replace(terms, roles=_parse_roles(request))
-    if not isinstance(default_policy, int):
+    if not isinstance(default_policy, int):  # A weighted default is stored as scorers.
         if not (request.policy or terms.scorers):
             terms = replace(terms, scorers=default_policy)
         default_policy = commands.BEST_FIT
     wait_ms = validation.duration_ms("wait_ms", request.wait_ms)
     if request.reservation and request.reservation_id:
         raise InvalidRequest("reservation", "cannot be combined with reservation_id", "omit one")
-    if terms.budget and (request.reservation_id or request.reservation or not request.duration_ms):
+    has_reservation = request.reservation_id or request.reservation
+    if terms.budget and (has_reservation or not request.duration_ms):
         problem = "requires a duration and cannot be used with a reservation"
         raise InvalidRequest(
             "terms.budget_token", problem, "set duration_ms and omit reservation_id"
@@ -198,10 +200,11 @@ def _parse_roles(request: allocator_pb2.AllocateRequest) -> tuple[GangRole, ...]
 
 
 def _check_unplaced(request: allocator_pb2.AllocateRequest) -> None:
-    given = {field.name for field, _ in (*request.ListFields(), *request.terms.ListFields())}
-    if names := given & _NEEDS_NODES:
+    """Validate a request whose node an external scheduler will choose."""
+    set_fields = {field.name for field, _ in (*request.ListFields(), *request.terms.ListFields())}
+    if names := set_fields & _NEEDS_NODES:
         raise InvalidRequest("terms.unplaced", f"cannot be combined with {min(names)}", "omit one")
-    for resources in (request.resources, *(each.resources for each in request.terms.roles)):
+    for resources in (request.resources, *(role.resources for role in request.terms.roles)):
         for kind, amount in resources.items():
             validation.int_in_range(f"resources.{kind}", amount, 0, UNCHECKED_AMOUNT_MAX)
 
@@ -307,7 +310,9 @@ def parse_registration(
     _check_merge(merge)
     if request.static and merge.heartbeat:
         raise InvalidRequest("merge.heartbeat", "contradicts static", "set only one of them")
+    # Validate each layer of values as if it were a registration of its own.
     for values in (request, merge.discovered, merge.previous):
+        # A GPU amount without a device list refers to the discovered devices.
         counts_discovered_gpus = values.capacity.get(GPU) and not values.devices
         _parse_node_values(
             fleet_pb2.RegisterNodeRequest(
@@ -327,8 +332,9 @@ def _check_merge(merge: fleet_pb2.NodeMerge) -> None:
     if merge.source not in node_values.SOURCES:
         raise InvalidRequest("merge.source", "is required", "use SOURCE_OPERATOR, for example")
     is_operator = merge.source == merge.SOURCE_OPERATOR
+    inapplicable = ("discovered", "previous") if is_operator else ("replaced", "unset")
     for field, _ in merge.ListFields():
-        if field.name in (("discovered", "previous") if is_operator else ("replaced", "unset")):
+        if field.name in inapplicable:
             raise InvalidRequest(f"merge.{field.name}", "does not apply to this source", "omit it")
     groups = node_layers.GROUP_LIMITS
     validation.max_items("merge.replaced", merge.replaced, len(groups))
@@ -539,11 +545,7 @@ def _parse_constraint(field: str, value: types_pb2.Constraint) -> commands.Const
             "is required" if value.operator == 0 else f"{value.operator} is not a valid operator"
         )
         raise InvalidRequest(f"{field}.operator", problem, f"use one of: {choices}")
-    low, high = {
-        commands.EXISTS: (0, 0),
-        commands.NOT_EXISTS: (0, 0),
-        **dict.fromkeys(COMPARISONS, (1, 1)),
-    }.get(operator, (1, CONSTRAINT_VALUES_MAX))
+    low, high = _value_count_bounds(operator)
     if not low <= len(value.values) <= high:
         problem = f"has {len(value.values)} items"
         expected = str(low) if low == high else f"{low} to {high}"
@@ -557,11 +559,22 @@ def _parse_constraint(field: str, value: types_pb2.Constraint) -> commands.Const
     return commands.Constraint(key, operator, values)
 
 
-def _parse_capacity(request: fleet_pb2.RegisterNodeRequest, devices: int) -> Vector:
+def _value_count_bounds(operator: int) -> tuple[int, int]:
+    """Return the least and the most values that a constraint with this operator takes."""
+    if operator in (commands.EXISTS, commands.NOT_EXISTS):
+        return 0, 0
+    if operator in COMPARISONS:
+        return 1, 1
+    return 1, CONSTRAINT_VALUES_MAX
+
+
+def _parse_capacity(request: fleet_pb2.RegisterNodeRequest, gpu_units: int) -> Vector:
     """Return the non-zero capacities. GPU capacity is derived from the device list."""
     capacity = dict(validation.vector("capacity", request.capacity, KINDS_MAX, 0))
-    if capacity.setdefault(GPU, devices) != devices:
-        problem = f"{capacity[GPU]} does not match {len(request.devices)} devices ({devices} units)"
+    if capacity.setdefault(GPU, gpu_units) != gpu_units:
+        problem = (
+            f"{capacity[GPU]} does not match {len(request.devices)} devices ({gpu_units} units)"
+        )
         remedy = "list one model name per GPU in devices, and omit gpu"
         raise InvalidRequest("capacity.gpu", problem, remedy)
     return tuple(sorted((kind, amount) for kind, amount in capacity.items() if amount))
