@@ -200,16 +200,15 @@ def parse_columnar(
         *allocation_columns, session, sequence, acknowledged = (
             _decode_column(getattr(request, name), len(kinds)) for name in _COLUMNS
         )
-        cached, agents = (
-            cache.parse_list(tuple(request.forms[:])),
-            _decode_agents(tuple(request.agents[:])),
-        )
+        cached = cache.parse_list(tuple(request.forms[:]))
+        agents = _decode_agents(tuple(request.agents[:]))
         for command in cached.distinct:
             check(command)
     except (ValueError, DecodeError, InvalidRequest, Forbidden):
         return None
     templates = cached.columns
-    # Non-preemptible and reserved requests need the checks that `Writer.submit` skips for columns.
+    # `Writer.submit` authorizes commands one by one, except for columns. Non-preemptible requests
+    # and named reservations therefore go row by row.
     if not (
         templates.is_all_default("protected")
         and templates.is_all_default("reservation")
@@ -218,17 +217,18 @@ def parse_columnar(
         and _is_valid_acknowledgement(acknowledged, sequence)
     ):
         return None
-    numbers = _COMMAND_BY_SIGN[np.sign(kinds)].tobytes()
+    row_types = _COMMAND_BY_SIGN[np.sign(kinds)].tobytes()
     by_type = {}
     for command_type, kind in ((_RELEASE, RELEASE), (_RENEW, RENEW)):
-        if command_type in numbers:
+        if command_type in row_types:
+            (rows,) = (kinds == kind).nonzero()
             command_columns = _release_or_renew_columns(
-                command_type, (kinds == kind).nonzero()[0], allocation_columns, agents
+                command_type, rows, allocation_columns, agents
             )
             if command_columns is None:
                 return None
             by_type[command_type] = command_columns
-    if _ALLOCATE in numbers:
+    if _ALLOCATE in row_types:
         form_indexes = kinds[kinds > 0] - 1
         if (
             not templates.is_all_default("count")
@@ -243,7 +243,7 @@ def parse_columnar(
         "acknowledged": (acknowledged,),
     }
     origins = RecordColumns(ORIGINS, len(kinds), (principal,), origin_columns)
-    envelopes = CommandColumns(Records(COMMANDS, numbers, by_type), origins)
+    envelopes = CommandColumns(Records(COMMANDS, row_types, by_type), origins)
     return ParsedBatch(len(kinds), principal, cached.agent_types, envelopes, range(len(kinds)), {})
 
 
