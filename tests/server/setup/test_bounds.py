@@ -117,10 +117,10 @@ EXAMPLES = {
         }
     ),
     "absolute adjustment": adjustment(
-        "MEASURE_WAITS", target=1, kind="cpu", bounds=CPU, lasts_ms=DAY_MS, cooldown_ms=DAY_MS,
+        "MEASURE_WAITS", target="TARGET_LIMIT", kind="cpu", bounds=CPU, lasts_ms=DAY_MS, cooldown_ms=DAY_MS,
         expires_ms=YEAR_2090_MS,
     ),
-    "relative adjustment": adjustment("MEASURE_FLEET", "cpu", target=1, share=True),
+    "relative adjustment": adjustment("MEASURE_FLEET", "cpu", target="TARGET_LIMIT", share=True),
     "weight adjustment": adjustment("MEASURE_WAITING", target="TARGET_WEIGHT", bounds={"weight": 1}),
     "pool": Example(
         pools_pb2.SetPoolRequest(
@@ -287,6 +287,8 @@ def variants(example):
     for field, path, current in set_fields(example.request):
         if field.name not in example.fixed:
             for value in extreme_values(example.request, field, path, current):
+                if field.name == "expires_after_ms" and value == 1:
+                    continue  # The reservation would be gone before it is exported.
                 label = f"{'.'.join(map(str, path))} = {value!r:.24}"
                 yield label, with_value(example.request, path, value)
 
@@ -321,6 +323,7 @@ def test_export_loads_again_at_each_bound(name, tmp_path):
             try:
                 manager.run(send(request))
             except Rejected:  # Valid, but not in this cluster, such as a window in the past.
+                assert "reservation" in name or name in ("default role", "binding"), label
                 assert request is not example.request
                 continue
             stored = read_through_api(manager)
