@@ -20,7 +20,8 @@ from raftalloc.core import work
 from raftalloc.errors import InvalidRequest
 
 SEARCHED_BYTES_MAX: Final = 1 << 20
-"""A larger request is rejected without a nested path, because the search visits every message."""
+SEARCHED_ITEMS_MAX: Final = 10_000
+"""These bound the search for a path. A larger request or a longer list is rejected without one."""
 _BYTES_PER_WORK_UNIT: Final = 32
 _REMEDY: Final = "omit it or upgrade the server"
 
@@ -61,7 +62,7 @@ def _nested_messages(message: Message) -> Iterator[tuple[str, Message]]:
         if field.message_type is None or field.message_type.GetOptions().map_entry:
             continue  # The maps in requests hold only scalars.
         if field.is_repeated:
-            for position, child in enumerate(value):
+            for position, child in enumerate(value[:SEARCHED_ITEMS_MAX]):
                 yield f"{field.name}[{position}]", child
         else:
             yield field.name, value

@@ -183,6 +183,13 @@ def test_path_is_found_in_the_longest_valid_list():
     assert raised.value.field == "nodes[9999].allowance.field 1000"
 
 
+def test_unknown_field_beyond_the_searched_items_is_still_rejected():
+    request = quotas_pb2.ApplyQuotasRequest(nodes=[{}] * (unknown_fields.SEARCHED_ITEMS_MAX + 1))
+    request.nodes[-1].MergeFromString(UNKNOWN_FIELD)
+    with pytest.raises(InvalidRequest, match="has a nested field that is not known"):
+        unknown_fields.reject_unknown_fields(request)
+
+
 def test_huge_request_is_rejected_without_visiting_its_messages(monkeypatch):
     monkeypatch.delattr(unknown_fields, "_nested_messages")
     node = quotas_pb2.ApplyQuotasRequest(nodes=[{"name": "q" * 100}]).SerializeToString()
