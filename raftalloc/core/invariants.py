@@ -180,8 +180,12 @@ def _check_quotas(state: State) -> Iterator[str]:
             for name, amount in reservation.remaining.items():
                 key = ancestor, state.kinds.column(name)
                 held[key] = held.get(key, 0) + amount
+    if quotas.implicit_count != sum(quotas.implicit):
+        yield f"{quotas.implicit_count} implicit quotas are counted, but {sum(quotas.implicit)} exist"
     for row in work.counted(quotas.rows_in_order(), _ROW_COST):
         name = quotas.names[row]
+        if quotas.implicit[row] != (quotas.last_used_ms[row] <= state.now_ms):
+            yield f"quota {name}: last used at {quotas.last_used_ms[row]}"
         if quotas.allocations[row] != counts.get(row, 0):
             yield f"quota {name}: allocation count {quotas.allocations[row]}, should be {counts.get(row, 0)}"
         for kind, kind_name in enumerate(state.kinds.names):

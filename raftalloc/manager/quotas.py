@@ -252,7 +252,7 @@ class QuotaMixin(ManagerBase):
             The quota's limits and usage by resource kind.
 
         Raises:
-            Rejected: `UNKNOWN_QUOTA` if the agent type has never been configured or used.
+            Rejected: `UNKNOWN_QUOTA` if the agent type is neither configured nor recently used.
             Compacted: `at` is older than the retained history.
         """
         at_index, at_time_ms = parse_index_or_time(at, field="at")

@@ -22,6 +22,7 @@ from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.model.throttle import SLOTS
 from raftalloc.core.query.reservations import ids_at_risk
+from raftalloc.core.query.table_sizes import table_sizes
 from raftalloc.core.query.throttle import most_used
 from raftalloc.core.state.quotas.tree import NO_LIMIT, ROOT
 from raftalloc.telemetry.gauge_tables import GaugeTable
@@ -187,6 +188,11 @@ def _risk_rows(scrape: Scrape) -> Iterator[Row]:
         yield (), (max(min(starts) - scrape.now_ms, 0) / 1000,)
 
 
+def _table_rows(scrape: Scrape) -> Iterator[Row]:
+    for table in table_sizes(scrape.state):
+        yield (table.name,), (table.entries, table.limit)
+
+
 def _time_rows(scrape: Scrape) -> Iterator[Row]:
     offsets = (
         each and each / 1000 for each in (scrape.time_offset_ms, scrape.wall_clock_offset_ms)
@@ -317,6 +323,15 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
             )
         },
         lambda scrape: (((kind,), (unit_scale(kind),)) for kind in scrape.state.kinds.names),
+    ),
+    GaugeTable(
+        "tables",
+        ("table",),
+        {
+            "raftalloc_table_entries": "Entries of a bounded table, such as `quotas` or `kinds`.",
+            "raftalloc_table_entries_limit": "The size at which a table rejects new entries.",
+        },
+        _table_rows,
     ),
     GaugeTable(
         "members",

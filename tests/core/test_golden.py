@@ -18,6 +18,7 @@ from raftalloc.core.invariants import check
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.commands import CommandEnvelope, Entry
 from raftalloc.core.model.events import EventRecord
+from raftalloc.core.model.rules import RULES
 from tests.core.support import specimens
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -237,9 +238,10 @@ def test_unknown_record_type_is_rejected():
         entries.decode_events(msgpack.packb(records))
 
 
-def test_state_with_newer_rules_is_rejected():
+def test_state_with_newer_rules_is_rejected(monkeypatch):
     state = specimens.state()
     state.rules_version = 99
+    monkeypatch.setitem(RULES, 99, RULES[1])
     with pytest.raises(ValueError, match="uses rules version 99; this build supports"):
         entries.decode_state(entries.encode_state(state))
 

@@ -41,6 +41,7 @@ from raftalloc.core.model.recovery import PauseScheduling, ResumeScheduling
 from raftalloc.core.model.required_rules import drop_newer_fields, required_rules
 from raftalloc.core.model.reservation_templates import ExtendSeries, FireTrigger
 from raftalloc.core.model.rules import RULES_3
+from raftalloc.core.quota.collection import UNUSED_MS
 from raftalloc.core.state.root import State
 from tools.simulation.rng import RandomSource
 from tools.statemachine.swarm import DENSE, MIXED, SPARSE, Swarm
@@ -53,6 +54,7 @@ NODES, PROVIDER, POOLS = ("n1", "n2", "n3"), "api", ("fixed", "elastic")
 TYPES, QUOTAS = ("a", "b", "c"), ("a", "b", "c", "team")
 WORKFLOWS, PRINCIPALS = ("w", "x"), ("ann", "bob")
 SCOPES = ("", "", "quota:team", "agent:a_1")
+UNCONFIGURED_TYPES = ("job1", "job2", "job3")
 TENANTS = ("team", "a", "b")
 ESSENTIAL_COMMANDS = (c.Allocate, c.RegisterNode, c.Uncordon, c.SwitchRules)
 """No seed omits these, or it would soon have no work, no fleet or no change of rules."""
@@ -105,6 +107,8 @@ class Workload:
                 yield from self._idle()
             self.now_ms += self.pick(0, 0, 1, 1, self._unit_ms, self.period() // 4)
             is_paused = self.has_pauses and self.state.recovery.paused_index
+            if self.state.rules.collected_quotas and self.uses("idle_weeks", 0.01):
+                self.now_ms += UNUSED_MS  # Long enough for implicit quotas to be collected.
             if self.has_pauses and self.rng.random() < (0.2 if is_paused else 0.1):
                 yield self._entry([ResumeScheduling() if is_paused else PauseScheduling()])
             elif self.state.rules_version > 2 and self.uses("gaps", 0.03):
@@ -224,6 +228,8 @@ class Workload:
     def owner(self) -> tuple[str, str, str, int]:
         """Return an agent, its type, a workflow and a priority."""
         name = self.pick(*TYPES)
+        if self.state.rules.collected_quotas and self.uses("implicit_quotas", 0.08):
+            name = self.pick(*UNCONFIGURED_TYPES)
         return f"{name}_{self.pick(1, 2)}", name, self.pick(*WORKFLOWS), self.pick(*c.PRIORITIES)
 
     def allocation(self) -> tuple[int, int, str]:

@@ -53,6 +53,7 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.operations import RetentionSuspended, TimeConfirmed
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.core.model.pricing import CLASS_ATTRIBUTE, effective_times, split_price_class
+from raftalloc.core.state.quotas.tree import DEFAULT
 
 BATCH_EVENTS_MAX: Final = 30_000
 _BATCH_BLOCKS_MAX: Final = 5_000
@@ -313,7 +314,10 @@ class Fold:
                 return payers.parents[event.name] != event.parent
             is_placed = payers.path(event.name)[-2] == event.parent
             return not is_placed or self.reservations.is_owner(event.parent)
-        return type(event) is QuotaDeleted
+        if type(event) is QuotaDeleted:
+            # A collected quota has no work, but shared the cost of the reservations of `default`.
+            return not event.unused or self.reservations.is_owner(DEFAULT)
+        return False
 
     def _apply_event(self, event: Event) -> None:
         at_ms = self.now_ms
@@ -359,6 +363,8 @@ class Fold:
             return event.request_id not in self.demand.requests
         if isinstance(event, QuotaSet):
             return not event.implicit
+        if isinstance(event, QuotaDeleted):
+            return not event.unused
         is_harmless = isinstance(
             event,
             ActivityEvent | Queued | Preempting | Spared | LeaderTook | NodeMeasured | PricesSet,

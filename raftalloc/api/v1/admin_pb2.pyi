@@ -119,6 +119,7 @@ class StatusResponse(_message.Message):
     UNCONFIRMED_STEP_MS_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_MS_FIELD_NUMBER: _builtins.int
     STORE_PROBLEMS_FIELD_NUMBER: _builtins.int
+    FULL_TABLES_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     cluster_id: _builtins.str
     address: _builtins.str
@@ -222,6 +223,10 @@ class StatusResponse(_message.Message):
     def store_problems(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The problem of each store that is damaged or failing: `events`, `snapshots`, `rollups` or `archive`."""
 
+    @_builtins.property
+    def full_tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___FullTable]:
+        """The tables that are at least 90% full and will not shrink by themselves."""
+
     def __init__(
         self,
         *,
@@ -273,14 +278,49 @@ class StatusResponse(_message.Message):
         unconfirmed_step_ms: _builtins.int = ...,
         last_backup_ms: _builtins.int = ...,
         store_problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        full_tables: _abc.Iterable[Global___FullTable] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "archive_key_ids", b"archive_key_ids", "blocked_index", b"blocked_index", "ca_expires_ms", b"ca_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "forwarding_problem", b"forwarding_problem", "grants_total", b"grants_total", "http_address", b"http_address", "invariants", b"invariants", "last_backup_ms", b"last_backup_ms", "leader_address", b"leader_address", "leader_id", b"leader_id", "lenient_bindings_count", b"lenient_bindings_count", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "paused_index", b"paused_index", "paused_ms", b"paused_ms", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "store_problems", b"store_problems", "stored_index", b"stored_index", "term", b"term", "time_offset_ms", b"time_offset_ms", "unconfirmed_step_ms", b"unconfirmed_step_ms", "uptime_ms", b"uptime_ms", "version", b"version", "wall_clock_offset_ms", b"wall_clock_offset_ms", "without_seat", b"without_seat"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "agreed_index", b"agreed_index", "allocations_live", b"allocations_live", "applied_index", b"applied_index", "archive_key_ids", b"archive_key_ids", "blocked_index", b"blocked_index", "ca_expires_ms", b"ca_expires_ms", "certificate_expires_ms", b"certificate_expires_ms", "certificate_problem", b"certificate_problem", "chain_digest", b"chain_digest", "clock_ms", b"clock_ms", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "content_digest", b"content_digest", "default_role", b"default_role", "differing", b"differing", "digest_index", b"digest_index", "divergence", b"divergence", "encryption_key_id", b"encryption_key_id", "forwarding_problem", b"forwarding_problem", "full_tables", b"full_tables", "grants_total", b"grants_total", "http_address", b"http_address", "invariants", b"invariants", "last_backup_ms", b"last_backup_ms", "leader_address", b"leader_address", "leader_id", b"leader_id", "lenient_bindings_count", b"lenient_bindings_count", "lowest_index", b"lowest_index", "nodes_total", b"nodes_total", "paused_index", b"paused_index", "paused_ms", b"paused_ms", "removed", b"removed", "replica_id", b"replica_id", "replicas", b"replicas", "requests_waiting", b"requests_waiting", "role", b"role", "rules_supported", b"rules_supported", "rules_version", b"rules_version", "snapshot_index", b"snapshot_index", "store_problems", b"store_problems", "stored_index", b"stored_index", "term", b"term", "time_offset_ms", b"time_offset_ms", "unconfirmed_step_ms", b"unconfirmed_step_ms", "uptime_ms", b"uptime_ms", "version", b"version", "wall_clock_offset_ms", b"wall_clock_offset_ms", "without_seat", b"without_seat"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class FullTable(_message.Message):
+    """A table of the replicated state that will soon reject new entries."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ENTRIES_COUNT_FIELD_NUMBER: _builtins.int
+    ENTRIES_MAX_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The table, such as `quotas` or `principals`."""
+    entries_count: _builtins.int
+    """The number of entries."""
+    entries_max: _builtins.int
+    """The number of entries at which new ones are rejected."""
+    remedy: _builtins.str
+    """How to make room."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        entries_count: _builtins.int = ...,
+        entries_max: _builtins.int = ...,
+        remedy: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries_count", b"entries_count", "entries_max", b"entries_max", "name", b"name", "remedy", b"remedy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FullTable: _TypeAlias = FullTable  # noqa: Y015
 
 @_typing.final
 class Replica(_message.Message):

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, compress
 from operator import attrgetter
 from typing import Any
 
@@ -198,6 +198,9 @@ def _capture_sections(
         )
     if quotas.history.enabled:
         sections["past"] = _encode_now(_pack_usage_history(quotas.history))
+    if state.rules.collected_quotas and (quotas.implicit_count or quotas.is_collecting):
+        last_used_ms = list(compress(quotas.last_used_ms, quotas.implicit))
+        sections["implicit_quotas"] = _encode_now([quotas.is_collecting, last_used_ms])
     if quotas.overruns:
         sections["overruns"] = _encode_now(sorted(map(list, quotas.overruns.items())))
     if quotas.bursts:
@@ -215,6 +218,8 @@ def _capture_sections(
         sections["meters"] = _encode_array(
             *(_encode_records(CallsBilled, each, strings) for each in meters)
         )
+    if state.rules.timed_sweeps and state.meters.retired:
+        sections["retired_meters"] = _encode_now(list(state.meters.retired_ms.values()))
     if state.delegations.by_id:
         events = [delegation.event for delegation in state.delegations.by_id.values()]
         rest = _encode_now(state.delegations.to_snapshot())
@@ -438,6 +443,8 @@ def _pack_quotas(state: State) -> list[Any]:
         limits[row], weights[row] = NO_LIMIT, configured.weight
         for column, amount in configured.limits.items():
             limits[row, column] = amount
+    if state.rules.collected_quotas:
+        limits = limits[quotas.configured_rows()]  # Implicit quotas and free rows have none.
     packed: list[Any] = [
         quotas.names,
         list(quotas.parents),

@@ -44,7 +44,8 @@ def _bind(state: State, command: access.Bind) -> Decision:
     bindings = state.access.bindings
     if not state.access.permissions(command.role):
         return Rejection(rejections.UNKNOWN_ROLE, "role", command.role)
-    if command.principal not in bindings and len(bindings) >= access.PRINCIPALS_MAX:
+    is_full = command.principal not in bindings and len(bindings) >= access.PRINCIPALS_MAX
+    if is_full and not (state.rules.operator_headroom and state.access.find_forgettable()):
         return _limit_reached("principals", access.PRINCIPALS_MAX)
     target = command.role, command.quota, command.pool
     existing = bindings.get(command.principal, ())
@@ -134,7 +135,7 @@ def _revoke_certificate(state: State, command: access.RevokeCertificate) -> Deci
     revoked = state.access.revoked
     if command.serial in revoked:
         return Outcome(DONE)
-    if len(revoked) >= access.REVOCATIONS_MAX:
+    if len(revoked) >= access.REVOCATIONS_MAX and not state.rules.operator_headroom:
         return _limit_reached("revoked certificates", access.REVOCATIONS_MAX)
     yield access.CertificateRevoked(command.serial, command.reason)
     return Outcome(DONE, 0, 1)

@@ -33,8 +33,9 @@ from raftalloc.core.model.quota_spec import ANY_VERSION, NO_QUOTA_SPEC, SAME_WEI
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.quota import adjustment
+from raftalloc.core.quota.count_limit import check_quota_count
 from raftalloc.core.state.fleet.matrix import exact_sum
-from raftalloc.core.state.quotas.tree import DEFAULT, QUOTA_DEPTH_MAX, QUOTAS_MAX, ROOT
+from raftalloc.core.state.quotas.tree import DEFAULT, QUOTA_DEPTH_MAX, ROOT
 from raftalloc.core.state.root import State
 
 
@@ -72,8 +73,8 @@ def set_quota(state: State, command: SetQuota) -> Decision:
         return Rejection(rejections.UNKNOWN_QUOTA, "parent", command.parent)
     if row >= 0 and parent >= 0 and quotas.in_subtree(parent, row):
         return Rejection(rejections.QUOTA_CYCLE, "parent", command.name)
-    if row < 0 and quotas.count() >= QUOTAS_MAX:
-        return Rejection(rejections.LIMIT_REACHED, "agent_type", "quotas", (("limit", QUOTAS_MAX),))
+    if rejection := check_quota_count(state, command, "agent_type", [command.name], []):
+        return rejection
     depth = _level(state, parent) + 1 + _height(state, row)
     if depth > QUOTA_DEPTH_MAX:
         limit = (("limit", QUOTA_DEPTH_MAX),)
@@ -296,8 +297,8 @@ def _charged_directly(state: State, row: int) -> int:
 
 def _check_bounds(state: State, command: ApplyQuotas, tree: _ProposedTree) -> Rejection | None:
     """Bound the quota and rule counts, and nominal totals so that sums fit in int64."""
-    if len(tree.parents) > QUOTAS_MAX:
-        return Rejection(rejections.LIMIT_REACHED, "name", "quotas", (("limit", QUOTAS_MAX),))
+    if rejection := check_quota_count(state, command, "name", tree.changed, dict(command.deleted)):
+        return rejection
     if _rules_after(state, command) > RULES_MAX:
         limit = (("limit", RULES_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "adjustments", "adjustments of quotas", limit)

@@ -23,6 +23,10 @@ def apply_access_event(state: State, event: AccessEvent) -> None:
             tables.bindings[event.principal] = (
                 (*kept, event) if isinstance(event, RoleBound) else kept
             )
+            if len(tables.bindings) > access.PRINCIPALS_MAX:
+                forgotten = tables.find_forgettable()
+                assert forgotten is not None, "the table of principals is full"
+                del tables.bindings[forgotten]
             tenancy.on_bindings_changed(state, event.principal)
         case access.RoleDefined():
             tables.roles[event.name] = event

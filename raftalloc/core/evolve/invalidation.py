@@ -24,6 +24,7 @@ from raftalloc.core.preemption.over_budget import preemptor_quota_row
 from raftalloc.core.quota import burst
 from raftalloc.core.scheduler.backfill.unplannable import may_enable_plan
 from raftalloc.core.state.allocations.table import Part
+from raftalloc.core.state.queue.buckets import UNKNOWN
 from raftalloc.core.state.root import State
 
 # Time
@@ -128,6 +129,20 @@ def on_tree_changed(state: State) -> None:
     state.reservations.bookings.invalidate()
     state.quotas.adjustments.wait_stats_version = -1
     wake_all(state)
+
+
+def on_quota_collected(state: State) -> None:
+    """Handle the removal of an idle quota, whose weight no longer dilutes its siblings' shares."""
+    state.caches.shares.clear()
+    wake_all(state)
+
+
+def on_quota_rows_dropped(state: State) -> None:
+    """Forget the deleted quotas whose rows now lie beyond the end of the table."""
+    state.reservations.bookings.invalidate()
+    buckets = state.queue.buckets
+    stale_slots = np.flatnonzero(buckets.quota_row >= len(state.quotas.names))
+    buckets.block(stale_slots, UNKNOWN, -1)
 
 
 def on_tenant_changed(state: State) -> None:

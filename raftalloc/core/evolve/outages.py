@@ -53,6 +53,7 @@ def apply_gap(state: State, event: LeaderTook) -> None:
     if event.skipped == STEP or gap_ms >= LONG_OUTAGE_MS:
         _extend_notices(state, gap_ms)
         _extend_node_and_quota_deadlines(state, gap_ms)
+        state.meters.extend_retention(gap_ms)
     if event.skipped == STEP:
         _shift_throttle(state, gap_ms)
     else:

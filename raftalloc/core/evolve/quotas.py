@@ -44,6 +44,7 @@ def apply_quota_set(state: State, event: QuotaSet) -> None:
     sources = [quotas.parents[row]] if row in quotas.nominal_shares else []
     if row < 0:
         row = quotas.add(event.name, parent, implicit=event.implicit)
+        quotas.mark_used(event.name, state.now_ms)
     elif parent != quotas.parents[row]:
         invalidation.on_tree_changed(state)
     quotas.adjustments.configured.pop(row, None)
@@ -156,6 +157,13 @@ def apply_quota_deleted(state: State, event: QuotaDeleted) -> None:
     if quotas.agent_usage.active != had_agent_limits:
         on_agent_limits_toggled(state)
     invalidation.on_shares_changed(state)
+
+
+def apply_quota_collected(state: State, event: QuotaDeleted) -> None:
+    """Remove an unused implicit quota. It has no settings and nothing refers to it."""
+    state.quotas.remove(state.quotas.row(event.name))
+    state.quotas.is_collecting = True
+    invalidation.on_quota_collected(state)
 
 
 def on_agent_limits_toggled(state: State) -> None:

@@ -19,7 +19,7 @@ def apply_calls_billed(state: State, event: CallsBilled) -> None:
     meters.put(event)
     # A new holder's `RateDrawn` follows its first reading.
     if not event.held and event.holder not in state.throttle.provider(event.name).holders:
-        meters.on_holder_gone((event.name, event.holder))
+        meters.on_holder_gone((event.name, event.holder), state.now_ms)
     if not state.budgets.by_row:
         return
     if meters.held is not None:

@@ -110,7 +110,7 @@ def _apply_drawn(state: State, provider: Provider, event: events.RateDrawn) -> N
 
 def _apply_expired(state: State, provider: Provider, event: events.HoldExpired) -> None:
     record = provider.pop_holder(event.holder)
-    state.meters.on_holder_gone((event.name, event.holder))
+    state.meters.on_holder_gone((event.name, event.holder), state.now_ms)
     for scope in record.scopes if record.held or record.running else ():
         limit = _load(state, provider, scope)
         limit = settle_hold(limit, record, None, event.charged)

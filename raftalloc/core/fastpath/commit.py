@@ -200,8 +200,11 @@ def finish_releases(
     names = outputs.names[:, :_REQUIRED_NAMES]
     optional = outputs.names[:, _REQUIRED_NAMES:]
     workflows = strings.add(names[:, NAME_COLUMNS.index("workflow")], state.strings.texts)
+    types = names[:, NAME_COLUMNS.index("agent_type")]
+    if state.quotas.implicit_count:
+        for agent_type in state.strings.texts(distinct(types)[0]):
+            state.quotas.mark_used(agent_type, state.now_ms)
     if state.templates.watched:
-        types = names[:, NAME_COLUMNS.index("agent_type")]
         _count_watched(state, strings, workflows, types, state.strings.text, -1)
     state.strings.release_all(names.reshape(-1))
     if np.count_nonzero(optional):

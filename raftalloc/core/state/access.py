@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import countOf
 from typing import Final
 
 from raftalloc.core import work
@@ -10,6 +11,7 @@ from raftalloc.core.model.access import (
     BUILT_IN_ROLES,
     LOCAL,
     MANAGE_NODES,
+    NO_ROLE,
     NON_PREEMPTIBLE,
     REGISTER_NODES,
     RESERVE,
@@ -62,6 +64,22 @@ class Access:
         """Return the principal that has claimed a node, unless it has lost all of its bindings."""
         owner = self.node_owners.get(node_id, "")
         return "" if self.bindings.get(owner) == () else owner
+
+    def count_unbound(self) -> int:
+        """Count the principals that have lost all of their bindings."""
+        work.spend(len(self.bindings) // 100)
+        return countOf(self.bindings.values(), ())
+
+    def find_forgettable(self) -> str | None:
+        """Return the oldest principal without bindings whose removal would grant it nothing."""
+        if self.default_role != NO_ROLE:
+            return None
+        # A forgotten owner would regain its nodes; see `node_owner`.
+        node_owners = dict.fromkeys(self.node_owners.values())
+        for principal, bindings in work.counted(self.bindings.items(), 1):
+            if not bindings and principal != LOCAL and principal not in node_owners:
+                return principal
+        return None
 
     def count_lenient(self) -> int:
         """Count the lenient bindings, once per change."""

@@ -2,8 +2,9 @@
 
 ID 0 is permanently the empty string. Unreferenced strings are collected lazily because agents tend
 to return. Once the pool is large, `sweep` advances a cursor over two IDs per released reference and
-frees the unreferenced ones. Freed IDs are reused in LIFO order. All of this is replicated state, so
-every replica assigns the same IDs.
+frees the unreferenced ones. `sweep_periodically` advances the same cursor in a pool of any size.
+Freed IDs are reused in LIFO order. All of this is replicated state, so every replica assigns the same
+IDs.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, all_in_range
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.fields import select_strings
@@ -20,7 +22,9 @@ from raftalloc.core.encoding.fields import select_strings
 SWEEP_INTERVAL = 4_096
 """Minimum number of released references between sweeps."""
 SWEEP_MIN_SIZE = 65_536
-"""Pools up to this size (a few MB) are never swept."""
+"""`sweep` skips pools up to this size (a few MB)."""
+PERIODIC_SWEEP_SIZE = 8_192
+"""IDs that one call of `sweep_periodically` visits."""
 _FREE = -1
 """Reference count that marks a free ID."""
 
@@ -110,20 +114,43 @@ class StringPool:
         """
         if self._released < SWEEP_INTERVAL:
             return
-        if len(self._texts) - len(self._free) <= SWEEP_MIN_SIZE:
-            self._released = 0
-            return
-        end = min(self._cursor + 2 * self._released, len(self._texts))
+        if len(self._texts) - len(self._free) > SWEEP_MIN_SIZE:
+            self._free_unreferenced(2 * self._released)
+        self._released = 0
+
+    def sweep_periodically(self) -> None:
+        """Free the unreferenced IDs in the next range, and shrink a pool that is mostly free.
+
+        Call only between log entries, like `sweep`.
+        """
+        self._free_unreferenced(PERIODIC_SWEEP_SIZE)
+        has_finished_round = self._cursor == 0
+        if has_finished_round and 2 * len(self._free) > len(self._texts):
+            self._trim()
+
+    def _trim(self) -> None:
+        """Drop the free IDs at the end, and reuse the lowest of the others first."""
+        work.spend(len(self._texts) // 10)
+        is_assigned = np.array(self._references) != _FREE
+        size = np.flatnonzero(is_assigned).item(-1) + 1
+        del self._texts[size:]
+        del self._references[size:]
+        self._free = np.flatnonzero(~is_assigned[:size])[::-1].tolist()
+
+    def _free_unreferenced(self, count: int) -> None:
+        """Advance the cursor over `count` IDs, or to the end of the pool, from where it restarts."""
+        end = min(self._cursor + count, len(self._texts))
         references = np.frombuffer(self._references, np.int64)[self._cursor : end]
         unreferenced = (np.flatnonzero(references == 0) + self._cursor).tolist()
         del references  # An exported buffer would prevent the array from growing.
-        for string_id in unreferenced[unreferenced[:1] == [0] :]:  # Never free the empty string.
+        for string_id in unreferenced:
+            if string_id == 0:  # The empty string is permanent.
+                continue
             del self._ids[self._texts[string_id]]
             self._texts[string_id] = ""
             self._references[string_id] = _FREE
             self._free.append(string_id)
         self._cursor = end if end < len(self._texts) else 0
-        self._released = 0
 
     def find(self, text: str) -> int:
         """Return a string's ID, or -1 if it is not interned."""

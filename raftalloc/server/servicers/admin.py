@@ -12,6 +12,7 @@ from raftalloc.core.model.commands import CommandEnvelope, SwitchRules, Tick
 from raftalloc.core.model.operations import ConfirmTime, RecordBackup
 from raftalloc.core.model.recovery import ResumeScheduling
 from raftalloc.core.model.rules import RULES_3
+from raftalloc.core.query.table_sizes import nearly_full_tables
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
 from raftalloc.server import validation
@@ -137,6 +138,15 @@ class AdminServicer(ReplicasServicer):
             archive_key_ids=sorted(self._archive_key_ids()),
             default_role=self._default_role(),
             lenient_bindings_count=state.access.count_lenient(),
+            full_tables=[
+                admin_pb2.FullTable(
+                    name=table.name,
+                    entries_count=table.entries,
+                    entries_max=table.limit,
+                    remedy=table.remedy,
+                )
+                for table in nearly_full_tables(state)
+            ],
             paused_index=state.recovery.paused_index,
             paused_ms=state.recovery.paused_ms,
             blocked_index=self._gossip.skips.blocked_index,

@@ -331,3 +331,15 @@ def test_events_before_the_oldest_snapshot_are_used_as_far_as_they_are_complete(
         "later",
         "longrun",
     ]
+
+
+def test_usage_of_a_collected_quota_stays_in_its_history():
+    cluster = Harness(node("n", cpu=16), allocate("job", cpu=4, duration_ms=HOUR_MS), replicas=None)
+    cluster.advance(8 * DAY_MS)
+    assert cluster.state.quotas.row("job") < 0
+    assert totals(reader_for(cluster), "allocated", "path") == {
+        ("root", "default", "job"): 4 * HOUR_MS
+    }
+    cluster.submit(allocate("job", cpu=1, duration_ms=HOUR_MS))
+    cluster.advance(DAY_MS)
+    assert totals(reader_for(cluster), "allocated", "agent") == {"job": 5 * HOUR_MS}

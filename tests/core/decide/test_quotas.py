@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.core import machine
-from raftalloc.core.decide import quotas
 from raftalloc.core.model.commands import ApplyQuotas, CommandEnvelope, Entry, Release
 from raftalloc.core.model.events import Granted, QuotaDeleted, QuotaSet
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaPassed, QuotaSpec
@@ -125,7 +124,7 @@ def test_initial_tree_is_ignored_if_quotas_exist():
 
 
 def test_a_tree_too_large_is_rejected(harness, monkeypatch):
-    monkeypatch.setattr(quotas, "QUOTAS_MAX", 6)
+    monkeypatch.setattr("raftalloc.core.quota.count_limit.QUOTAS_MAX", 6)
     many = [QuotaNode(f"t{at}", "root") for at in range(3)]
     assert code_of(harness.submit_at(2000, apply(*many))) == "LIMIT_REACHED"
 

@@ -19,6 +19,7 @@ from raftalloc.core.model.records import REJECTED
 from raftalloc.core.model.recovery import PauseScheduling
 from raftalloc.core.model.rejections import CODES, Rejection, describe, suggest_remedy
 from raftalloc.core.model.reservation_templates import FireTrigger
+from raftalloc.core.quota import count_limit
 from raftalloc.core.scheduler import grants
 from raftalloc.core.scheduler.reservations.booking import search
 from raftalloc.core.state.queue import pending as queue
@@ -369,7 +370,7 @@ def test_rejection_after_setup_has_its_field_subject_and_message(harness, check_
 LIMITS = {
     "kinds": (kinds, "KINDS_MAX", 9, node("n3", disk__x=1), ("capacity", "kinds")),
     "nodes": (nodes, "ROWS_MAX", 3, node("n3", cpu=1), ("node_id", "nodes")),
-    "quotas": (quotas, "QUOTAS_MAX", 2, quota("new"), ("agent_type", "quotas")),
+    "quotas": (count_limit, "QUOTAS_MAX", 2, quota("new"), ("agent_type", "quotas")),
     "quotas by a request": (grants, "QUOTAS_MAX", 2, allocate("new", cpu=1), ("agent_type", "quotas")),
     "levels of quotas": (quotas, "QUOTA_DEPTH_MAX", 1, quota("new"), ("parent", "levels of quotas")),
     "waiting requests": (

@@ -167,6 +167,10 @@ class Oracle:
                 booked = [w for w in world.reservations.values() if w.made.agent_type == event.name]
                 below = [q for q in world.quotas.values() if q.parent == event.name]
                 assert [*charged, *booked, *below] == [], "a quota in use was deleted"
+                if event.unused:
+                    assert world.quotas[event.name].implicit, "a configured quota was collected"
+                    waiting_types = [p.queued.agent_type for p in world.waiting.values()]
+                    assert event.name not in waiting_types, "an awaited quota was collected"
             case events.QuotaSet():
                 assert event.name == "root" or event.parent in world.quotas
             case _:

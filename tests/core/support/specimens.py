@@ -247,7 +247,7 @@ EVENTS: tuple[Event, ...] = (
     events.QuotaSet(
         "agent", "team", (("cpu", 0), ("memory", 4096)), implicit=True, weight=2500, allowance=QUOTA_SPEC, version=41
     ),
-    events.QuotaDeleted("agent", 41),
+    events.QuotaDeleted("agent", 41, unused=True),
     QuotaPassed(7, "team", "agent", "cpu", 4000, 4001, "agent_7", "audit"),
     QuotaOverrun("team", 1_800_000_300_000),
     QuotaAdjusted(

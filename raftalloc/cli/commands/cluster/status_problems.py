@@ -1,4 +1,4 @@
-"""The problems with clocks and stores that `raftalloc status` reports."""
+"""The problems with clocks, tables and stores that `raftalloc status` reports."""
 
 from __future__ import annotations
 
@@ -42,6 +42,12 @@ def find_problems(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
             "retention is suspended, because cluster time moved forward by "
             + format_duration(latest.unconfirmed_step_ms),
             "if the time is right, run `raftalloc admin confirm-time`",
+        )
+    for table in latest.full_tables:
+        yield Problem(
+            f"the table of {table.name.replace('_', ' ')} is nearly full: "
+            f"{table.entries_count:,} of {table.entries_max:,} entries",
+            table.remedy,
         )
     for each in members:
         if abs(error_ms := each.wall_clock_offset_ms + each.time_offset_ms) > OFFSET_WARNING_MS:

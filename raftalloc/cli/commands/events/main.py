@@ -299,6 +299,8 @@ def _quota_details(name: str, detail: Mapping[str, Any]) -> list[str]:
     """Describe an automatic quota, overrun, burst or adjustment, or return an empty list."""
     if name == "QuotaSet" and detail.get("implicit"):
         return ["(created automatically on first use)"]
+    if name == "QuotaDeleted" and detail.get("unused"):
+        return ["(collected automatically while unused)"]
     if name == "QuotaOverrun":
         deadline_ms = detail["deadline_ms"]
         when = output.format_time(deadline_ms)

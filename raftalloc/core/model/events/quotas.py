@@ -44,10 +44,12 @@ class QuotaDeleted:
     Attributes:
         name: Quota name.
         version: New version of the quota tree, or 0 if unversioned.
+        unused: Whether it was an implicit quota that was collected automatically.
     """
 
     name: str
     version: int = 0
+    unused: bool = False
 
 
 @dataclass(frozen=True, slots=True)

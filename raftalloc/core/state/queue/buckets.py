@@ -187,6 +187,11 @@ class QueueBuckets:
         """Return the bucket that a request would join, if it exists."""
         return self.by_key.get(self.key_of(queued))
 
+    def sweep_names(self) -> None:
+        """Free some of the numbers of agent types and families that have no bucket."""
+        self._types.sweep_periodically()
+        self._families.sweep_periodically()
+
     def agent_type_count(self) -> int:
         """Count the agent types that have pending requests."""
         # Exclude the pool's permanent empty string. Skip the scan if the queue is empty, as it

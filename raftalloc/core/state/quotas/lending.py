@@ -65,6 +65,14 @@ def parent_load_delta(load: int, change: int, private: int) -> int:
     return max(0, load + change - private) - max(0, load - private)
 
 
+def resized(array: Rows, rows: int, kinds: int, fill: int) -> Rows:
+    """Return a copy with more or fewer rows and at least as many kinds. New cells hold `fill`."""
+    kept = array[:rows]
+    result: Rows = np.full((rows, kinds), fill, np.int64)
+    result[: kept.shape[0], : kept.shape[1]] = kept
+    return result
+
+
 class Lending:
     """Lending settings for each quota, and the derived `quota`, `private` and `load` arrays."""
 
@@ -92,13 +100,10 @@ class Lending:
         for name, fill in _FILLS:
             setattr(self, name, np.full((rows, kinds), fill, np.int64))
 
-    def ensure_size(self, rows: int, kinds: int) -> None:
-        """Grow to (rows, kinds)."""
-        old_rows, old_kinds = self.nominal.shape
+    def resize(self, rows: int, kinds: int) -> None:
+        """Change the shape of every array. Any rows that are dropped must be unused."""
         for name, fill in _FILLS:
-            grown: Rows = np.full((rows, kinds), fill, np.int64)
-            grown[:old_rows, :old_kinds] = getattr(self, name)
-            setattr(self, name, grown)
+            setattr(self, name, resized(getattr(self, name), rows, kinds, fill))
 
     @property
     def active(self) -> bool:

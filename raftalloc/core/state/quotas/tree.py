@@ -20,14 +20,13 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TypeVar
 
 import numpy as np
-from numpy.typing import NDArray
 
 from raftalloc.core.model.adjustments import Adjustments, ConfiguredValues
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT, NO_QUOTA_SPEC, QuotaBurst, QuotaSpec
 from raftalloc.core.state.quotas.agent_usage import AgentUsageTracker
-from raftalloc.core.state.quotas.lending import NO_LIMIT, Lending
+from raftalloc.core.state.quotas.lending import NO_LIMIT, Lending, resized
 from raftalloc.core.state.quotas.lineage import Lineage
 from raftalloc.core.state.quotas.usage_history import UsageHistory
 
@@ -35,12 +34,15 @@ ROOT = "root"
 DEFAULT = "default"
 QUOTA_DEPTH_MAX = 32
 QUOTAS_MAX = 1 << 16
-"""Maximum quotas. Includes implicit ones, to bound the cost of unknown agent types."""
+"""The table size at which no implicit quota is created, and the maximum of configured quotas."""
+NOT_IMPLICIT = (1 << 63) - 1
+"""The `last_used_ms` of configured quotas and free rows, which are never collected."""
 Value = TypeVar("Value")
 _ROWS_MIN = 16
 _KINDS_MIN = 16
 __all__ = [
     "DEFAULT",
+    "NOT_IMPLICIT",
     "NO_LIMIT",
     "QUOTAS_MAX",
     "QUOTA_DEPTH_MAX",
@@ -57,6 +59,12 @@ class Quotas:
         self.names: list[str] = []
         self.parents = array("q")
         self.implicit: list[bool] = []
+        self.implicit_count = 0
+        # When each implicit quota was created or its work last ended. See `quota.collection`.
+        self.last_used_ms = array("q")
+        # Whether the latest entry, and the one before it, collected implicit quotas.
+        self.is_collecting = False
+        self.was_collecting = False
         self.allocations = array("q")
         self.child_counts: list[int] = []
         # Child rows by parent row. Leaves have no entry.
@@ -159,6 +167,10 @@ class Quotas:
         """Return the occupied rows in creation order."""
         return list(self._rows.values())
 
+    def configured_rows(self) -> list[int]:
+        """Return the rows of the quotas that are not implicit, in creation order."""
+        return [row for row in self._rows.values() if not self.implicit[row]]
+
     def count(self) -> int:
         """Return the number of quotas, including implicit ones."""
         return len(self._rows)
@@ -174,13 +186,14 @@ class Quotas:
             self.names.append("")
             self.parents.append(-1)
             self.implicit.append(False)
+            self.last_used_ms.append(NOT_IMPLICIT)
             self.allocations.append(0)
             self.child_counts.append(0)
             self.weights.append(WEIGHT_ONE)
         self.ensure_size(len(self.names), self.limit.shape[1])
         self.names[row] = name
         self.parents[row] = parent
-        self.implicit[row] = implicit
+        self._set_implicit(row, implicit=implicit)
         self._rows[name] = row
         if parent >= 0:
             self._attach(row, parent)
@@ -199,8 +212,25 @@ class Quotas:
             self.history.add_subtree(row, self.chain(parent), +1)
             self._detach(row, old_parent)
             self._attach(row, parent)
-        self.implicit[row] = implicit
+        self._set_implicit(row, implicit=implicit)
         self.set_limits(row, limits)
+
+    def _set_implicit(self, row: int, *, implicit: bool) -> None:
+        self.implicit_count += implicit - self.implicit[row]
+        self.implicit[row] = implicit
+        if not implicit:
+            self.last_used_ms[row] = NOT_IMPLICIT
+
+    def mark_used(self, name: str, now_ms: int) -> None:
+        """Restart the idle time of a quota, if it exists and is implicit."""
+        row = self._rows.get(name)
+        if row is not None and self.implicit[row]:
+            self.last_used_ms[row] = now_ms
+
+    def mark_all_used(self, now_ms: int) -> None:
+        """Restart the idle time of every implicit quota."""
+        times = [now_ms if is_implicit else NOT_IMPLICIT for is_implicit in self.implicit]
+        self.last_used_ms = array("q", times)
 
     def set_limits(self, row: int, limits: Mapping[int, int]) -> None:
         """Replace a quota's limits. Omitted kinds are unlimited."""
@@ -281,12 +311,29 @@ class Quotas:
         del self._rows[self.names[row]]
         self.names[row] = ""
         self.parents[row] = -1
-        self.implicit[row] = False
+        self._set_implicit(row, implicit=False)
         self.weights[row] = WEIGHT_ONE
         self.limit[row] = NO_LIMIT
         self.used[row] = 0
         self.held[row] = 0
         self.free_rows.append(row)
+
+    def compact(self) -> None:
+        """Drop the free rows at the end of the table, and reuse the lowest of the others first."""
+        size = max(self._rows.values()) + 1
+        self.free_rows = sorted((row for row in self.free_rows if row < size), reverse=True)
+        del self.names[size:]
+        del self.parents[size:]
+        del self.implicit[size:]
+        del self.last_used_ms[size:]
+        del self.allocations[size:]
+        del self.child_counts[size:]
+        del self.weights[size:]
+        rows, kinds = self.limit.shape
+        # Keep room to double, so that a steady table does not shrink and grow by turns.
+        while rows > _ROWS_MIN and rows >= 4 * size:
+            rows //= 2
+        self._resize(rows, kinds)
 
     def change(self, row: int, kind: int, *, used: int = 0, held: int = 0) -> None:
         """Add signed deltas to the used and held amounts of a quota and its ancestors."""
@@ -324,21 +371,21 @@ class Quotas:
 
     def ensure_size(self, rows: int, kinds: int) -> None:
         """Grow by doubling until (rows, kinds) fit."""
-        old_rows, old_kinds = self.limit.shape
-        new_rows = old_rows
-        new_kinds = old_kinds
+        new_rows, new_kinds = self.limit.shape
         while new_rows < rows:
             new_rows *= 2
         while new_kinds < kinds:
             new_kinds *= 2
-        if (new_rows, new_kinds) == (old_rows, old_kinds):
+        self._resize(new_rows, new_kinds)
+
+    def _resize(self, rows: int, kinds: int) -> None:
+        if (rows, kinds) == self.limit.shape:
             return
-        for name, fill in (("limit", NO_LIMIT), ("used", 0), ("held", 0)):
-            grown: NDArray[np.int64] = np.full((new_rows, new_kinds), fill, np.int64)
-            grown[:old_rows, :old_kinds] = getattr(self, name)
-            setattr(self, name, grown)
+        self.limit = resized(self.limit, rows, kinds, NO_LIMIT)
+        self.used = resized(self.used, rows, kinds, 0)
+        self.held = resized(self.held, rows, kinds, 0)
         self._rebind_views()
-        self.lending.ensure_size(new_rows, new_kinds)
+        self.lending.resize(rows, kinds)
 
     def restore(
         self,
@@ -355,6 +402,8 @@ class Quotas:
         self.allocations, self.child_counts = array("q", bytes(8 * count)), [0] * count
         self.free_rows, self.weights = list(free_rows), list(weights)
         self._rows = {names[row]: row for row in order}
+        self.implicit_count = sum(implicit)
+        self.mark_all_used(0)
         self.child_rows = {}
         for row in order:
             if parents[row] >= 0:

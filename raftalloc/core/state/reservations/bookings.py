@@ -130,6 +130,7 @@ class Bookings:
         """Drop the cached sums. Call this when a quota gets another parent or is deleted."""
         self._quota_steps.clear()
         self._quota_peaks = None
+        self._changed_quotas.clear()
 
     def select(self, entries: Column) -> BookingColumns:
         """Return a copy of the given entries."""

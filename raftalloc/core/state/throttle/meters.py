@@ -7,16 +7,23 @@ outage or a long call still counts exactly once.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftalloc.core.model.billing import CallsBilled
+from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttle import add_costs, min_costs, subtract_costs
 
 RETIRED_MAX: Final = 16_384
 """Meters that are kept without a holder. The oldest is dropped first."""
+RETIRED_MS: Final = 7 * DAY_MS
+"""How long they are kept, not counting outages. A limiter that returns later resumes from the totals
+that it saw confirmed.
+"""
+_DROPPED_MAX: Final = 1_024
+"""Meters that one `drop_old` call drops."""
 
 MeterKey = tuple[str, str]
 """(provider, holder)."""
@@ -40,6 +47,7 @@ class Meters:
     Attributes:
         active: The meters of current holders.
         retired: Those of former holders, oldest first.
+        retired_ms: When each of those was retired, in the same order.
         expired: Active meters whose holder has just expired. The same log entry charges their holds.
         held: Derived: the holds in unit-ms by (quota row, workflow, budget kind). None until needed.
         tariffs: Derived: a cache that is dropped together with `held`.
@@ -48,6 +56,7 @@ class Meters:
     def __init__(self) -> None:
         self.active: dict[MeterKey, CallsBilled] = {}
         self.retired: OrderedDict[MeterKey, CallsBilled] = OrderedDict()
+        self.retired_ms: dict[MeterKey, int] = {}
         self.expired: dict[MeterKey, None] = {}
         self.held: dict[tuple[int, str, str], int] | None = None
         self.tariffs: dict[Payer, list[Tariff]] = {}
@@ -58,10 +67,11 @@ class Meters:
     def put(self, meter: CallsBilled) -> None:
         key = meter.name, meter.holder
         self.retired.pop(key, None)
+        self.retired_ms.pop(key, None)
         self.expired.pop(key, None)
         self.active[key] = meter
 
-    def on_holder_gone(self, key: MeterKey) -> None:
+    def on_holder_gone(self, key: MeterKey, now_ms: int) -> None:
         meter = self.active.get(key)
         if meter is None:
             return
@@ -71,8 +81,36 @@ class Meters:
         del self.active[key]
         if meter.itemized:
             self.retired[key] = meter
+            self.retired_ms[key] = now_ms
             if len(self.retired) > RETIRED_MAX:
-                self.retired.popitem(last=False)
+                self._drop_oldest()
+
+    def drop_old(self, now_ms: int) -> None:
+        """Drop a bounded number of the meters that were retired over `RETIRED_MS` ago."""
+        for _ in range(min(len(self.retired), _DROPPED_MAX)):
+            oldest = next(iter(self.retired))
+            if self.retired_ms[oldest] + RETIRED_MS > now_ms:
+                return
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        key, _ = self.retired.popitem(last=False)
+        del self.retired_ms[key]
+
+    def extend_retention(self, gap_ms: int) -> None:
+        """Keep the retired meters for longer by an outage, in which no limiter could report."""
+        self.retired_ms = {key: at_ms + gap_ms for key, at_ms in self.retired_ms.items()}
+
+    def restart_retention(self, now_ms: int) -> None:
+        """Treat every retired meter as retired now."""
+        self.retired_ms = dict.fromkeys(self.retired, now_ms)
+
+    def restore_retention(self, times: Sequence[int] | None) -> None:
+        """Load `retired_ms` from a snapshot, which has no times before rules version 4."""
+        if times is None:
+            self.restart_retention(0)
+        else:
+            self.retired_ms = dict(zip(self.retired, map(int, times), strict=True))
 
 
 def advance_meter(

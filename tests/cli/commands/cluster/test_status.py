@@ -64,6 +64,18 @@ def test_status_warns_of_bindings_that_are_not_strict(fake_cluster, raftalloc):
     assert result.exit_code == Exit.OK
 
 
+def test_strict_status_fails_on_a_nearly_full_table(fake_cluster, raftalloc):
+    table = admin_pb2.FullTable(
+        name="quotas", entries_count=60_000, entries_max=65_536, remedy="delete unused quotas"
+    )
+    fake_cluster.respond("Status", status("n1", full_tables=[table]))
+    assert raftalloc("status").exit_code == Exit.OK
+    result = raftalloc("status", "--strict")
+    assert "quotas is nearly full: 60,000 of 65,536" in result.stderr
+    assert "delete unused quotas" in result.stderr
+    assert result.exit_code == Exit.FAILURE
+
+
 def test_status_without_a_leader_is_unavailable(fake_cluster, raftalloc):
     fake_cluster.respond("Status", admin_pb2.StatusResponse(replica_id="n1", role="candidate"))
     assert raftalloc("status").exit_code == Exit.UNAVAILABLE

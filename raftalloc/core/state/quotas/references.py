@@ -1,0 +1,54 @@
+"""Find the records that refer to quotas by name.
+
+Each function maps a name to a description of one such record, for use in error messages.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.throttle import NO_LIMIT_SPEC, QUOTA_PREFIX
+from raftalloc.core.state.root import State
+
+
+def find_bindings(state: State) -> dict[str, str]:
+    """Return the quotas to which a principal is bound."""
+    bindings = work.counted(state.access.all_bindings(), 1)
+    return {binding.quota: "a binding" for binding in bindings}
+
+
+def find_future_charges(state: State) -> dict[str, str]:
+    """Return the agent types with a record that can be charged to them in the future."""
+    users = {}
+    for bucket in work.counted(state.queue.buckets.by_key.values(), 1):
+        users[state.queue.requests[bucket.head].queued.agent_type] = "a pending request"
+    for template in work.counted(state.templates.by_id.values(), 1):
+        users[template.event.agent_type] = "a reservation"
+    for delegation in work.counted(state.delegations.by_id.values(), 1):
+        users[delegation.event.quota] = "a delegated budget"
+    if state.reservations.by_id:
+        rows = state.allocations.live_rows()
+        columns = state.allocations.table.columns
+        draws = rows[columns["reservation_id"][rows] != 0]
+        agent_types = state.strings.texts(np.unique(columns["agent_type"][draws]).tolist())
+        users |= dict.fromkeys(agent_types, "a draw from a reservation")
+    return users
+
+
+def find_references(state: State) -> dict[str, str]:
+    """Return the quota names in records that can outlive their quota.
+
+    Allocations, booked reservations and child quotas are left out, since they prevent a deletion.
+    """
+    references = find_future_charges(state)
+    for reservation in work.counted(state.reservations.by_id.values(), 2):
+        references |= dict.fromkeys(reservation.event.shared_with, "a shared reservation")
+    for template in work.counted(state.templates.by_id.values(), 2):
+        references |= dict.fromkeys(template.event.shared_with, "a shared reservation")
+    for provider in work.counted(state.throttle.providers.values(), 1):
+        for scope in work.counted(provider.limits, 1):
+            if scope.startswith(QUOTA_PREFIX) and provider.spec(scope) != NO_LIMIT_SPEC:
+                references[scope.removeprefix(QUOTA_PREFIX)] = "a rate limit"
+    references |= dict.fromkeys(state.pools.by_tenant, "a dedicated pool")
+    return references | find_bindings(state)

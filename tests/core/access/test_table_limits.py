@@ -1,0 +1,54 @@
+"""Former principals and old revocations do not lock out the operator."""
+
+import pytest
+
+from raftalloc.core.model import access
+from raftalloc.core.model.commands import HIGH
+from raftalloc.core.model.records import DONE
+from raftalloc.core.model.rules import RULES_3
+from raftalloc.core.query.table_sizes import nearly_full_tables
+from tests.core.support.commands import code_of, node
+from tests.core.support.harness import Harness
+
+NO_DEFAULT_ROLE = access.SetDefaultRole(access.NO_ROLE)
+
+
+def bind(principal):
+    return access.Bind(principal, "agent", "", "", HIGH)
+
+
+@pytest.fixture
+def former_principals(monkeypatch):
+    """Return commands that fill the table with two principals that have lost their bindings."""
+    monkeypatch.setattr(access, "PRINCIPALS_MAX", 3)
+    return bind("ann"), bind("bob"), access.Unbind("ann"), access.Unbind("bob")
+
+
+def test_former_principal_is_forgotten_only_without_a_default_role(former_principals):
+    harness = Harness(*former_principals)
+    assert code_of(harness.submit(bind("new"))) == "LIMIT_REACHED"
+    (full,) = nearly_full_tables(harness.state)
+    assert "default-role none" in full.remedy
+
+    assert harness.submit(NO_DEFAULT_ROLE, bind("new")).status == DONE
+    assert list(harness.state.access.bindings) == [access.LOCAL, "bob", "new"]
+    assert nearly_full_tables(harness.state) == []
+
+
+def test_former_owner_does_not_regain_its_node(former_principals):
+    claim = access.ClaimNodes(principal="ann", node_ids=("n1",))
+    harness = Harness(node("n1", cpu=1), claim, *former_principals, NO_DEFAULT_ROLE)
+    assert harness.submit(bind("new")).status == DONE
+    assert harness.state.access.node_owner("n1") == ""
+
+
+def test_rules_3_keep_former_principals(former_principals):
+    harness = Harness(*former_principals, NO_DEFAULT_ROLE, rules=RULES_3)
+    assert code_of(harness.submit(bind("new"))) == "LIMIT_REACHED"
+
+
+def test_revocations_are_limited_only_before_rules_4(monkeypatch):
+    monkeypatch.setattr(access, "REVOCATIONS_MAX", 0)
+    revoke = access.RevokeCertificate("1f", "lost")
+    assert code_of(Harness(rules=RULES_3).submit(revoke)) == "LIMIT_REACHED"
+    assert Harness().submit(revoke).status == DONE
