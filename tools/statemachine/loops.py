@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from raftalloc.core.machine import SETTLED
 from raftalloc.core.model import events as e
+from raftalloc.core.model.bindings import ReplaceVictims
+from raftalloc.core.model.commands import Entry
 from raftalloc.core.model.quota_spec import QuotaOverrun, QuotaPassed
 
 PREEMPTIONS_MAX = 3
@@ -35,9 +38,11 @@ class LoopDetector:
         self._granted_ms: dict[int, int] = {}
         self._preemptions: dict[int, int] = {}
 
-    def observe(self, records: Iterable[e.EventRecord], now_ms: int) -> None:
+    def observe(self, entry: Entry, records: Iterable[e.EventRecord], now_ms: int) -> None:
         """Raise AssertionError for a futile grant or a loop."""
         for record in records:
+            if _is_requested_preemption(entry, record):
+                self._reset()
             match event := record.event:
                 case e.Granted() if not event.replaces:
                     self._granted_ms[event.allocation_id] = now_ms
@@ -52,5 +57,15 @@ class LoopDetector:
                 case e.Ended(reason=e.PREEMPTED):
                     continue
                 case _ if isinstance(event, e.Queued) or not isinstance(event, _SCHEDULING):
-                    self._granted_ms.clear()
-                    self._preemptions.clear()
+                    self._reset()
+
+    def _reset(self) -> None:
+        self._granted_ms.clear()
+        self._preemptions.clear()
+
+
+def _is_requested_preemption(entry: Entry, record: e.EventRecord) -> bool:
+    """Return whether an event follows from a caller's request for other victims."""
+    if record.cause == SETTLED:
+        return False
+    return isinstance(entry.envelopes[record.cause].command, ReplaceVictims)

@@ -63,7 +63,8 @@ class Replicas:
     def apply(self, entry: Entry, *, replay: bool = False) -> None:
         """Apply an entry to both. With `replay`, the twin folds its events, as during recovery."""
         live, index = self.live, self.live.index + 1
-        forbids_loops, is_same_time = live.rules_version >= RULES_3, entry.at_ms == live.now_ms
+        rules_version = live.rules_version
+        is_same_time = entry.at_ms == live.now_ms
         self.trace.append(entry)
         result = machine.apply(live, entry, index)
         records = list(result.events)
@@ -76,8 +77,10 @@ class Replicas:
                 [*records, *result.outcomes], [*other.events, *other.outcomes]
             ):
                 assert ours == theirs, f"diverged:\n  live: {ours}\n  twin: {theirs}"
-        if forbids_loops:
-            self._loops.observe(records, live.now_ms)
+        # Older versions have known futile grants, which must stay as released.
+        if rules_version == RULES_VERSION:
+            self._loops.observe(entry, records, live.now_ms)
+        if rules_version >= RULES_3:
             is_busy = is_same_time and 0 < machine.next_due_ms(live) <= live.now_ms
             self._busy_entries = self._busy_entries + 1 if is_busy else 0
             assert self._busy_entries <= BUSY_ENTRIES_MAX, "settle reaches no fixed point"
