@@ -30,6 +30,7 @@ def apply_access_event(state: State, event: AccessEvent) -> None:
             tenancy.on_bindings_changed(state, event.principal)
         case access.RoleDefined():
             tables.roles[event.name] = event
+            tenancy.update_pending_tenants(state)
             tenancy.recount_workflows(state)
         case access.RoleDeleted():
             del tables.roles[event.name]

@@ -171,10 +171,11 @@ def on_agent_limits_toggled(state: State) -> None:
     agent_usage = state.quotas.agent_usage
     if agent_usage.active:
         rebuild_agent_usage(state)
-    _rebuild_buckets(state)
+    rebuild_buckets(state)
 
 
-def _rebuild_buckets(state: State) -> None:
+def rebuild_buckets(state: State) -> None:
+    """Regroup the pending requests after a change to their bucket keys."""
     state.queue.rebuild_buckets(
         state.split_demand,
         len(state.kinds),
@@ -255,7 +256,7 @@ def sync_budgets(state: State, row: int) -> None:
     if spec.budgets or spec.workflow_budgets or row in budgets.by_row:
         budgets.set_budgets(row, spec, state.kinds.column, state.now_ms)
     if bool(budgets.workflows) != state.queue.buckets.per_workflow:
-        _rebuild_buckets(state)
+        rebuild_buckets(state)
     for other in work.counted(budgets.by_row, 3):
         budgets.update_rates(other, state.quotas.used.item, state.now_ms)
 

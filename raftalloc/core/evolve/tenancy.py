@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
+from functools import cache, partial
 
 from raftalloc.core import work
 from raftalloc.core.evolve import invalidation, spending
+from raftalloc.core.evolve.quotas import rebuild_buckets
 from raftalloc.core.evolve.reservation_templates import recount_tenants
 from raftalloc.core.model.events import QuotaDeleted, QuotaSet
 from raftalloc.core.state.quotas import lineage
+from raftalloc.core.state.quotas.tenancy import tenant_of
 from raftalloc.core.state.root import State
 
 
@@ -33,6 +37,7 @@ def tracking_tenants(state: State, event: QuotaSet | QuotaDeleted) -> Iterator[N
         bindings = work.counted(state.access.all_bindings(), 1)
         quotas.lineage.prune({each.quota: None for each in bindings})
     if before != after and state.access.version:
+        update_pending_tenants(state)
         invalidation.on_tenant_changed(state)
         recount_workflows(
             state, has_allocations=bool((old_parent and parent) or state.reservations.by_id)
@@ -43,9 +48,28 @@ def tracking_tenants(state: State, event: QuotaSet | QuotaDeleted) -> Iterator[N
 
 
 def on_bindings_changed(state: State, principal: str) -> None:
+    update_pending_tenants(state)
     if state.budgets.workflows:
         holders = state.allocations.table.columns["principal"][state.allocations.live_rows()]
         recount_workflows(state, has_allocations=state.strings.find(principal) in holders)
+
+
+def update_pending_tenants(state: State) -> None:
+    """Give each pending request the tenant that its allocation will have.
+
+    Otherwise a request would be checked against one tenant's workflow budget and spend another's.
+    """
+    if not state.rules.pending_tenants:
+        return
+    find_tenant = cache(partial(tenant_of, state))
+    has_changed = False
+    for pending in work.counted(state.queue.requests.values(), 1):
+        tenant = find_tenant(pending.queued.principal, pending.queued.agent_type)
+        if tenant != pending.queued.tenant:
+            pending.queued = replace(pending.queued, tenant=tenant)
+            has_changed = True
+    if has_changed:
+        rebuild_buckets(state)
 
 
 def recount_workflows(state: State, *, has_allocations: bool = True) -> None:

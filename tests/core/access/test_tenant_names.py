@@ -98,6 +98,26 @@ def test_moved_quota_takes_its_workflows_and_labels_along():
     assert not harness.state.pending_count()
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        [quota("etl", "trading"), Bind("risk", "agent", "trading", "", HIGH)],
+        [Bind("risk", "agent", "trading", "", HIGH), quota("etl", "trading")],
+    ],
+    ids=["binding last", "move last"],
+)
+@pytest.mark.parametrize("rules", [3, 4])
+def test_pending_request_meets_the_workflow_budget_of_its_new_tenant(change, rules):
+    budget = quota_with("root", workflow_budgets=(Budget("cpu", 10),))
+    harness = two_tenants(budget, rules=rules)
+    harness.submit(work("trading", 10, duration_ms=1_000), origin=TRADING)
+    harness.advance(1_000)
+    harness.submit(commands.Cordon("n"))
+    harness.submit(work("etl", wait_ms=HOUR), origin=RISK)
+    harness.submit(*change, commands.SwitchRules(4), commands.Uncordon("n"))
+    assert harness.state.pending_count() == 1
+
+
 def test_equal_names_keep_a_batch_on_the_fast_path(monkeypatch):
     harness = two_tenants(AGENT_LIMIT)
     harness.submit(work("risk", 8), origin=RISK)
