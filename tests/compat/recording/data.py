@@ -115,7 +115,8 @@ def write_fixtures(directory, output):
     restored = Deployment(directory, free_ports(3), "restored", settings=SETTINGS)
     expected["restore"] = restored.offline("restore backup.bin -c cluster.toml")
     del expected["log verify"]["directory"], expected["restore"]["directories"]
-    del expected["restore"]["restore_index"]  # It is derived from the clock.
+    for derived_from_clock in ("restore_index", "lost_until_ms"):
+        del expected["restore"][derived_from_clock]
     (output / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
 
 
