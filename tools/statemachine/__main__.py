@@ -8,6 +8,7 @@ import sys
 import time
 import traceback
 
+from raftalloc.cli.output import Exit
 from raftalloc.core.fastpath.kernel import KERNEL
 from tools.statemachine.replicas import COMMANDS_PER_SEED, run_seed
 from tools.support.seeds import fresh_seed
@@ -51,6 +52,9 @@ def main() -> int:
         signal.setitimer(signal.ITIMER_VIRTUAL, SEED_CPU_S)
         try:
             passed += run_seed(seed, trace)
+        except KeyboardInterrupt:
+            _print(f"interrupted: seeds {seeds[0]} to {seed - 1} ran, and {failed} failed")
+            return int(Exit.INTERRUPTED)
         except Exception:  # noqa: BLE001 - any exception would stop a replica
             failed += 1
             _print(f"{traceback.format_exc(-4)}Reproduce with: {PROGRAM} --seed {seed} --trace")
