@@ -51,7 +51,10 @@ _VARINT: Final = rb"([\x80-\xff]{0,9}[\x00-\x7f])"
 _IDEMPOTENCY: Final = re.compile(
     rb"\x7a([\x04-\x21])(\x08%s\x10%s(?:\x20%s)?)\Z" % ((_VARINT,) * 3)
 )
-"""Matches a trailing `idempotency {session, sequence, acknowledged}`, the last field of a simple request."""
+"""Matches a trailing `idempotency {session, sequence, acknowledged}`, the last field of a simple request.
+
+In order: the field's tag (0x7a), its length, and each tag (0x08, 0x10, 0x20) with its varint.
+"""
 _IDEMPOTENCY_BYTES_MAX: Final = 35
 _LENGTH_DELIMITED: Final = 2
 """Wire type of a nested message. Varints have wire type 0."""
@@ -134,11 +137,11 @@ def _split_idempotency(data: bytes) -> tuple[bytes, bytes, bytes, bytes]:
     If the end of a string only resembles an idempotency field, the body is cut mid-field and fails
     to parse, so a false match is safe.
     """
-    found = _IDEMPOTENCY.search(data, len(data) - _IDEMPOTENCY_BYTES_MAX)
-    if found is not None:
-        length, fields, session, sequence, acknowledged = found.groups(b"\0")
+    match = _IDEMPOTENCY.search(data, len(data) - _IDEMPOTENCY_BYTES_MAX)
+    if match is not None:
+        length, fields, session, sequence, acknowledged = match.groups(b"\0")
         if length[0] == len(fields):
-            return data[: found.start()], session, sequence, acknowledged
+            return data[: match.start()], session, sequence, acknowledged
     return data, b"\0", b"\0", b"\0"
 
 

@@ -160,17 +160,16 @@ def _parse_rows(
     row_numbers: list[int] = []
     failures: dict[int, Exception] = {}
     members = 0
-    for row, (kind, agent, allocation_id, token, extension, *idempotency) in enumerate(
-        zip(form, *columns, strict=True)
-    ):
+    for row, values in enumerate(zip(form, *columns, strict=True)):
+        operation, agent, allocation_id, token, extension, *idempotency = values
         try:
             command: Command
-            if kind > 0:
-                command = _lookup_form(templates, kind)
+            if operation > 0:
+                command = _lookup_form(templates, operation)
                 members += command.count
             else:
                 command = _parse_release_or_renew(
-                    kind, _lookup_agent(agents, agent), allocation_id, token, extension
+                    operation, _lookup_agent(agents, agent), allocation_id, token, extension
                 )
             work.spend(5)
             origin = requests.session_origin(principal, *idempotency)
@@ -194,11 +193,11 @@ def parse_columnar(
     if not _is_canonical(request):
         return None
     try:
-        kinds = _decode_column(request.form)
-        if not COLUMNAR_MIN <= len(kinds) <= BATCH_MAX:
+        operations = _decode_column(request.form)
+        if not COLUMNAR_MIN <= len(operations) <= BATCH_MAX:
             return None
         *allocation_columns, session, sequence, acknowledged = (
-            _decode_column(getattr(request, name), len(kinds)) for name in _COLUMNS
+            _decode_column(getattr(request, name), len(operations)) for name in _COLUMNS
         )
         cached = cache.parse_list(tuple(request.forms[:]))
         agents = _decode_agents(tuple(request.agents[:]))
@@ -212,16 +211,16 @@ def parse_columnar(
     if not (
         templates.is_all_default("protected")
         and templates.is_all_default("reservation")
-        and all_in_range(kinds, RENEW, templates.count)
+        and all_in_range(operations, RENEW, templates.count)
         and _is_valid_idempotency(session, sequence)
         and _is_valid_acknowledgement(acknowledged, sequence)
     ):
         return None
-    row_types = _COMMAND_BY_SIGN[np.sign(kinds)].tobytes()
+    row_types = _COMMAND_BY_SIGN[np.sign(operations)].tobytes()
     by_type = {}
-    for command_type, kind in ((_RELEASE, RELEASE), (_RENEW, RENEW)):
+    for command_type, operation in ((_RELEASE, RELEASE), (_RENEW, RENEW)):
         if command_type in row_types:
-            (rows,) = (kinds == kind).nonzero()
+            (rows,) = (operations == operation).nonzero()
             command_columns = _release_or_renew_columns(
                 command_type, rows, allocation_columns, agents
             )
@@ -229,7 +228,7 @@ def parse_columnar(
                 return None
             by_type[command_type] = command_columns
     if _ALLOCATE in row_types:
-        form_indexes = kinds[kinds > 0] - 1
+        form_indexes = operations[operations > 0] - 1
         if (
             not templates.is_all_default("count")
             and templates.column("count")[form_indexes].sum() > BATCH_MAX
@@ -237,14 +236,16 @@ def parse_columnar(
             return None
         by_type[_ALLOCATE] = templates.take(form_indexes)
     origin_columns = {
-        "principal": (broadcast(0, len(kinds)),),
+        "principal": (broadcast(0, len(operations)),),
         "session": (session,),
         "sequence": (sequence,),
         "acknowledged": (acknowledged,),
     }
-    origins = RecordColumns(ORIGINS, len(kinds), (principal,), origin_columns)
+    origins = RecordColumns(ORIGINS, len(operations), (principal,), origin_columns)
     envelopes = CommandColumns(Records(COMMANDS, row_types, by_type), origins)
-    return ParsedBatch(len(kinds), principal, cached.agent_types, envelopes, range(len(kinds)), {})
+    return ParsedBatch(
+        len(operations), principal, cached.agent_types, envelopes, range(len(operations)), {}
+    )
 
 
 def _decode_column(chunks: Sequence[bytes], rows: int = 0) -> Column:
@@ -328,13 +329,13 @@ def _parse_form(
         return error
 
 
-def _lookup_form(templates: Sequence[Allocate | Exception], kind: int) -> Allocate:
+def _lookup_form(templates: Sequence[Allocate | Exception], operation: int) -> Allocate:
     """Return the command for a positive `form` value, or raise the error of that form."""
-    if kind > len(templates):
+    if operation > len(templates):
         raise InvalidRequest(
-            "form", f"{kind} is out of range", f"the batch has {len(templates)} forms"
+            "form", f"{operation} is out of range", f"the batch has {len(templates)} forms"
         )
-    command = templates[kind - 1]
+    command = templates[operation - 1]
     if isinstance(command, Exception):
         raise command
     return command
@@ -349,14 +350,14 @@ def _lookup_agent(agents: Sequence[str], number: int) -> str:
 
 
 def _parse_release_or_renew(
-    kind: int, agent_id: str, number: int, token: int, extension: int
+    operation: int, agent_id: str, number: int, token: int, extension: int
 ) -> Command:
     allocation_id = validation.required_id("allocation_id", number)
     token = requests.parse_fencing_token(token)
-    if kind == RELEASE:
+    if operation == RELEASE:
         return Release(allocation_id, token, agent_id)
-    if kind == RENEW:
+    if operation == RENEW:
         extension_ms = validation.duration_ms("extension_ms", extension)
         return Renew(allocation_id, token, agent_id, extension_ms)
     remedy = f"use {RELEASE} to release, {RENEW} to renew, or a 1-based index into forms"
-    raise InvalidRequest("form", f"{kind} is not a valid operation", remedy)
+    raise InvalidRequest("form", f"{operation} is not a valid operation", remedy)
