@@ -6,7 +6,8 @@ most once. `ReplicaFailed` is retried for one round of endpoints, because anothe
 the outcome.
 
 The final error describes the whole call, not its last attempt: once an attempt may have been
-applied, only a response for the same idempotency can settle the outcome.
+applied, only a response for the same idempotency can settle the outcome. A write whose session is gone
+(`KEY_EXPIRED`) therefore moves to a new session only if none of its attempts can have been applied.
 
 The first round of endpoints has no delay. Later attempts use exponential backoff with jitter, from
 `BACKOFF_S` to `BACKOFF_S_MAX`, or wait for the retry delay of an overloaded replica.
@@ -370,8 +371,10 @@ class Caller:
             sequence_ranges = await self._acquire_before_deadline(state, count)
             fill_columns(outgoing, sequence_ranges)
             return sequence_ranges
-        is_batch = isinstance(outgoing, allocator_pb2.AllocateBatchRequest)
-        fields = empty_idempotencies(outgoing.requests if is_batch else [outgoing])  # type: ignore[attr-defined]
+        if isinstance(outgoing, allocator_pb2.AllocateBatchRequest):
+            fields = empty_idempotencies(outgoing.requests)
+        else:
+            fields = empty_idempotencies([outgoing])
         sequence_ranges = await self._acquire_before_deadline(state, len(fields))
         fill_idempotencies(fields, sequence_ranges)
         return sequence_ranges

@@ -1,44 +1,44 @@
 """Finish a kernel run: update the state that is not held in arrays, and build events.
 
-This is the columnar counterpart of `evolve.allocations`. Wherever order is visible in the state
-(reuse of freed strings and rows, session recency), it follows command order.
+This is the columnar counterpart of `evolve.allocations`. `advance` follows each kernel call, and
+`finish_run` follows the last. Wherever order is visible in the state, as in the reuse of freed strings
+and rows, it follows command order.
+
+A run has one item per command, per grant, per release or per part. A part is one resource kind of a
+grant's demand. Strings in events are indices into the batch's `EventStrings`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
-from operator import getitem
+from collections.abc import Callable
+from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import NDArray
 
-from raftalloc.core.columnar.columns import Column, bounds, broadcast, is_broadcast
+from raftalloc.core.columnar.columns import Column, broadcast, is_broadcast
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.encoding.blocks import MixedRecords, RecordColumns, records_to_columns
+from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
+from raftalloc.core.fastpath.answers import TypeIds, interleave_events, record_outcomes
 from raftalloc.core.fastpath.eligibility import Batch
 from raftalloc.core.fastpath.kernel_arrays import NAME_COLUMNS, KernelInput, KernelOutput
 from raftalloc.core.fastpath.strings import EventStrings
-from raftalloc.core.model.events import RELEASED, Answered, Ended, Granted
+from raftalloc.core.model.events import RELEASED, Ended, Granted
 from raftalloc.core.model.nested import encode_nested
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
-from raftalloc.core.model.records import DONE, GRANTED, REJECTED
-from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.state.fleet.inventory import Mask
-from raftalloc.core.state.outcomes import COLUMNS as OUTCOME_COLUMNS
-from raftalloc.core.state.outcomes import SEQUENCE, Rows
 from raftalloc.core.state.quotas.tenancy import in_tenant
 from raftalloc.core.state.root import State
 
-_GRANTED, _ENDED, _ANSWERED = (EVENTS.type_ids[each] for each in (Granted, Ended, Answered))
-_NO_DETAILS = Answered(0, 0, "", 0, 0, 0, 0, 0)
+_GRANTED = EVENTS.type_ids[Granted]
+_ENDED = EVENTS.type_ids[Ended]
 _REQUIRED_NAMES = NAME_COLUMNS.index("again")
+"""Every allocation has the `NAME_COLUMNS` before this position. The others are 0 if unset."""
+_DEVICE_MASK_BITS = 64
 _EMPTY = np.zeros(0, np.int64)
 
 _Index = slice | Mask
-TypeIds = NDArray[np.uint8]
-"""The type id of each event, shape (events,)."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -69,9 +69,11 @@ class Run:
         """Return a view of commands [start, stop)."""
         if stop - start == len(self.is_release):
             return self
-        first, last = (int(np.count_nonzero(self.is_release[:end])) for end in (start, stop))
-        grants = slice(start - first, stop - last)
-        releases = slice(first, last)
+        releases = slice(
+            int(np.count_nonzero(self.is_release[:start])),
+            int(np.count_nonzero(self.is_release[:stop])),
+        )
+        grants = slice(start - releases.start, stop - releases.stop)
         starts = self.inputs.starts[grants.start : grants.stop + 1]
         parts = slice(starts.item(0), starts.item(-1))
         return Run(
@@ -98,12 +100,36 @@ class Run:
     def _select(
         self, commands: _Index, releases: _Index, grants: _Index, parts: _Index, starts: Column
     ) -> tuple[KernelInput, KernelOutput]:
-        by_input = (commands, *[releases] * 4, *[grants] * 5, slice(None), parts, parts)
-        by_output = (commands, commands, *[grants] * 5, parts, *[releases] * 3)
-        return (
-            KernelInput._make(map(getitem, self.inputs._replace(starts=starts), by_input)),
-            KernelOutput._make(map(getitem, self.outputs, by_output)),
+        """Index each kernel array by what it has one item for. `starts` replaces the input's."""
+        inputs = KernelInput(
+            is_release=self.inputs.is_release[commands],
+            allocation_ids=self.inputs.allocation_ids[releases],
+            tokens=self.inputs.tokens[releases],
+            agents=self.inputs.agents[releases],
+            principals=self.inputs.principals[releases],
+            quotas=self.inputs.quotas[grants],
+            priority=self.inputs.priority[grants],
+            duration_ms=self.inputs.duration_ms[grants],
+            lease_ttl_ms=self.inputs.lease_ttl_ms[grants],
+            filters=self.inputs.filters[grants],
+            starts=starts,
+            kinds=self.inputs.kinds[parts],
+            amounts=self.inputs.amounts[parts],
         )
+        outputs = KernelOutput(
+            subjects=self.outputs.subjects[commands],
+            tokens=self.outputs.tokens[commands],
+            rows=self.outputs.rows[grants],
+            nodes=self.outputs.nodes[grants],
+            devices=self.outputs.devices[grants],
+            expires_ms=self.outputs.expires_ms[grants],
+            ends_ms=self.outputs.ends_ms[grants],
+            suppliers=self.outputs.suppliers[parts],
+            released_nodes=self.outputs.released_nodes[releases],
+            released_ends_ms=self.outputs.released_ends_ms[releases],
+            names=self.outputs.names[releases],
+        )
+        return inputs, outputs
 
 
 def _shift(selection: slice, offset: int) -> slice:
@@ -140,7 +166,10 @@ def finish_run(state: State, run: Run, count: int) -> tuple[EventColumns, Outcom
 def update_state(
     state: State, run: Run
 ) -> tuple[TypeIds, dict[int, RecordColumns], OutcomeColumns]:
-    """Update what `advance` left, except sessions; return event type ids, events by type, and outcomes."""
+    """Update the strings and derived counts of a run's allocations.
+
+    Return each command's event type, the events by type, and the outcomes.
+    """
     outputs = run.outputs
     releases = run.is_release
     strings = run.batch.strings
@@ -152,9 +181,9 @@ def update_state(
     release_count = len(outputs.released_nodes)
     events = {}
     if len(outputs.rows):
-        events[_GRANTED] = _finish_grants(
-            state, run, nodes[release_count : len(releases)], nodes[len(releases) :]
-        )
+        granted_nodes = nodes[release_count : len(releases)]
+        suppliers = nodes[len(releases) :]
+        events[_GRANTED] = _finish_grants(state, run, granted_nodes, suppliers)
     if release_count:
         agents = strings.remap_field(run.batch.release, "agent_id", run.release_slice)
         reasons = strings.add_constant(RELEASED, release_count)
@@ -171,7 +200,8 @@ def update_state(
     outcomes = OutcomeColumns(
         status, outputs.subjects, broadcast(1, len(releases)), outputs.tokens, state.index
     )
-    return np.where(releases, np.uint8(_ENDED), np.uint8(_GRANTED)), events, outcomes
+    type_ids = np.where(releases, np.uint8(_ENDED), np.uint8(_GRANTED))
+    return type_ids, events, outcomes
 
 
 def _build_events(
@@ -179,7 +209,7 @@ def _build_events(
 ) -> RecordColumns:
     """Build events of one type. A bare column stands for a one-stream field."""
     normalized = {
-        name: each if isinstance(each, tuple) else (each,) for name, each in streams.items()
+        name: stream if isinstance(stream, tuple) else (stream,) for name, stream in streams.items()
     }
     return RecordColumns(EVENTS.layouts[type_id], count, strings.table, normalized)
 
@@ -240,18 +270,22 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
     principals = strings.remap_field(
         batch.origins, "principal", slice(run.row, run.row + len(run.is_release))
     )
+    # Slicing keeps a constant column constant, which is cheaper to encode.
     principals = principals[:count] if is_broadcast(principals) else principals[~run.is_release]
     names = [agents, types, workflows, principals]
     optional = {}
     if batch.forms:
         saved = batch.forms.saved
         optional["wish"] = strings.add(
-            batch.forms.indices[grants], lambda used: [encode_nested(saved[at]) for at in used]
+            batch.forms.indices[grants],
+            lambda forms: [encode_nested(saved[form]) for form in forms],
         )
     _intern_strings(state, outputs.rows, strings, names, optional.get("wish"))
     if not allocate.is_all_default("protected"):
-        optional["protected"] = is_protected = allocate.column("protected")[grants]
+        is_protected = allocate.column("protected")[grants]
+        optional["protected"] = is_protected
         state.allocations.table.columns["protected"][outputs.rows[is_protected != 0]] = 1
+    # `advance` has already counted these grants.
     ids = np.arange(state.next_id - count, state.next_id)
     tokens = np.arange(state.token + 1 - count, state.token + 1)
     if state.templates.watched:
@@ -293,34 +327,42 @@ def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> 
 def _list_devices(state: State, run: Run) -> tuple[Column, Column, Column]:
     """Return the streams of `Granted.devices`: counts, numbers as strings, and units."""
     inputs = run.inputs
-    masks = run.outputs.devices
-    (holders,) = masks.nonzero()
-    if not len(holders):
+    masks = run.outputs.devices  # One bit for each GPU of the grant's node.
+    (gpu_grants,) = masks.nonzero()
+    if not len(gpu_grants):
         return broadcast(0, len(masks)), _EMPTY, _EMPTY
-    bits = np.unpackbits(masks[holders].view(np.uint8), bitorder="little")
-    owners, numbers = np.divmod(bits.nonzero()[0], 64)
-    units = np.minimum(inputs.amounts[inputs.kinds == state.kinds.column(GPU)], DEVICE_UNITS)
-    texts = run.batch.strings.add(numbers, lambda used: list(map(str, used)))
-    return np.bincount(holders[owners], minlength=len(masks)), texts, units[owners]
+    bits = np.unpackbits(masks[gpu_grants].view(np.uint8), bitorder="little")
+    (set_bits,) = bits.nonzero()
+    # For each granted device: its grant's position in `gpu_grants`, and its number on the node.
+    owners, device_numbers = np.divmod(set_bits, _DEVICE_MASK_BITS)
+    gpu_amounts = inputs.amounts[inputs.kinds == state.kinds.column(GPU)]
+    units_per_device = np.minimum(gpu_amounts, DEVICE_UNITS)
+    device_counts = np.bincount(gpu_grants[owners], minlength=len(masks))
+    device_names = run.batch.strings.add(device_numbers, lambda numbers: list(map(str, numbers)))
+    return device_counts, device_names, units_per_device[owners]
 
 
 def _intern_strings(
     state: State, rows: Column, strings: EventStrings, names: list[Column], saved: Column | None
 ) -> None:
-    """Intern strings in row order, so that they get the same ids as on the slow path."""
+    """Intern the names and saved requests of new allocations, and store their IDs in `rows`.
+
+    Interning goes allocation by allocation, so that strings get the same IDs as on the slow path.
+    """
     columns = state.allocations.table.columns
     if saved is None:
-        numbers = state.strings.acquire_all(strings.table, np.array(names).T.reshape(-1))
-        numbers = numbers.reshape(len(rows), -1)
+        row_major_names = np.array(names).T.reshape(-1)
+        ids = state.strings.acquire_all(strings.table, row_major_names).reshape(len(rows), -1)
     else:
-        numbers = np.array([*names, saved]).T
-        used, indices = distinct(saved)
-        is_held = np.ones(numbers.shape, np.bool_)
-        is_held[:, -1] = is_saved = np.array([bool(strings.table[at]) for at in used])[indices]
-        numbers[is_held] = state.strings.acquire_all(strings.table, numbers[is_held])
-        columns["wish"][rows[is_saved]] = numbers[is_saved, -1]
+        saved_indices, inverse = distinct(saved)
+        has_saved = np.array([bool(strings.table[index]) for index in saved_indices])[inverse]
+        ids = np.array([*names, saved]).T
+        is_interned = np.ones(ids.shape, np.bool_)
+        is_interned[:, -1] = has_saved  # An empty saved request is stored as 0.
+        ids[is_interned] = state.strings.acquire_all(strings.table, ids[is_interned])
+        columns["wish"][rows[has_saved]] = ids[has_saved, -1]
     for position, name in enumerate(NAME_COLUMNS[:_REQUIRED_NAMES]):
-        columns[name][rows] = numbers[:, position]
+        columns[name][rows] = ids[:, position]
 
 
 def _count_watched(
@@ -334,117 +376,7 @@ def _count_watched(
     """Update the live counts of watched workflows. `tenant_guard` keeps them above zero."""
     for index in distinct(workflows)[0]:
         for tenant, watched in state.templates.watched.get(strings.table[index], {}).items():
-            used, counts = np.unique(types[workflows == index], return_counts=True)
-            is_inside = [in_tenant(state, tenant, type_name(each)) for each in used.tolist()]
+            type_ids, counts = np.unique(types[workflows == index], return_counts=True)
+            agent_types = map(type_name, type_ids.tolist())
+            is_inside = [in_tenant(state, tenant, agent_type) for agent_type in agent_types]
             watched.live += sign * int(counts[is_inside].sum())
-
-
-def record_outcomes(
-    state: State, batch: Batch, selection: slice, outcomes: OutcomeColumns
-) -> RecordColumns:
-    """Store the outcomes of the commands that have a session; return their `Answered` events."""
-    origins = batch.origins
-    sessions = origins.column("session")[selection]
-    columns = {
-        "session": sessions,
-        "sequence": origins.column("sequence")[selection],
-        "digest": batch.digests()[selection],
-        "status": outcomes.status,
-        "subject": outcomes.subject,
-        "count": outcomes.count,
-        "token": outcomes.token,
-    }
-    if state.rules.acknowledged_outcomes and not origins.is_all_default("acknowledged"):
-        acknowledged = origins.column("acknowledged")[selection]
-        columns["acknowledged"] = np.minimum(acknowledged, columns["sequence"] - 1)
-    if np.count_nonzero(sessions) < len(sessions):
-        has_session = sessions != 0
-        columns = {name: column[has_session] for name, column in columns.items()}
-    count = len(columns["session"])
-    streams = {name: (column,) for name, column in columns.items()}
-    streams["key"] = (broadcast(0, count),)
-    answered = RecordColumns(EVENTS.layouts[_ANSWERED], count, ("",), streams)
-    rejections = [
-        rejection for position, rejection in outcomes.rejections.items() if sessions.item(position)
-    ]
-    if rejections:
-        answered = _record_rejections(state, answered, rejections)
-    if count:
-        _record_rows(state, answered)
-    return answered
-
-
-def _record_rows(state: State, answered: RecordColumns) -> None:
-    """Append each session's outcomes to it, with the same effect as `Sessions.record` on each."""
-    rows = np.empty((answered.count, len(OUTCOME_COLUMNS)), np.int64)
-    for position, name in enumerate(OUTCOME_COLUMNS):
-        rows[:, position] = state.index if name == "index" else answered.column(name)
-    acknowledged = answered.column("acknowledged")
-    # Search backwards, because sessions are kept in the order of their last use.
-    latest_first, reversed_groups = distinct(answered.column("session")[::-1])
-    if len(latest_first) == 1:
-        _append_to_session(state, latest_first[0], rows, bounds(acknowledged)[1])
-        return
-    order = reversed_groups[::-1].argsort(kind="stable")
-    rows = rows[order]
-    sizes = np.bincount(reversed_groups)
-    stops = sizes.cumsum()
-    starts = stops - sizes
-    highest_acknowledged = np.maximum.reduceat(acknowledged[order], starts)
-    for group in reversed(range(len(latest_first))):
-        session_rows = rows[starts.item(group) : stops.item(group)]
-        _append_to_session(
-            state, latest_first[group], session_rows, highest_acknowledged.item(group)
-        )
-
-
-def _append_to_session(state: State, session_id: int, rows: Rows, acknowledged: int) -> None:
-    session = state.sessions.sessions[session_id]
-    # `count_new_attempts` admits a session's commands only in ascending sequence.
-    session.outcomes.add_rows(rows, max_sequence=rows.item(-1, SEQUENCE))
-    state.sessions.mark_used(session, acknowledged, state.now_ms)
-
-
-def _record_rejections(
-    state: State, answered: RecordColumns, rejections: list[Rejection]
-) -> RecordColumns:
-    """Store the rejections of the rejected rows, and return the events with their details added."""
-    is_rejected = answered.column("status") == REJECTED
-    session_ids = answered.column("session")[is_rejected].tolist()
-    sequences = answered.column("sequence")[is_rejected].tolist()
-    details = [_NO_DETAILS]
-    for session_id, sequence, rejection in zip(session_ids, sequences, rejections, strict=True):
-        stored = (rejection.code, rejection.field, rejection.subject, rejection.numbers)
-        state.sessions.sessions[session_id].outcomes.add_rejection(sequence, Rejection(*stored))
-        details.append(Answered(0, 0, "", 0, 0, 0, 0, 0, *stored))
-    # The nth rejected row takes `details[n]`, and the other rows take `details[0]`.
-    detail_rows = np.where(is_rejected, is_rejected.cumsum(), 0)
-    detail_columns = records_to_columns(answered.layout, details).take(detail_rows)
-    # The result uses the string table of the details, so the key must come from there too.
-    streams = {**detail_columns.streams, **answered.streams, "key": detail_columns.streams["key"]}
-    return replace(detail_columns, streams=streams)
-
-
-def interleave_events(
-    batch: Batch,
-    selection: slice,
-    type_ids: TypeIds,
-    events: Mapping[int, RecordColumns],
-    answered: RecordColumns,
-) -> EventColumns:
-    """Order the events: each command's own event, then its `Answered` event if it has one.
-
-    `type_ids` gives each command's event type, and `events` the columns of each type.
-    """
-    numbers = np.full(2 * len(type_ids), _ANSWERED, np.uint8)
-    numbers[::2] = type_ids
-    causes = np.arange(2 * selection.start, 2 * selection.stop) >> 1
-    if answered.count < len(type_ids):
-        present = np.ones(2 * len(type_ids), np.bool_)
-        present[1::2] = batch.origins.column("session")[selection] != 0
-        numbers = numbers[present]
-        causes = causes[present]
-    by_type = {type_id: each for type_id, each in events.items() if each.count}
-    if answered.count:
-        by_type[_ANSWERED] = answered
-    return EventColumns(MixedRecords(EVENTS, numbers.tobytes(), by_type), causes)

@@ -16,7 +16,7 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column, broadcast
 from raftalloc.core.encoding.blocks import COMMANDS, CommandColumns, MixedRecords, RecordColumns
 from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
-from raftalloc.core.fastpath import commit
+from raftalloc.core.fastpath import answers, commit
 from raftalloc.core.fastpath.eligibility import Batch
 from raftalloc.core.fastpath.forms import Forms
 from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release
@@ -111,7 +111,7 @@ def finish_run(
         member_outcomes.token[first_members],
         state.index,
     )
-    answered = commit.record_outcomes(state, batch, selection, outcomes)
+    answered = answers.record_outcomes(state, batch, selection, outcomes)
     with_session = np.flatnonzero(batch.origins.column("session")[selection])
     type_ids = np.insert(member_types, ends[with_session], np.uint8(_ANSWERED))
     causes = row + np.insert(command_indices, ends[with_session], with_session)

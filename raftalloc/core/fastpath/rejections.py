@@ -15,7 +15,7 @@ from raftalloc.core.decide import allocations
 from raftalloc.core.decide.rejection_events import build_refused_event
 from raftalloc.core.encoding.blocks import RecordColumns, records_to_columns
 from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
-from raftalloc.core.fastpath import commit, job_arrays
+from raftalloc.core.fastpath import answers, commit, job_arrays
 from raftalloc.core.model.commands import Allocate, Command, CommandEnvelope, Release
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.records import REJECTED
@@ -92,5 +92,5 @@ class Rejections:
             self.by_position,
         )
         selection = slice(run.row, run.row + count)
-        answered = commit.record_outcomes(state, run.batch, selection, outcomes)
-        return commit.interleave_events(run.batch, selection, type_ids, events, answered), outcomes
+        answered = answers.record_outcomes(state, run.batch, selection, outcomes)
+        return answers.interleave_events(run.batch, selection, type_ids, events, answered), outcomes

@@ -13,7 +13,7 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column, broadcast
 from raftalloc.core.encoding.blocks import RecordColumns
 from raftalloc.core.encoding.results import EVENTS, OutcomeColumns, ResultCollector
-from raftalloc.core.fastpath import commit
+from raftalloc.core.fastpath import answers
 from raftalloc.core.fastpath.eligibility import Batch, count_new_attempts
 from raftalloc.core.model.events import Renewed
 from raftalloc.core.model.records import DONE
@@ -46,10 +46,10 @@ def apply_run(state: State, batch: Batch, row: int, stop: int, results: ResultCo
     outcomes = OutcomeColumns(broadcast(DONE, count), ids, broadcast(1, count), tokens, state.index)
     streams = {"allocation_id": (ids,), "expires_ms": (expires,), "ends_ms": (ends,)}
     renewed = RecordColumns(EVENTS.layouts[_RENEWED], count, ("",), streams)
-    answered = commit.record_outcomes(state, batch, selection, outcomes)
+    answered = answers.record_outcomes(state, batch, selection, outcomes)
     type_ids = np.full(count, _RENEWED, np.uint8)
     results.add_run(
-        commit.interleave_events(batch, selection, type_ids, {_RENEWED: renewed}, answered),
+        answers.interleave_events(batch, selection, type_ids, {_RENEWED: renewed}, answered),
         outcomes,
     )
     return count

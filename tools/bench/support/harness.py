@@ -17,6 +17,7 @@ from raftalloc.api.v1 import access_pb2, allocator_pb2, events_pb2, fleet_pb2, q
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.channels import SecureChannels
+from raftalloc.client.rpc.idempotency import fill_idempotencies
 from raftalloc.security.authority import CertificateAuthority
 from raftalloc.security.files import TlsFiles
 from raftalloc.system import SystemClock
@@ -94,7 +95,7 @@ class StubJob:
         self, message: allocator_pb2.AllocateRequest | allocator_pb2.ReleaseRequest
     ) -> SequenceRange:
         stamp = await self._sessions.acquire(1)
-        message.idempotency.session, message.idempotency.sequence = stamp.session, stamp.first
+        fill_idempotencies([message.idempotency], [stamp])
         return stamp
 
 
