@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.integrations.kubernetes.apiserver.api import PODS, ApiError, Resource
+from raftalloc.integrations.kubernetes.apiserver.api import JOBS, PODS, ApiError, Resource
 from raftalloc.integrations.kubernetes.model import naming
-from raftalloc.integrations.kubernetes.workloads.jobs import JOBS
+from raftalloc.integrations.kubernetes.model.jobs import true_conditions
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 _WITHOUT_GATE: Final = {"spec": {"schedulingGates": [{"$patch": "delete", "name": naming.GATE}]}}
 _OTHER_WORKLOADS: Final = (
-    *(Resource("apis/apps/v1", each) for each in ("deployments", "statefulsets", "daemonsets")),
+    *(Resource("apis/apps/v1", plural) for plural in ("deployments", "statefulsets", "daemonsets")),
     Resource("apis/batch/v1", "cronjobs"),
 )
 
@@ -50,7 +50,7 @@ async def find_waiting(api: Api, namespace: str) -> Plan:
         _plan_job(plan, name, path, job)
     for resource in _OTHER_WORKLOADS:
         async for name, _, body in _list(api, resource, namespace):
-            workload = body["spec"].get("jobTemplate", body)
+            workload = body["spec"].get("jobTemplate", body)  # A CronJob wraps a Job.
             if _has_gate(workload["spec"]["template"]) or _is_queued(workload):
                 plan.remaining.append(name)
     return plan
@@ -73,7 +73,7 @@ async def apply_changes(api: Api, changes: list[Change]) -> list[str]:
 def _plan_job(plan: Plan, name: str, path: str, job: Object) -> None:
     status = job.get("status", {})
     is_queued = _is_queued(job)
-    conditions = {each["type"] for each in status.get("conditions", ()) if each["status"] == "True"}
+    conditions = true_conditions(status)
     if conditions & {"Complete", "Failed"}:
         return
     patches: list[tuple[str, Object]] = []
@@ -112,5 +112,7 @@ async def _list(
     """Yield each object's display name, path and body."""
     async for page in api.list(resource.path(namespace), selectors):
         for body in page["items"]:
-            names = body["metadata"]["namespace"], body["metadata"]["name"]
-            yield "/".join((resource.plural[:-1], *names)), resource.path(*names), body
+            own_namespace = body["metadata"]["namespace"]
+            name = body["metadata"]["name"]
+            singular = resource.plural.removesuffix("s")
+            yield f"{singular}/{own_namespace}/{name}", resource.path(own_namespace, name), body

@@ -3,9 +3,9 @@
 import pytest
 
 from raftalloc.integrations.kubernetes.model import naming
-from raftalloc.integrations.kubernetes.scheduling.demand import build_demand
+from raftalloc.integrations.kubernetes.model.jobs import project_job
+from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.workloads.gangs import form_gang
-from raftalloc.integrations.kubernetes.workloads.job_model import project_job
 from tools.support.kubernetes.plane import container
 
 LABELLED = {"labels": {naming.QUEUE_LABEL: "true"}}

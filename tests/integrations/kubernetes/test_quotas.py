@@ -10,10 +10,10 @@ from raftalloc.client.stubs.quotas import merge_quota
 from raftalloc.core.model.quantities import AMOUNT_MAX
 from raftalloc.integrations.kubernetes.apiserver.api import Api
 from raftalloc.integrations.kubernetes.apiserver.events import Recorder
+from raftalloc.integrations.kubernetes.caches.view import View
 from raftalloc.integrations.kubernetes.quotas import mapping as quota_mapping
 from raftalloc.integrations.kubernetes.quotas import sync as quotas
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
-from raftalloc.integrations.kubernetes.scheduling.view import View
 from tests.integrations.kubernetes.chart import service_account
 from tests.server.support.embedded import run
 from tools.support.kubernetes.plane import container

@@ -18,7 +18,7 @@ from raftalloc.integrations.kubernetes.model.nodes import build_registration, pr
 from raftalloc.integrations.kubernetes.model.placement_rules import REQUIRED
 from raftalloc.integrations.kubernetes.model.pods import project_pod
 from raftalloc.integrations.kubernetes.model.quantities import parse_quantity
-from raftalloc.integrations.kubernetes.scheduling.demand import build_demand
+from raftalloc.integrations.kubernetes.placement.demand import build_demand
 from raftalloc.integrations.kubernetes.workloads.gangs import form_gang
 from raftalloc.server.convert.requests import (
     parse_allocate,

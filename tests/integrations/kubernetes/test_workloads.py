@@ -7,7 +7,7 @@ import pytest
 
 from raftalloc.integrations.kubernetes.apiserver.api import PODS, Api
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
-from raftalloc.integrations.kubernetes.workloads.jobs import Jobs
+from raftalloc.integrations.kubernetes.caches.jobs import Jobs
 from tests.integrations.kubernetes.site import LIVE, WAITING, cli
 from tools.support.kubernetes.plane import container, eventually
 from tools.support.waiting import WAIT_TIMEOUT_S

@@ -67,11 +67,11 @@ def kubernetes(
         from raftalloc.integrations.kubernetes.apiserver.events import Recorder
         from raftalloc.integrations.kubernetes.metrics.server import MetricsServer
         from raftalloc.integrations.kubernetes.quotas.sync import QuotaSync
-        from raftalloc.integrations.kubernetes.runtime.probes import Probes
         from raftalloc.integrations.kubernetes.scheduling.component import (
             Scheduling,
             identify_cluster,
         )
+        from raftalloc.integrations.kubernetes.scheduling.probes import Probes
 
     address = parse_probe_address(http)
     amounts = _parse_headroom(headroom or [])

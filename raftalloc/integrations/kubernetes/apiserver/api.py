@@ -67,6 +67,7 @@ class Resource:
 
 NODES: Final = Resource("api/v1", "nodes")
 PODS: Final = Resource("api/v1", "pods")
+JOBS: Final = Resource("apis/batch/v1", "jobs")
 EVENTS: Final = Resource("api/v1", "events")
 
 
@@ -160,9 +161,9 @@ class Api:
                 if not response.is_success:
                     await response.aread()
                     self._client.raise_for_status(response)  # type: ignore[no-untyped-call]
-                rest = b""
+                partial_line = b""
                 async for chunk in response.aiter_bytes():
-                    *lines, rest = (rest + chunk).split(b"\n")
+                    *lines, partial_line = (partial_line + chunk).split(b"\n")
                     for event in map(msgspec.json.decode, lines):
                         body = event["object"]
                         if event["type"] == "ERROR":

@@ -69,11 +69,14 @@ class Cache(Generic[T]):
                 if not self._version:
                     await self._list()
                 await self._watch()
-                failures, self.problem = 0, ""
+                failures = 0
+                self.problem = ""
             except ApiError as error:
                 # After an outage the server may have lost changes, so always list again.
                 self._version = ""
-                failures = failures + 1 if self.problem else 1
+                if not self.problem:  # The last attempt succeeded.
+                    failures = 0
+                failures += 1
                 self.problem = f"cannot watch {self._resource.plural}: {error}"
                 log = _log.info if error.status in _EXPIRED else _log.warning
                 log("watch interrupted", resource=self._resource.plural, error=str(error))
@@ -82,7 +85,7 @@ class Cache(Generic[T]):
     async def _list(self) -> None:
         listed: dict[str, T | None] = {}
         async for page in self._api.list(self._resource.path(), self._selectors):
-            listed.update((object_key(each), self._project(each)) for each in page["items"])
+            listed.update((object_key(body), self._project(body)) for body in page["items"])
             self._version = page["metadata"]["resourceVersion"]
         for key in self.items.keys() - listed.keys():
             self._store(key, None)
@@ -97,10 +100,10 @@ class Cache(Generic[T]):
         async with aclosing(watch) as events:
             async for kind, body in events:
                 self._version = body["metadata"]["resourceVersion"]
-                if kind != "BOOKMARK":
-                    self._store(
-                        object_key(body), None if kind == "DELETED" else self._project(body)
-                    )
+                if kind == "DELETED":
+                    self._store(object_key(body), None)
+                elif kind != "BOOKMARK":
+                    self._store(object_key(body), self._project(body))
 
     def _store(self, key: str, new: T | None) -> None:
         old = self.items.get(key)

@@ -1,4 +1,4 @@
-"""Writes Kubernetes events, which `kubectl describe` shows."""
+"""Write Kubernetes events, which `kubectl describe` shows."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ class Recorder:
     """Writes events in the background. Their names are derived, so instances do not duplicate them."""
 
     def __init__(self, api: Api) -> None:
-        self._api, self._clock = api, SystemClock()
+        self._api = api
+        self._clock = SystemClock()
         self._unsent: dict[str, Object] = {}
         self._seen: set[str] = set()
         self._period = 0
-        self.queue = WorkQueue("events", self._send, 2)
+        self.queue = WorkQueue("events", self._send, workers=2)
 
     async def run(self) -> None:
         await self.queue.run()
@@ -48,7 +49,8 @@ class Recorder:
         """Record an event on a namespaced object. Messages with the same `topic` count as one."""
         now_ms = self._clock.wall_ms()
         if now_ms // REPEAT_MS != self._period:
-            self._period, self._seen = now_ms // REPEAT_MS, set()
+            self._period = now_ms // REPEAT_MS
+            self._seen = set()
         identity = repr((reference["uid"], reason, topic or message, self._period))
         digest = blake2b(identity.encode(), digest_size=8).hexdigest()
         if digest in self._seen or len(self._unsent) >= BACKLOG_MAX:
@@ -73,8 +75,9 @@ class Recorder:
         try:
             await self._api.create(EVENTS.path(event["involvedObject"]["namespace"]), event)
         except ApiError as error:
-            if not HTTPStatus.BAD_REQUEST <= error.status < HTTPStatus.TOO_MANY_REQUESTS:
+            is_permanent = HTTPStatus.BAD_REQUEST <= error.status < HTTPStatus.TOO_MANY_REQUESTS
+            if not is_permanent:
                 raise
-            if error.status != HTTPStatus.CONFLICT:
+            if error.status != HTTPStatus.CONFLICT:  # A conflict means that it is already written.
                 _log.warning("event dropped", reason=event["reason"], error=str(error))
         del self._unsent[digest]

@@ -22,7 +22,7 @@ class Context(NamedTuple):
 
 def read_current_context(paths: str) -> Context:
     """Read files that are listed as in KUBECONFIG. The first definition of each name wins."""
-    files = [Path(each).expanduser().absolute() for each in paths.split(os.pathsep) if each]
+    files = [Path(path).expanduser().absolute() for path in paths.split(os.pathsep) if path]
     documents = {file: yaml.safe_load(file.read_bytes()) or {} for file in files if file.exists()}
     if not documents:
         raise ConfigError("no such file")

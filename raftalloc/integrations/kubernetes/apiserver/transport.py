@@ -25,7 +25,8 @@ class AiohttpTransport(httpx2.AsyncBaseTransport):
         tls_name: str | None = None,
         proxy: str | None = None,
     ) -> None:
-        self._tls, self._proxy = tls, proxy or _find_proxy(server)
+        self._tls = tls
+        self._proxy = proxy or _find_proxy(server)
         self._tls_name = tls_name if urlsplit(server).scheme == "https" else None
         self._session: aiohttp.ClientSession | None = None
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import queue_pb2, quotas_pb2, types_pb2
 from raftalloc.core.model import quantities
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
+from raftalloc.integrations.kubernetes.model.quantities import GIB
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -76,8 +77,10 @@ def parse_query(metric: str, selector: str) -> Query:
             raise InvalidRequest("labelSelector", f"{metric} has no label {label!r:.80}", remedy)
         if label == "priority":
             named = set(map(_parse_priority, values))
-            priorities = tuple(each for each in priorities if (each in named) != is_negated)
-        elif is_negated or len(values) > 1 or single.setdefault(label, values[0]) != values[0]:
+            priorities = tuple(name for name in priorities if (name in named) != is_negated)
+            continue
+        first_value = single.setdefault(label, values[0])
+        if is_negated or len(values) > 1 or first_value != values[0]:
             raise InvalidRequest(label, "needs exactly one value", f"use {label}=NAME")
     if "kind" in LABELS[metric] and not quantities.is_valid_kind(single.get("kind", "")):
         problem = f"{single['kind']!r:.80} is not a kind" if "kind" in single else "is required"
@@ -133,7 +136,9 @@ class MetricReader:
         if query.metric == UTILIZATION:
             return await self._read_utilization(query.kind, subtree.get(query.quota))
         backlog = await self._fetch_backlog()
-        priorities = [types_pb2.Priority.Value(f"PRIORITY_{p.upper()}") for p in query.priorities]
+        priorities = [
+            types_pb2.Priority.Value(f"PRIORITY_{name.upper()}") for name in query.priorities
+        ]
         selected = [
             total
             for total in backlog
@@ -146,12 +151,13 @@ class MetricReader:
         if kind != base and not any(kind in total.resources for total in backlog):
             await self._fetch_fleet_use(kind)  # A misspelled subtype must not read as no demand.
         amount = sum(total.resources.get(kind, 0) for total in selected)
-        return Fraction(
-            amount << 30 if base in _BYTE_KINDS else amount, quantities.unit_scale(kind)
-        )
+        whole_units = Fraction(amount, quantities.unit_scale(kind))
+        return whole_units * GIB if base in _BYTE_KINDS else whole_units
 
     async def _read_utilization(self, kind: str, quota: quotas_pb2.QuotaUsage | None) -> Fraction:
-        use = next((each for each in quota.kinds if each.kind == kind), None) if quota else None
+        """Return a quota's use as a share of its limit, or of the fleet if it has no limit."""
+        kinds = quota.kinds if quota else ()
+        use = next((usage for usage in kinds if usage.kind == kind), None)
         if use is not None and use.limited:
             limit = use.limit_now if use.HasField("limit_now") else use.limit
             if not limit:
@@ -163,11 +169,12 @@ class MetricReader:
         return Fraction(used, capacity)
 
     async def _fetch_fleet_use(self, kind: str) -> tuple[int, int]:
-        offered = [each for each in (await self._client.usage.utilization()).kinds if each.capacity]
-        for each in offered:
-            if each.kind == kind:
-                return each.used, each.capacity
-        names = ", ".join(each.kind for each in offered) or "nothing"
+        utilization = await self._client.usage.utilization()
+        offered = [usage for usage in utilization.kinds if usage.capacity]
+        for usage in offered:
+            if usage.kind == kind:
+                return usage.used, usage.capacity
+        names = ", ".join(usage.kind for usage in offered) or "nothing"
         raise UnknownSeries(f"the fleet has no {kind}; it has {names}")
 
     async def _fetch_subtree(self, name: str) -> dict[str, quotas_pb2.QuotaUsage]:

@@ -1,4 +1,4 @@
-"""Records a group member's allocation where the pod's owner cannot edit it.
+"""Record a group member's allocation where the pod's owner cannot edit it.
 
 A group's agent ID names no pod, and labels and annotations can change. Node affinity cannot once the
 gate is gone, so the record is a preferred term that matches no node.
@@ -14,7 +14,8 @@ from raftalloc.integrations.kubernetes.model.placement_rules import PREFERRED
 if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.apiserver.api import Object
 
-_KEYS: Final = (f"{naming.DOMAIN}pod-uid", naming.GROUP_LABEL, naming.ALLOCATION_ANNOTATION)
+_UID_KEY: Final = f"{naming.DOMAIN}pod-uid"
+_KEYS: Final = (_UID_KEY, naming.GROUP_LABEL, naming.ALLOCATION_ANNOTATION)
 
 
 def build_term(uid: str, group: str, allocation_id: int) -> Object:
@@ -25,9 +26,16 @@ def build_term(uid: str, group: str, allocation_id: int) -> Object:
 
 def read_term(uid: str, spec: Object) -> dict[str, str]:
     """Return the group label and allocation annotation that the pod was ungated with, if recorded."""
-    for term in spec.get("affinity", {}).get("nodeAffinity", {}).get(PREFERRED, ())[-1:]:
-        expressions = term["preference"].get("matchExpressions", ())
-        found = {each["key"]: "".join(each.get("values", ())) for each in expressions}
-        if tuple(found) == _KEYS and found.pop(_KEYS[0]) == uid:
-            return found
-    return {}
+    terms = spec.get("affinity", {}).get("nodeAffinity", {}).get(PREFERRED)
+    if not terms:
+        return {}
+    expressions = terms[-1]["preference"].get(
+        "matchExpressions", ()
+    )  # The record is appended last.
+    record = {
+        expression["key"]: "".join(expression.get("values", ())) for expression in expressions
+    }
+    if tuple(record) != _KEYS:
+        return {}
+    recorded_uid = record.pop(_UID_KEY)
+    return record if recorded_uid == uid else {}  # The spec may be a copy of another pod's.

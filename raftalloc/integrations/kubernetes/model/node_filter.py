@@ -30,6 +30,7 @@ CORDON_TAINTS: Final = tuple(
 
 _CONSTRAINTS_MAX: Final = 13  # The controller adds up to three of its own.
 _VALUES_MAX: Final = 64
+_EFFECTS: Final = ("NoSchedule", "NoExecute", SOFT_EFFECT)
 _INTEGER: Final = re.compile(r"-?[0-9]{1,18}")
 _OPERATORS: Final = {
     "In": Constraint.OPERATOR_IN,
@@ -61,9 +62,19 @@ class Requirement(NamedTuple):
 
     @property
     def fits_constraint(self) -> bool:
+        """Whether one of raftalloc's constraints can express it."""
         if self.operator in ("Gt", "Lt") and not _INTEGER.fullmatch(self.values[0]):
             return False
         return len(self.key) <= NAME_BYTES_MAX and len(self.values) <= _VALUES_MAX
+
+
+def parse_requirement(expression: Object) -> Requirement:
+    values = tuple(expression.get("values", ()))
+    return Requirement(expression["key"], expression["operator"], values)
+
+
+def _matches_all(requirements: Iterable[Requirement], labels: Mapping[str, str]) -> bool:
+    return all(requirement.matches(labels) for requirement in requirements)
 
 
 @dataclass(frozen=True)
@@ -74,15 +85,17 @@ class NodeSelector:
     alternatives: tuple[tuple[Requirement, ...], ...] = ()
 
     def matches(self, labels: Mapping[str, str]) -> bool:
-        return all(each.matches(labels) for each in self.required) and any(
-            all(each.matches(labels) for each in term) for term in self.alternatives or [()]
+        if not _matches_all(self.required, labels):
+            return False
+        return not self.alternatives or any(
+            _matches_all(term, labels) for term in self.alternatives
         )
 
     @cached_property
     def marker(self) -> str:
         """The attribute to put on matching nodes, or "" if constraints can express the selector."""
         is_plain = not self.alternatives and len(self.required) <= _CONSTRAINTS_MAX
-        if is_plain and all(each.fits_constraint for each in self.required):
+        if is_plain and all(requirement.fits_constraint for requirement in self.required):
             return ""
         digest = blake2b(repr((self.required, self.alternatives)).encode(), digest_size=8)
         return f"{DOMAIN}matches-{digest.hexdigest()}"
@@ -91,8 +104,8 @@ class NodeSelector:
         if self.marker:
             return [Constraint(key=self.marker, operator=Constraint.OPERATOR_EXISTS)]
         return [
-            Constraint(key=each.key, operator=_OPERATORS[each.operator], values=each.values)
-            for each in self.required
+            Constraint(key=key, operator=_OPERATORS[operator], values=values)
+            for key, operator, values in self.required
         ]
 
 
@@ -108,12 +121,11 @@ def parse_selector(node_selector: Mapping[str, str], terms: Iterable[Object]) ->
 def _parse_term(term: Object) -> tuple[Requirement, ...]:
     expressions = [
         *term.get("matchExpressions", ()),
-        *({**each, "key": NAME_ATTRIBUTE} for each in term.get("matchFields", ())),
+        *({**field, "key": NAME_ATTRIBUTE} for field in term.get("matchFields", ())),
     ]
-    return tuple(
-        Requirement(each["key"], each["operator"], tuple(each.get("values", ())))
-        for each in expressions
-    ) or (Requirement(NAME_ATTRIBUTE, "In", ("",)),)  # An empty term matches no node.
+    if not expressions:
+        return (Requirement(NAME_ATTRIBUTE, "In", ("",)),)  # An empty term matches no node.
+    return tuple(map(parse_requirement, expressions))
 
 
 class Taint(NamedTuple):
@@ -147,11 +159,11 @@ class Toleration(NamedTuple):
 def parse_tolerations(tolerations: Iterable[Object]) -> tuple[Toleration, ...]:
     return tuple(
         Toleration(
-            each.get("key", ""),
-            None if each.get("operator") == "Exists" else each.get("value", ""),
-            each.get("effect", ""),
+            toleration.get("key", ""),
+            None if toleration.get("operator") == "Exists" else toleration.get("value", ""),
+            toleration.get("effect", ""),
         )
-        for each in tolerations
+        for toleration in tolerations
     )
 
 
@@ -165,18 +177,18 @@ def translate_tolerations(
     """
     if Toleration("", None, "") in tolerations:
         return [Terms.Toleration()]
-    tolerations = [each for each in tolerations if each.key not in CORDON_TAINTS]
+    tolerations = [toleration for toleration in tolerations if toleration.key not in CORDON_TAINTS]
     named = {
-        (Taint(each.key, "", effect).name, each.value)
-        for each in tolerations
-        for effect in ([each.effect] if each.effect else ["NoSchedule", "NoExecute", SOFT_EFFECT])
+        (Taint(toleration.key, "", effect).name, toleration.value)
+        for toleration in tolerations
+        for effect in ([toleration.effect] if toleration.effect else _EFFECTS)
     }
-    if len(named) > TAINTS_MAX or not all(each.key for each in tolerations):
+    if len(named) > TAINTS_MAX or not all(toleration.key for toleration in tolerations):
         named = {
-            (taint.name, each.value)
+            (taint.name, toleration.value)
             for taint in known
-            for each in tolerations
-            if each.covers(taint)
+            for toleration in tolerations
+            if toleration.covers(taint)
         }
     return [
         Terms.Toleration(key=name, values=[] if value is None else [value])

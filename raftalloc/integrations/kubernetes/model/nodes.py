@@ -70,11 +70,13 @@ class Node:
 
     def accepts(self, pod: Gated) -> bool:
         """Return whether kube-scheduler's node, affinity and taint filters would pass."""
-        hard = [each for each in self.taints + self.cordon_taints if each.effect != SOFT_EFFECT]
+        hard = [taint for taint in self.taints + self.cordon_taints if taint.effect != SOFT_EFFECT]
         return (
             pod.gpu_resource in ("", self.gpu_resource)
             and pod.selector.matches(self.labels)
-            and all(any(each.covers(taint) for each in pod.tolerations) for taint in hard)
+            and all(
+                any(toleration.covers(taint) for toleration in pod.tolerations) for taint in hard
+            )
         )
 
 
@@ -84,12 +86,16 @@ def project_node(body: Object) -> Node:
     status = body.get("status", {})
     allocatable = parse_resource_list(status.get("allocatable"))
     gpu_resource = next((name for name in GPU_RESOURCES if allocatable[name]), "")
+    # Vendors share the kind `gpu`, so a node offers only one of them.
     for name in set(GPU_RESOURCES) - {gpu_resource}:
         del allocatable[name]
     taints = [
-        Taint(each["key"], each.get("value", ""), each["effect"]) for each in spec.get("taints", ())
+        Taint(taint["key"], taint.get("value", ""), taint["effect"])
+        for taint in spec.get("taints", ())
     ]
-    conditions = {each["type"]: each["status"] for each in status.get("conditions", ())}
+    conditions = {
+        condition["type"]: condition["status"] for condition in status.get("conditions", ())
+    }
     reasons = {
         "deleting": "deletionTimestamp" in metadata,
         "cordoned": spec.get("unschedulable"),
@@ -128,6 +134,7 @@ def build_registration(
         selected: The label keys that waiting pods select on, which go first if not all fit.
     """
     capacity = Counter(node.allocatable) - taken
+    # Each slice is a device whose model is its resource name. The remaining GPUs are whole.
     slices = {name: capacity[resource_kind(name) or ""] // DEVICE_UNITS for name in node.gpu_slices}
     whole = capacity.pop(GPU, 0) // DEVICE_UNITS - sum(slices.values())
     devices = Counter({node.gpu_model: whole, **slices}).elements()
@@ -139,8 +146,8 @@ def build_registration(
     for key in sorted(keys, key=lambda key: (key not in selected, len(key), key)):
         if key != naming.CORDON_ATTRIBUTE:
             attributes.setdefault(key, node.labels[key])
-    hard = {each.name: each.value for each in node.taints if each.effect != SOFT_EFFECT}
-    soft = {each.name: each.value for each in node.taints if each.effect == SOFT_EFFECT}
+    hard = {taint.name: taint.value for taint in node.taints if taint.effect != SOFT_EFFECT}
+    soft = {taint.name: taint.value for taint in node.taints if taint.effect == SOFT_EFFECT}
     return fleet_pb2.NodeValues(
         capacity=capacity or {POD_SLOTS: 1},  # A node needs some capacity. No pod fits in this.
         devices=list(islice(devices, DEVICES_PER_NODE_MAX)),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.integrations.kubernetes.model.node_filter import Requirement
+from raftalloc.integrations.kubernetes.model.node_filter import Requirement, parse_requirement
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -17,6 +17,7 @@ _SPREAD_OWNERS: Final = ("ReplicaSet", "StatefulSet", "ReplicationController")
 _PORTABLE_VOLUME_FIELDS: Final = frozenset(
     ("name", "configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "nfs", "image")
 )  # fmt: skip
+"""The fields of volumes that work on any node."""
 
 
 class PodSelector(NamedTuple):
@@ -27,7 +28,7 @@ class PodSelector(NamedTuple):
 
     def matches(self, namespace: str, labels: Mapping[str, str]) -> bool:
         is_inside = not self.namespaces or namespace in self.namespaces
-        return is_inside and all(each.matches(labels) for each in self.requirements)
+        return is_inside and all(requirement.matches(labels) for requirement in self.requirements)
 
 
 def has_constraints(spec: Object) -> bool:
@@ -39,9 +40,11 @@ def has_constraints(spec: Object) -> bool:
         spec.get("resourceClaims")
         or spec.get("schedulerName", "default-scheduler") != "default-scheduler"
         or any(affinity.get(name, {}).get(REQUIRED) for name in ("podAffinity", "podAntiAffinity"))
-        or any(each.get("whenUnsatisfiable") == "DoNotSchedule" for each in spread)
-        or any(port.get("hostPort") for each in containers for port in each.get("ports", ()))
-        or any(each.keys() - _PORTABLE_VOLUME_FIELDS for each in spec.get("volumes", ()))
+        or any(rule.get("whenUnsatisfiable") == "DoNotSchedule" for rule in spread)
+        or any(
+            port.get("hostPort") for container in containers for port in container.get("ports", ())
+        )
+        or any(volume.keys() - _PORTABLE_VOLUME_FIELDS for volume in spec.get("volumes", ()))
     )
 
 
@@ -50,8 +53,8 @@ def has_preferences(metadata: Object, spec: Object) -> bool:
     owners = metadata.get("ownerReferences", ())
     return bool(
         spec.get("topologySpreadConstraints")
-        or any(each.get(PREFERRED) for each in spec.get("affinity", {}).values())
-        or any(each.get("controller") and each.get("kind") in _SPREAD_OWNERS for each in owners)
+        or any(rules.get(PREFERRED) for rules in spec.get("affinity", {}).values())
+        or any(owner.get("controller") and owner.get("kind") in _SPREAD_OWNERS for owner in owners)
     )
 
 
@@ -78,5 +81,5 @@ def _parse_label_selector(selector: Object) -> tuple[Requirement, ...]:
     expressions = selector.get("matchExpressions", ())
     return (
         *(Requirement(key, "In", (value,)) for key, value in labels.items()),
-        *(Requirement(e["key"], e["operator"], tuple(e.get("values", ()))) for e in expressions),
+        *map(parse_requirement, expressions),
     )

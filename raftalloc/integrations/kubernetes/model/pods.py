@@ -53,6 +53,8 @@ class Gated:
         affinity_terms: The terms of the required node affinity, as written.
         gpu_resource: The name of the GPU resource that the pod requests, or "".
         preferred_terms: The terms of the preferred node affinity, as written.
+        has_constraints: Whether it has hard rules that raftalloc does not model.
+        has_preferences: Whether it ranks nodes by soft rules.
     """
 
     is_last_gate: bool
@@ -117,7 +119,9 @@ class Pod:
 
     @property
     def node_resources(self) -> dict[str, int]:
-        return {kind: n for kind, n in self.resources.items() if kind_scope(kind) != PROVIDER}
+        return {
+            kind: amount for kind, amount in self.resources.items() if kind_scope(kind) != PROVIDER
+        }
 
     @property
     def is_managed(self) -> bool:
@@ -157,12 +161,14 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
     gates = [gate["name"] for gate in spec.get("schedulingGates", ())]
     is_gated = naming.GATE in gates
     is_deleting = "deletionTimestamp" in metadata
-    recorded = (
-        {} if gates else membership.read_term(uid, spec) or _remembered_membership(uid, known)
-    )
     labels = metadata.get("labels", {})
-    named = (recorded or annotations).get(naming.ALLOCATION_ANNOTATION, "")
-    allocation_id = 0 if gates else _whole_number(named)
+    # Labels and annotations can be edited, so an ungated group member's own record takes precedence.
+    recorded: dict[str, str] = {}
+    allocation_id = 0
+    if not gates:
+        recorded = membership.read_term(uid, spec) or _remembered_membership(uid, known)
+        allocation_text = (recorded or annotations).get(naming.ALLOCATION_ANNOTATION, "")
+        allocation_id = _whole_number(allocation_text)
     is_managed = bool(is_gated or allocation_id)
     phase = status.get("phase")
     group = (recorded or labels).get(naming.GROUP_LABEL, "") if is_managed else ""
@@ -170,7 +176,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         return None
     if not node and is_deleting:
         return None
-    requests = {**effective_requests(spec, status), "pods": 1000}
+    requests = {**effective_requests(spec, status), "pods": 1000}  # One pod slot, in thousandths.
     resources = to_amounts(requests)
     group_size = 0
     problem = ""
@@ -182,7 +188,12 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
             group_size = _parse_group_size(group, annotations)
     except InvalidRequest as error:
         problem = str(error)
-    owners = [each["uid"] for each in metadata.get("ownerReferences", ()) if each.get("controller")]
+    owners = [
+        owner["uid"] for owner in metadata.get("ownerReferences", ()) if owner.get("controller")
+    ]
+    gated = None
+    if is_gated:
+        gated = _project_gated(metadata, spec, requests, is_last_gate=len(gates) == 1)
     return Pod(
         namespace=namespace,
         name=name,
@@ -197,9 +208,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
         resources=resources,
         rounding=rounding_bytes(requests),
         problem=problem,
-        gated=_project_gated(metadata, spec, requests, is_last_gate=len(gates) == 1)
-        if is_gated
-        else None,
+        gated=gated,
         allocation_id=allocation_id,
         unschedulable="" if node else _scheduler_objection(status),
         is_deleting=is_deleting,
@@ -232,16 +241,25 @@ def effective_requests(spec: Object, status: Object) -> Counter[str]:
     """Return a pod's requests in thousandths, as `PodRequests` in kube-scheduler computes them."""
     statuses = (*status.get("containerStatuses", ()), *status.get("initContainerStatuses", ()))
     # During a resize in place, a container may still have more than its spec asks for.
-    actual = {each["name"]: _requests(each) for each in statuses if "resources" in each}
-    conditions = {each["type"]: each.get("reason") for each in status.get("conditions", ())}
+    actual = {
+        container["name"]: _requests(container)
+        for container in statuses
+        if "resources" in container
+    }
+    conditions = {
+        condition["type"]: condition.get("reason") for condition in status.get("conditions", ())
+    }
 
     def current(container: Object) -> Counter[str]:
         wanted = _requests(container)
         used = actual.get(container["name"])
         if used is None:
             return wanted
-        return used if conditions.get("PodResizePending") == "Infeasible" else wanted | used
+        if conditions.get("PodResizePending") == "Infeasible":
+            return used
+        return wanted | used  # The larger amount of each resource.
 
+    # Sidecars run until the pod ends. Other init containers run one at a time, beside earlier sidecars.
     running: Counter[str] = Counter()
     peak: Counter[str] = Counter()
     for container in spec.get("initContainers", ()):
@@ -321,9 +339,10 @@ def _project_gated(
 
 
 def _priority_class(value: int) -> types_pb2.Priority.ValueType:
-    return next(
-        (each for floor, each in _PRIORITY_FLOORS if value >= floor), types_pb2.PRIORITY_LOW
-    )
+    for floor, priority in _PRIORITY_FLOORS:
+        if value >= floor:
+            return priority
+    return types_pb2.PRIORITY_LOW
 
 
 def subpriority(value: int) -> int:

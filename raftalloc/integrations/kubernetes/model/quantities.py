@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 MIB: Final = 1 << 20
+GIB: Final = 1 << 30
 POD_SLOTS: Final = "cpu.pods"
 """The kind for a node's limit on the number of pods."""
 GPU_RESOURCES: Final = ("nvidia.com/gpu", "amd.com/gpu")
@@ -49,8 +50,9 @@ def parse_quantity(text: str) -> Fraction:
         raise ValueError(f"{text!r:.40} is not a valid quantity")
     if len(text) > _CHARACTERS_MAX:
         return Fraction(10**_EXPONENT_MAX)
-    exponent = max(-_EXPONENT_MAX, min(int(match[2] or 0), _EXPONENT_MAX))
-    return Fraction(match[1]) * Fraction(10) ** exponent * _SUFFIXES[match[3] or ""]
+    number, written_exponent, suffix = match.groups()
+    exponent = max(-_EXPONENT_MAX, min(int(written_exponent or 0), _EXPONENT_MAX))
+    return Fraction(number) * Fraction(10) ** exponent * _SUFFIXES[suffix or ""]
 
 
 @lru_cache(1024)
@@ -69,7 +71,10 @@ def resource_kind(name: str) -> str | None:
     subtype = re.sub("[^a-z0-9_-]", "_", name.lower())[-64:]
     if name.startswith("hugepages-"):
         return f"memory.{subtype}"
-    return _KINDS.get(name) or (f"cpu.{subtype}" if "/" in name else None)
+    if name in _KINDS:
+        return _KINDS[name]
+    # An extended resource, such as example.com/fpga, is counted per node as a subtype of `cpu`.
+    return f"cpu.{subtype}" if "/" in name else None
 
 
 def is_gpu_slice(name: str) -> bool:
@@ -82,9 +87,11 @@ def to_amounts(thousandths: Mapping[str, int], *, round_down: bool = False) -> d
     amounts: Counter[str] = Counter()
     for name, value in thousandths.items():
         if kind := resource_kind(name):
-            divisor = 1000 << 30 if base_kind(kind) in ("memory", "disk") else 1000
-            units, rest = divmod(value * unit_scale(kind), divisor)
-            amounts[kind] += min(units + (rest > 0 and not round_down), AMOUNT_MAX)
+            # Kubernetes counts memory and disk in bytes, and raftalloc's whole unit for them is a GiB.
+            whole_unit = GIB if base_kind(kind) in ("memory", "disk") else 1
+            units, remainder = divmod(value * unit_scale(kind), 1000 * whole_unit)
+            rounded = units + 1 if remainder and not round_down else units
+            amounts[kind] += min(rounded, AMOUNT_MAX)
             if is_gpu_slice(name):
                 amounts[GPU] += min(units, AMOUNT_MAX)
     return dict(+amounts)
@@ -92,6 +99,6 @@ def to_amounts(thousandths: Mapping[str, int], *, round_down: bool = False) -> d
 
 def rounding_bytes(thousandths: Mapping[str, int]) -> tuple[int, ...]:
     """Return the bytes that `to_amounts` adds to the memory and to the disk."""
-    return tuple(
-        -thousandths.get(name, 0) // 1000 % MIB for name in ("memory", "ephemeral-storage")
-    )
+    sizes = (thousandths.get(name, 0) for name in ("memory", "ephemeral-storage"))
+    # Negating makes the division round up, and the remainder the distance to the next MiB.
+    return tuple(-size // 1000 % MIB for size in sizes)

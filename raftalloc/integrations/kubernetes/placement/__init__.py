@@ -1,1 +1,1 @@
-"""Cooperation with kube-scheduler, which has the last word on where a pod runs."""
+"""Cooperation with kube-scheduler, which makes the final choice of a pod's node."""

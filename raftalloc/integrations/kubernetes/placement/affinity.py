@@ -1,4 +1,12 @@
-"""Builds the node affinity with which a pod is ungated.
+"""Build the node affinity with which a pod is ungated.
+
+kube-scheduler chooses the node, so the affinity carries raftalloc's decision to it: a preferred term
+for the granted node, and a required term that excludes the nodes that raftalloc's policy forbids.
+
+kube-scheduler does not see other clients or reservations, which limit some nodes. Invariant: a limited
+node is *offered* only to as many unbound pods as would fit there together. If it has 4 cores left, a
+3-core pod is offered it. A second such pod is not ungated until the first has bound, and the node is
+then offered to it or excluded, depending on where the first one went.
 
 Nodes are named by field, because a hostname label need not be the name or be unique.
 """
@@ -8,40 +16,46 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.pools import POOL_ATTRIBUTE
 from raftalloc.integrations.kubernetes.model import membership, naming
 from raftalloc.integrations.kubernetes.model.placement_rules import PREFERRED, REQUIRED
-from raftalloc.integrations.kubernetes.scheduling.demand import requirements
+from raftalloc.integrations.kubernetes.placement.demand import requirements
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.apiserver.api import Object
+    from raftalloc.integrations.kubernetes.caches.restrictions import Restrictions
+    from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.placement.restrictions import Restrictions
-    from raftalloc.integrations.kubernetes.scheduling.view import View
 
 BINDING_SECONDS: Final = 30.0
-"""How long an ungated pod counts against the shared nodes that it may bind to."""
+"""How long an ungated pod counts against the limited nodes that it may bind to."""
 _RETRY_SECONDS: Final = 0.05
 _LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?", re.ASCII)
 
 
-class AffinityBuilder:
-    """Prefers raftalloc's choice, and excludes the nodes that its policy forbids.
+class _Offer(NamedTuple):
+    """The limited nodes that an ungated pod may bind to, until the timer withdraws them."""
 
-    kube-scheduler does not see other clients or reservations. A node that has any is therefore open
-    only to as many unbound pods as would fit there together.
-    """
+    pod: Pod
+    nodes: list[str]
+    timer: asyncio.TimerHandle
+
+
+class AffinityBuilder:
+    """Builds affinities, and tracks the offers of limited nodes to unbound pods."""
 
     def __init__(self, view: View) -> None:
         self._view = view
-        self._offers: dict[str, tuple[Pod, list[str], asyncio.TimerHandle]] = {}
+        self._offers: dict[str, _Offer] = {}
+        """By pod UID."""
         self._offered: dict[str, Counter[str]] = {}
+        """The total amounts of the offers, by node."""
         view.pods.subscribe(self._on_pod)
 
     def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
@@ -51,9 +65,9 @@ class AffinityBuilder:
     async def build(self, pod: Pod, allocation: Allocation, barred: Collection[str]) -> Object:
         """Return the fields of `nodeAffinity` to replace. `barred` names more nodes to exclude."""
         spec = requirements(pod)
-        required: Object = _names("In", [allocation.node_id])
+        required: Object = _name_term("In", [allocation.node_id])
         preferred: list[Object] = []
-        if not self._view.pins:
+        if not self._view.pins_pods:
             restrictions, excluded = await self._find_excluded(pod, allocation)
             required = self._exclude(pod, excluded.union(barred), restrictions.closed_pools)
             preferred = self._prefer(pod, allocation, restrictions)
@@ -61,32 +75,37 @@ class AffinityBuilder:
             preferred.append(membership.build_term(pod.uid, group.name, allocation.id))
         affinity: Object = {PREFERRED: [*spec.preferred_terms, *preferred]} if preferred else {}
         if required:
-            terms = [
-                term and term | {key: [*term.get(key, ()), *more] for key, more in required.items()}
-                for term in spec.affinity_terms
-            ]
+            # Terms are alternatives, so each of the pod's own needs the exclusions.
+            terms = [_narrow(term, required) for term in spec.affinity_terms]
             affinity[REQUIRED] = {"nodeSelectorTerms": terms or [required]}
         return affinity
 
     def _prefer(self, pod: Pod, allocation: Allocation, restrictions: Restrictions) -> list[Object]:
+        """Prefer the granted node, unless that would override the pod's own ranking of nodes."""
         spec = requirements(pod)
         node = allocation.node_id
         ranks_nodes = spec.has_preferences or self._view.services.selects(
             pod.namespace, spec.labels
         )
         if node != UNPLACED and (allocation.reservation_id or not ranks_nodes):
-            term = _names("In", [node])
+            term = _name_term("In", [node])
         else:
-            own = {each.node_id for each in self._view.allocations.of(allocation.agent_id)}
-            term = _names("NotIn", restrictions.avoided - own - {node})
+            siblings = self._view.allocations.of(allocation.agent_id)
+            own_nodes = {node, *(sibling.node_id for sibling in siblings)}
+            term = _name_term("NotIn", restrictions.avoided - own_nodes)
         return [{"weight": 100, "preference": term}] if term else []
 
     def _exclude(self, pod: Pod, names: Iterable[str], pools: list[str]) -> Object:
+        """Return a term that excludes pools by label, and by name only the nodes that still need it."""
         pools = list(filter(_LABEL_VALUE.fullmatch, pools))
-        known = filter(None, map(self._view.nodes.items.get, names))
-        nodes = (node for node in known if node.labels.get(POOL_ATTRIBUTE) not in pools)
         selector = requirements(pod).selector
-        term = _names("NotIn", [node.name for node in nodes if selector.matches(node.labels)])
+        known_nodes = filter(None, map(self._view.nodes.items.get, names))
+        listed = [
+            node.name
+            for node in known_nodes
+            if node.labels.get(POOL_ATTRIBUTE) not in pools and selector.matches(node.labels)
+        ]
+        term = _name_term("NotIn", listed)
         if pools:
             term["matchExpressions"] = [
                 {"key": POOL_ATTRIBUTE, "operator": "NotIn", "values": pools}
@@ -96,43 +115,55 @@ class AffinityBuilder:
     async def _find_excluded(
         self, pod: Pod, allocation: Allocation
     ) -> tuple[Restrictions, set[str]]:
-        """An exclusion is final, so wait while it depends on where other pods will bind."""
+        """Offer a pod the limited nodes that fit it, and return the nodes to exclude.
+
+        Affinity cannot change after ungating, so wait while the result depends on where other pods bind.
+        """
         amounts = Counter(pod.node_resources)
+        selector = requirements(pod).selector
         nodes = self._view.nodes.items
         self._withdraw(pod.uid)
         while True:
-            found = await self._view.restrictions.read(pod.namespace, allocation.ends_ms)
-            own = (self._view.allocations.get(allocation.id) or allocation).node_id
-            shared = {
+            restrictions = await self._view.restrictions.read(pod.namespace, allocation.ends_ms)
+            limited = restrictions.free_capacity.keys()
+            usable = {
                 name
-                for name in found.room.keys() & nodes.keys()
-                if found.permits(name, amounts)
-                and requirements(pod).selector.matches(nodes[name].labels)
+                for name in limited & nodes.keys()
+                if restrictions.permits(name, amounts) and selector.matches(nodes[name].labels)
             }
-            is_contended = not all(
-                found.permits(name, self._offered[name] + amounts)
-                for name in shared & self._offered.keys()
+            fits_beside_offers = all(
+                restrictions.permits(name, self._offered[name] + amounts)
+                for name in usable & self._offered.keys()
             )
-            if not is_contended:
-                self._offer(pod, list(shared))
-                if (
-                    allocation.reservation_id
-                    or own not in found.room
-                    or not self._awaits_rebind(own)
-                ):
-                    shared.add(own)  # Otherwise another pod has just taken its place there.
-                return found, (found.closed | found.room.keys()) - shared
+            if fits_beside_offers:
+                break
             await asyncio.sleep(_RETRY_SECONDS)
+        self._offer(pod, list(usable))
+        granted_node = (self._view.allocations.get(allocation.id) or allocation).node_id
+        is_displaced = (
+            not allocation.reservation_id
+            and granted_node in limited
+            and self._has_unaccounted_pod(granted_node)
+        )
+        if not is_displaced:
+            usable.add(granted_node)
+        return restrictions, (restrictions.closed | limited) - usable
 
-    def _awaits_rebind(self, node: str) -> bool:
-        pods = (pod for pod in self._view.occupancy.on(node) if not pod.is_deleting)
-        pairs = ((pod, self._view.allocations.get(pod.allocation_id)) for pod in pods)
-        return any(each and pod.owns(each) and each.node_id != node for pod, each in pairs)
+    def _has_unaccounted_pod(self, node: str) -> bool:
+        """Return whether a pod has bound to a node while its allocation is still on another."""
+        for pod in self._view.occupancy.on(node):
+            allocation = self._view.allocations.get(pod.allocation_id)
+            if pod.is_deleting or allocation is None:
+                continue
+            if pod.owns(allocation) and allocation.node_id != node:
+                return True
+        return False
 
     def _offer(self, pod: Pod, nodes: list[str]) -> None:
         if nodes:
             timer = asyncio.get_running_loop().call_later(BINDING_SECONDS, self._withdraw, pod.uid)
-            self._offers[pod.uid], amounts = (pod, nodes, timer), pod.node_resources
+            self._offers[pod.uid] = _Offer(pod, nodes, timer)
+            amounts = pod.node_resources
             for name in nodes:
                 self._offered.setdefault(name, Counter()).update(amounts)
 
@@ -147,7 +178,16 @@ class AffinityBuilder:
                     del self._offered[name]
 
 
-def _names(operator: str, nodes: Iterable[str]) -> Object:
+def _narrow(term: Object, added: Object) -> Object:
+    """Add requirements to a node selector term. An empty term matches no node, and stays so."""
+    if not term:
+        return term
+    return term | {key: [*term.get(key, ()), *extra] for key, extra in added.items()}
+
+
+def _name_term(operator: str, nodes: Iterable[str]) -> Object:
     """Return a term on node names, or {} for none. A field requirement takes only one value."""
-    fields = [{"key": "metadata.name", "operator": operator, "values": [n]} for n in sorted(nodes)]
+    fields = [
+        {"key": "metadata.name", "operator": operator, "values": [name]} for name in sorted(nodes)
+    ]
     return {"matchFields": fields} if fields else {}

@@ -1,4 +1,4 @@
-"""Makes allocations follow their pods' nodes and sizes."""
+"""Make allocations follow their pods' nodes and sizes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.api.v1.types_pb2 import Allocation
-    from raftalloc.integrations.kubernetes.scheduling.view import View
+    from raftalloc.integrations.kubernetes.caches.view import View
 
 
 async def rebind(
@@ -31,9 +31,10 @@ async def rebind(
 
 
 async def vacate(view: View, node: str) -> None:
-    """Unplace the allocations whose pods are not on a node, or its removal would end them."""
+    """Unplace the allocations on a node whose pods are elsewhere, since its removal would end them."""
     running = {pod.allocation_id for pod in view.occupancy.on(node)}
-    for each in view.allocations.on(node):
-        is_elsewhere = each.id in view.occupancy.named and each.id not in running
-        if is_elsewhere and not each.replacement_id:
-            await rebind(view, each, UNPLACED)
+    for allocation in view.allocations.on(node):
+        has_pod = allocation.id in view.occupancy.pods_by_allocation
+        is_migrating = bool(allocation.replacement_id)
+        if has_pod and allocation.id not in running and not is_migrating:
+            await rebind(view, allocation, UNPLACED)

@@ -1,12 +1,17 @@
-"""Admits blocked pods on quota alone, where Kubernetes can find room that raftalloc cannot.
+"""Hand blocked pods over to kube-scheduler, where it can find capacity that raftalloc cannot.
 
-That is so if:
+An ordinary request needs both quota and a node. A *handover* replaces it by an unplaced request,
+which needs only quota. The pod is then ungated without a node, and kube-scheduler places it.
 
-- kube-scheduler should preempt, because a victim has no allocation or the pod has unmodelled rules;
-- the pod fits a node that raftalloc sees as full or cordoned;
-- the pod fits nowhere, and an autoscaler may add a node within the operator's headroom.
+Invariant: a pod never passes its quota, and is handed over only for one of these reasons:
 
-A pod with unmodelled rules also preempts for quota this way, because its usual request does not.
+- kube-scheduler should preempt, because a victim has no allocation or the pod has unmodelled rules.
+- The pod fits a node that raftalloc sees as full or cordoned.
+- The pod fits nowhere, and an autoscaler may add a node within the operator's headroom.
+- The pod has unmodelled rules and must preempt for quota, which its ordinary request never does.
+
+For example, a full node runs only an unmanaged low-priority pod. raftalloc sees no victim there, so
+a high-priority request would wait forever. After the handover, kube-scheduler preempts that pod.
 """
 
 from __future__ import annotations
@@ -24,21 +29,23 @@ from raftalloc.core.model.bindings import UNPLACED
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.model.rejections import UNKNOWN_KIND
 from raftalloc.errors import Forbidden, InvalidRequest
+from raftalloc.integrations.kubernetes.placement.demand import build_demand, requirements
 from raftalloc.integrations.kubernetes.placement.prediction import Prediction, shape
 from raftalloc.integrations.kubernetes.placement.requests import build_request
 from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue, monotonic
-from raftalloc.integrations.kubernetes.scheduling.demand import build_demand, requirements
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 
+    from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.scheduling.view import View
 
 SWEEP_SECONDS: Final = 1.0
 APPROVAL_SECONDS: Final = 5.0
 """The time within which the instance that approved a request is expected to act on it."""
 _PAUSE_PER_WORK: Final = 3
+"""A sweep that approves nothing is followed by a pause of this many times its length."""
+_PAUSE_MAX_SECONDS: Final = 30.0
 
 
 @dataclass(slots=True)
@@ -46,8 +53,10 @@ class Approval:
     """Permission for an unplaced request.
 
     Attributes:
+        reason: The cause to report in the pod's event.
         nodes: The node that each pod is expected on, if any.
         barred: The nodes on which the pods would preempt, although preemption is off.
+        must_preempt: Whether the handover is only useful if the request preempts for quota.
         unknown_kinds: The kinds to leave out, because no node or quota has named them yet.
     """
 
@@ -57,7 +66,7 @@ class Approval:
     barred: Sequence[str] = ()
     must_preempt: bool = False
     unknown_kinds: list[str] = field(default_factory=list)
-    made: float = field(default_factory=monotonic)
+    made_at: float = field(default_factory=monotonic)
 
     def apply(self, request: AllocateRequest) -> AllocateRequest:
         request.terms.unplaced = True
@@ -68,23 +77,37 @@ class Approval:
 
 
 class Handover:
-    """Reviews the blocked requests, highest priority first, and has `restart` replace some."""
+    """Reviews the blocked requests, highest priority first, and approves handovers.
+
+    Attributes:
+        approvals: The current approval of each agent.
+    """
 
     def __init__(
         self,
         view: View,
         headroom: Mapping[str, int],
         stuck: Container[int],
-        restart: Callable[[str], Awaitable[None]],
+        resubmit: Callable[[str], Awaitable[None]],
     ) -> None:
+        """Create the reviewer.
+
+        Args:
+            view: The cluster.
+            headroom: The total amounts that may wait for an autoscaler, by kind.
+            stuck: The IDs of the allocations whose pods cannot be evicted.
+            resubmit: Replaces an agent's request after its approval was granted or dropped.
+        """
         self._view = view
         self._headroom = headroom
         self._stuck = stuck
-        self._restart = restart
+        self._resubmit = resubmit
         self._blocked: dict[str, Sequence[Pod]] = {}
         self._declined: set[object] = set()
-        self._preempts = self._reclaims = False
-        self._turn = asyncio.Lock()
+        """The shapes that this sweep has declined, so that equal pods are not reviewed again."""
+        self._preempts = False
+        self._reclaims = False
+        self._lock = asyncio.Lock()
         self._unapproved_since: dict[str, float] = {}
         self.approvals: dict[str, Approval] = {}
         self.queue = WorkQueue("handover", self._sweep)
@@ -103,14 +126,15 @@ class Handover:
 
     def may_be_in_progress(self, agent: str, spare: Sequence[Allocation]) -> bool:
         """Return whether another instance may be about to use these unplaced allocations."""
-        if agent in self.approvals or not any(each.node_id == UNPLACED for each in spare):
+        if agent in self.approvals or not any(
+            allocation.node_id == UNPLACED for allocation in spare
+        ):
             return False
-        return (
-            monotonic() < self._unapproved_since.setdefault(agent, monotonic()) + APPROVAL_SECONDS
-        )
+        first_seen = self._unapproved_since.setdefault(agent, monotonic())
+        return monotonic() < first_seen + APPROVAL_SECONDS
 
-    def is_promised(self, pod: Pod, node: str) -> bool:
-        """Return whether the only room for a pod is one that kube-scheduler freed for another."""
+    def is_taken_by_nominee(self, pod: Pod, node: str) -> bool:
+        """Return whether a pod could only use capacity that kube-scheduler freed for another pod."""
         if node not in self._view.occupancy.nominated:
             return False
         return not Prediction(self._view, self._expected()).place([pod])
@@ -118,9 +142,9 @@ class Handover:
     async def consider_early(self, agent: str, pods: Sequence[Pod]) -> None:
         """Review a new request if raftalloc might preempt where an unmanaged pod should go first."""
         priority = pods[0].priority
-        if any(each < priority for each in self._view.occupancy.unmanaged_priorities):
+        if any(other < priority for other in self._view.occupancy.unmanaged_priorities):
             options = Prediction(self._view, self._expected()).place(pods)
-            if any(each.is_hidden for each in options) and agent not in self.approvals:
+            if any(option.is_hidden for option in options) and agent not in self.approvals:
                 self.watch(agent, pods)
                 await self._read_settings()
                 await self._consider(agent, pods)
@@ -131,44 +155,52 @@ class Handover:
         self._reclaims = settings.reclaim > QueueSettings.RECLAIM_NONE
 
     async def _sweep(self, _key: str) -> None:
+        """Drop the outdated approvals, then review every blocked request."""
         await self._view.check_rules()
         await self._read_settings()
         for agent, approval in list(self.approvals.items()):
             if self._is_outdated(agent, approval):
                 del self.approvals[agent]
                 if agent in self._blocked:
-                    await self._restart(agent)
+                    await self._resubmit(agent)
         started = monotonic()
         has_approved = False
-        for agent, pods in sorted(self._blocked.items(), key=lambda item: _order(item[1][0])):
+        for agent, pods in sorted(self._blocked.items(), key=_review_order):
             if self._is_blocked(agent) and await self._consider(agent, pods):
                 has_approved = True
-                await self._restart(agent)
+                await self._resubmit(agent)
         self._declined.clear()
         if self._blocked or self.approvals:
             pause = 0 if has_approved else _PAUSE_PER_WORK * (monotonic() - started)
-            self.queue.add_after("", min(max(SWEEP_SECONDS, pause), 30 * SWEEP_SECONDS))
+            self.queue.add_after("", min(max(SWEEP_SECONDS, pause), _PAUSE_MAX_SECONDS))
 
     def _is_outdated(self, agent: str, approval: Approval) -> bool:
+        """Return whether an approval has expired without leading to a grant or a preemption."""
         allocations = self._view.allocations
-        held = self._view.allocations.of(agent)
-        if agent in self._blocked and any(a.node_id or allocations.victims(a.id) for a in held):
+        is_in_use = any(
+            allocation.node_id or allocations.victims(allocation.id)
+            for allocation in allocations.of(agent)
+        )
+        if agent in self._blocked and is_in_use:
             return False
-        return monotonic() > approval.made + APPROVAL_SECONDS
+        return monotonic() > approval.made_at + APPROVAL_SECONDS
 
     def _is_blocked(self, agent: str) -> bool:
         """Return whether an agent has neither a grant nor victims that are on their way out."""
-        for each in self._view.allocations.of(agent):
-            victims = self._view.allocations.victims(each.id)
-            if each.node_id or (victims and not any(v.id in self._stuck for v in victims)):
+        for allocation in self._view.allocations.of(agent):
+            if allocation.node_id:
+                return False
+            victims = self._view.allocations.victims(allocation.id)
+            if victims and not any(victim.id in self._stuck for victim in victims):
                 return False
         return agent in self._blocked
 
     async def _consider(self, agent: str, pods: Sequence[Pod]) -> bool:
+        """Approve a handover if there is a reason and enough quota. Return whether it was approved."""
         is_constrained = any(map(self._view.occupancy.is_constrained, pods))
         key = is_constrained, bool(pods[0].group), *map(shape, pods)
-        async with self._turn:
-            if self._view.pins or key in self._declined or agent in self.approvals:
+        async with self._lock:
+            if self._view.pins_pods or key in self._declined or agent in self.approvals:
                 return False
             approval = await self._find_reason(pods, is_constrained=is_constrained)
             with suppress(InvalidRequest, Forbidden):  # The usual request reports these.
@@ -183,18 +215,22 @@ class Handover:
         first = pods[0]
         restrictions = await view.restrictions.read(first.namespace)
         options = Prediction(view, self._expected(), restrictions, self._stuck).place(pods)
-        nodes = [each.node for each in options]
-        is_hidden = any(each.is_hidden for each in options)
-        has_victims = any(each.victims for each in options)
+        nodes = [option.node for option in options]
+        is_hidden = any(option.is_hidden for option in options)
+        has_victims = any(option.victims for option in options)
         if is_hidden and not has_victims:
             return Approval(pods, "Kubernetes has room for the pod", nodes)
         if has_victims and self._preempts and (is_hidden or is_constrained):
             return Approval(pods, "kube-scheduler may preempt for the pod", nodes)
-        if (not options or (has_victims and not self._preempts)) and self._has_headroom(first):
-            preemptible = Prediction(view, ()).options(first, view.nodes.items.values())
-            barred = [] if self._preempts else [each.node for each in preemptible if each.victims]
+        fits_nowhere = not options or (has_victims and not self._preempts)
+        if fits_nowhere and self._has_headroom(first):
+            barred = []
+            if not self._preempts:
+                all_options = Prediction(view, ()).options(first, view.nodes.items.values())
+                barred = [option.node for option in all_options if option.victims]
             return Approval(pods, "an autoscaler may add a node for the pod", barred=barred)
-        if is_constrained and (self._reclaims or (self._preempts and options)):
+        may_preempt_for_quota = self._reclaims or (self._preempts and options)
+        if is_constrained and may_preempt_for_quota:
             return Approval(pods, "kube-scheduler chooses the node", nodes, must_preempt=True)
         return None
 
@@ -202,52 +238,58 @@ class Handover:
         """Return whether the unplaced request would start now, or after preempting for quota."""
         demand = build_demand(approval.pods, has_roles=True)
         request = approval.apply(build_request(self._view, agent, demand))
-        question = ExplainRequest(request=request, without_estimate=True)
-        found = await self._view.client.allocator.explain(question)
-        if found.never.code == UNKNOWN_KIND:
-            kind = found.blockers[0].kind
+        explain_request = ExplainRequest(request=request, without_estimate=True)
+        explanation = await self._view.client.allocator.explain(explain_request)
+        if explanation.never.code == UNKNOWN_KIND:
+            # No node offers this kind yet, but a new one may. Try again without it.
+            kind = explanation.blockers[0].kind
             approval.unknown_kinds.append(kind)
             is_optional = kind_scope(kind) == NODE and kind in request.resources
             return is_optional and await self._has_quota(agent, approval)
-        if found.verdict == ExplainResponse.VERDICT_FITS_NOW:
+        if explanation.verdict == ExplainResponse.VERDICT_FITS_NOW:
             return not approval.must_preempt
-        rules = [each.rule for each in found.blockers if each.code == "PREEMPTION"]
+        rules = [blocker.rule for blocker in explanation.blockers if blocker.code == "PREEMPTION"]
         return "possible" in rules and not approval.unknown_kinds
 
     def _has_headroom(self, pod: Pod) -> bool:
-        """Count every admitted pod that lacks a node, whatever the cause."""
+        """Return whether the headroom covers a pod and every other admitted pod that lacks a node."""
         kinds = self._headroom.keys() & pod.resources.keys()
         if pod.group or not kinds:
             return False
-        pods = [each for each in self._view.occupancy.unbound() if each.unschedulable]
-        demands: dict[str, Mapping[str, int]] = {
-            each.agent_id: dict(each.resources) for each in self._view.allocations.on(UNPLACED)
-        }
-        demands |= {each.agent: each.resources for each in pods if each.is_managed}
-        demands |= {each.agent: each.resources for each, _ in self._approved()}
+        # Keyed by agent, since one pod can appear in all three sources.
+        demands: dict[str, Mapping[str, int]] = {}
+        for allocation in self._view.allocations.on(UNPLACED):
+            demands[allocation.agent_id] = dict(allocation.resources)
+        for unbound in self._view.occupancy.unbound():
+            if unbound.unschedulable and unbound.is_managed:
+                demands[unbound.agent] = unbound.resources
+        for approved, _node in self._approved():
+            demands[approved.agent] = approved.resources
         total = sum(map(Counter, demands.values()), Counter(pod.resources))
         return all(total[kind] <= self._headroom[kind] for kind in kinds)
 
     def _approved(self) -> Iterator[tuple[Pod, str]]:
         """Yield the approved pods that are not bound yet, with their expected nodes or ""."""
         for approval in self.approvals.values():
-            for number, pod in enumerate(approval.pods):
-                now = self._view.pods.items.get(f"{pod.namespace}/{pod.name}")
-                if now is None or not now.node:
-                    yield pod, approval.nodes[number] if approval.nodes else ""
+            for position, pod in enumerate(approval.pods):
+                current = self._view.pods.items.get(f"{pod.namespace}/{pod.name}")
+                if current is None or not current.node:
+                    yield pod, approval.nodes[position] if approval.nodes else ""
 
     def _expected(self) -> list[tuple[Pod, str]]:
-        expected: dict[str, tuple[Pod, str]] = {}
+        """Return the pods that are on their way to a node, each with that node."""
+        by_uid: dict[str, tuple[Pod, str]] = {}
         for pod in self._view.occupancy.unbound():
             allocation = self._view.allocations.get(pod.allocation_id)
-            granted = allocation.node_id if allocation and not pod.unschedulable else UNPLACED
-            if (node := pod.nominated or granted) != UNPLACED:
-                expected[pod.uid] = pod, node
-        return [
-            *expected.values(),
-            *(each for each in self._approved() if each[0].uid not in expected),
-        ]
+            granted_node = allocation.node_id if allocation and not pod.unschedulable else UNPLACED
+            node = pod.nominated or granted_node
+            if node != UNPLACED:
+                by_uid[pod.uid] = pod, node
+        approved = [(pod, node) for pod, node in self._approved() if pod.uid not in by_uid]
+        return [*by_uid.values(), *approved]
 
 
-def _order(pod: Pod) -> tuple[int, str, str]:
+def _review_order(blocked: tuple[str, Sequence[Pod]]) -> tuple[int, str, str]:
+    """Sort by priority, highest first, and then by age."""
+    _agent, (pod, *_) = blocked
     return -pod.priority, pod.created, pod.name

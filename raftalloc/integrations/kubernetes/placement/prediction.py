@@ -1,4 +1,13 @@
-"""Predicts whether kube-scheduler would find room for pods, by its arithmetic on requests."""
+"""Predict whether kube-scheduler would find a node for pods, and which pods it would preempt.
+
+The prediction repeats kube-scheduler's arithmetic on unrounded requests, and its choice of victims:
+remove all pods of lower priority, then put back as many as still fit, the highest priority first.
+
+For example, a node has 4 cores and runs 1-core pods of priorities 1, 2 and 3. A 2-core pod of
+priority 9 leaves 2 cores, so the pods of priorities 3 and 2 stay, and the third is the victim.
+
+The result only decides whether to hand a pod over (see `handover`). It changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +15,24 @@ from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.core.model.quantities import DEVICE_UNITS, DEVICES_PER_NODE_MAX, GPU
-from raftalloc.integrations.kubernetes.scheduling.demand import requirements
+from raftalloc.integrations.kubernetes.placement.demand import requirements
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Sequence
 
+    from raftalloc.integrations.kubernetes.caches.restrictions import Restrictions
+    from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.nodes import Node
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.placement.restrictions import Restrictions
-    from raftalloc.integrations.kubernetes.scheduling.view import View
 
 
 class Option(NamedTuple):
-    """A node that fits a pod without `victims`. `is_hidden` if raftalloc cannot see that room."""
+    """A node that fits a pod once `victims` have left.
+
+    Attributes:
+        is_hidden: Whether raftalloc could not grant the same. A victim may be unmanaged, the node
+            cordoned, or its registered capacity too small.
+    """
 
     node: str
     victims: list[Pod]
@@ -27,12 +41,15 @@ class Option(NamedTuple):
     @property
     def cost(self) -> tuple[int, ...]:
         """Rank as kube-scheduler does, and then prefer an option that raftalloc has too."""
-        highest = max((each.priority for each in self.victims), default=0)
+        highest = max((victim.priority for victim in self.victims), default=0)
         return bool(self.victims), highest, len(self.victims), self.is_hidden
 
 
 class Prediction:
-    """The bound pods, and those that are expected on a node. `stuck` allocations are no victims."""
+    """A trial placement on the current nodes.
+
+    `expected` has the unbound pods that will use a node. `stuck` allocations cannot be preempted.
+    """
 
     def __init__(
         self,
@@ -55,19 +72,23 @@ class Prediction:
         options: dict[str, Option] = {}
         for previous, pod in zip((None, *pods), pods, strict=False):
             if previous and shape(previous) == shape(pod):
-                changed = [self._view.nodes.items[options.pop(chosen[-1].node).node]]
+                # An equal pod has the same options, except on the node that was just chosen.
+                last_node = chosen[-1].node
+                del options[last_node]
+                changed = [self._view.nodes.items[last_node]]
             else:
                 options = {}
                 changed = list(self._view.nodes.items.values())
             for option in self.options(pod, changed):
                 options[option.node] = option
                 if len(pods) == 1 and not (option.victims or option.is_hidden):
-                    break
+                    break  # No option can be better.
             if not options:
                 return []
-            chosen.append(best := min(options.values(), key=lambda each: each.cost))
+            best = min(options.values(), key=lambda option: option.cost)
+            chosen.append(best)
             self._arriving.setdefault(best.node, []).append(pod)
-            self._leaving.update(each.uid for each in best.victims)
+            self._leaving.update(victim.uid for victim in best.victims)
         return chosen
 
     def options(self, pod: Pod, nodes: Iterable[Node]) -> Iterator[Option]:
@@ -80,18 +101,21 @@ class Prediction:
                 yield option
 
     def _try(self, pod: Pod, node: Node) -> Option | None:
-        """Remove all lower priorities, then spare as many as possible, the highest first."""
+        """Return the option on one node, or None if no choice of victims makes the pod fit."""
         others = [
-            each for each in self._view.occupancy.on(node.name) if each.uid not in self._leaving
+            other for other in self._view.occupancy.on(node.name) if other.uid not in self._leaving
         ]
         others += self._arriving.get(node.name, ())
         free = {name: node.offers.get(name, 0) - amount for name, amount in pod.requests.items()}
         if min(free.values()) < 0:
             return None
         victims = []
-        for other in sorted(
-            others, key=lambda p: (self._may_preempt(pod, p), -p.priority, p.is_managed)
-        ):
+        # Put back the pods that must stay first. Among equals, managed pods come last, so that the
+        # victims are ones that raftalloc could choose too.
+        others.sort(
+            key=lambda other: (self._may_preempt(pod, other), -other.priority, other.is_managed)
+        )
+        for other in others:
             left = {name: amount - other.requests.get(name, 0) for name, amount in free.items()}
             if min(left.values()) >= 0:
                 free = left
@@ -100,7 +124,7 @@ class Prediction:
             else:
                 return None
         if victims:
-            is_hidden = not all(each.is_managed for each in victims)
+            is_hidden = not all(victim.is_managed for victim in victims)
         else:
             is_hidden = _exceeds_registration(node, pod, others)
         return Option(node.name, victims, is_hidden or bool(node.cordon_reason))
@@ -115,7 +139,7 @@ def _exceeds_registration(node: Node, pod: Pod, others: Sequence[Pod]) -> bool:
     capacity = Counter(node.allocatable)
     capacity[GPU] = min(capacity[GPU], DEVICES_PER_NODE_MAX * DEVICE_UNITS)
     return any(
-        amount + sum(each.resources.get(kind, 0) for each in others) > capacity[kind]
+        amount + sum(other.resources.get(kind, 0) for other in others) > capacity[kind]
         for kind, amount in pod.node_resources.items()
     )
 

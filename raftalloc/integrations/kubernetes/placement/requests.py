@@ -1,4 +1,4 @@
-"""Completes a request with the terms that depend on the cluster's nodes, pods and rules."""
+"""Complete a request with the terms that depend on the cluster's nodes, pods and rules."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from raftalloc.api.v1.allocator_pb2 import AllocateRequest
+    from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.scheduling.demand import Demand
-    from raftalloc.integrations.kubernetes.scheduling.view import View
+    from raftalloc.integrations.kubernetes.placement.demand import Demand
 
 
 def build_request(
@@ -22,12 +22,13 @@ def build_request(
 ) -> AllocateRequest:
     taints = (taint for node in view.nodes.items.values() for taint in node.taints)
     request = demand.to_request(agent, view.cluster, taints, avoided)
-    models = request.gpu_models, *(role.gpu_models for role in request.terms.roles)
-    for field, pods in zip(models, demand.roles, strict=True):
-        field.extend(_gpu_models(view, pods[0]))
-    if not view.pins:
+    # The request itself describes the first role, and its terms list the others.
+    model_fields = [request.gpu_models, *(role.gpu_models for role in request.terms.roles)]
+    for model_field, pods in zip(model_fields, demand.roles, strict=True):
+        model_field.extend(_gpu_models(view, pods[0]))
+    if not view.pins_pods:
         request.terms.subpriority = subpriority(max(pod.priority for pod in demand.pods))
-        # Its victims might be on a node that the pod cannot use. See `handover`.
+        # With unmodelled rules, victims might be on a node that the pod cannot use. See `handover`.
         request.terms.non_preempting |= any(map(view.occupancy.is_constrained, demand.pods))
     return request
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fractions import Fraction
 from math import ceil
 from typing import TYPE_CHECKING, Final
 
@@ -10,7 +11,6 @@ from raftalloc.integrations.kubernetes.model.quantities import GPU_RESOURCES, pa
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
-    from fractions import Fraction
 
     from raftalloc.api.v1 import quotas_pb2
 
@@ -30,6 +30,7 @@ _UNITS: Final = {"cpu": "m", "memory": "Mi", "disk": "Mi", GPU: "m", ALLOCATIONS
 """The suffix of a Kubernetes quantity in canonical units."""
 _ALIASES: Final = {name: f"requests.{name}" for name in ("cpu", "memory", "ephemeral-storage")}
 _NO_BURST: Final = 1000
+"""A burst factor of 1, in thousandths."""
 
 
 def import_limits(
@@ -45,26 +46,30 @@ def import_limits(
             name = _ALIASES.get(key, key)
             amount = parse_quantity(text)
             tightest[name] = min(amount, tightest.get(name, amount))
-    return {
-        kind: min(
-            ceil(
-                sum(amounts, rounding.get(kind, 0) if any(amounts) else 0)
-                / parse_quantity(f"1{_UNITS[kind]}")
-            ),
-            AMOUNT_MAX,
-        )
-        for kind, names in _NAMES.items()
-        if (amounts := [tightest[name] for name in names if name in tightest])
-    }
+    limits: Limits = {}
+    for kind, names in _NAMES.items():
+        amounts = [tightest[name] for name in names if name in tightest]
+        if not amounts:
+            continue
+        total = sum(amounts, Fraction())
+        if any(amounts):  # A limit of 0 must stay 0.
+            total += rounding.get(kind, 0)
+        unit = parse_quantity(f"1{_UNITS[kind]}")
+        limits[kind] = min(ceil(total / unit), AMOUNT_MAX)
+    return limits
 
 
 def export_limits(limits: Limits) -> dict[str, str]:
     """Return the `hard` limits of a ResourceQuota, which counts only whole GPUs."""
     return {
-        name: str(-(-limit // DEVICE_UNITS)) if kind == GPU else f"{limit}{_UNITS[kind]}"
-        for kind, limit in limits.items()
-        for name in _NAMES[kind]
+        name: _to_quantity(kind, limit) for kind, limit in limits.items() for name in _NAMES[kind]
     }
+
+
+def _to_quantity(kind: str, limit: int) -> str:
+    if kind == GPU:
+        return str((limit + DEVICE_UNITS - 1) // DEVICE_UNITS)
+    return f"{limit}{_UNITS[kind]}"
 
 
 def is_same_hard(first: Mapping[str, str], second: Mapping[str, str]) -> bool:
@@ -78,7 +83,9 @@ def configured_limits(quota: quotas_pb2.QuotaUsage | None) -> Limits:
     """Return a quota's own settings."""
     if quota is None:
         return {}
-    limits = {each.kind: each.limit for each in quota.kinds if each.limited and each.kind in _NAMES}
+    limits = {
+        usage.kind: usage.limit for usage in quota.kinds if usage.limited and usage.kind in _NAMES
+    }
     if quota.allowance.HasField("allocations_max"):
         limits[ALLOCATIONS] = quota.allowance.allocations_max
     return limits
@@ -91,10 +98,10 @@ def effective_limits(ancestry: Iterable[quotas_pb2.QuotaUsage]) -> Limits:
         if quota.allowance.soft:
             continue
         limits = configured_limits(quota)
-        for each in quota.kinds:
-            if each.kind in limits:
-                limit = each.limit_now if each.HasField("limit_now") else each.limit
-                limits[each.kind] = limit * max(quota.allowance.burst, _NO_BURST) // _NO_BURST
+        for usage in quota.kinds:
+            if usage.kind in limits:
+                limit = usage.limit_now if usage.HasField("limit_now") else usage.limit
+                limits[usage.kind] = limit * max(quota.allowance.burst, _NO_BURST) // _NO_BURST
         for kind, limit in limits.items():
             tightest[kind] = min(limit, tightest.get(kind, AMOUNT_MAX))
     return tightest

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from raftalloc.integrations.kubernetes.quotas.mapping import ALLOCATIONS
 
 if TYPE_CHECKING:
-    from raftalloc.integrations.kubernetes.scheduling.view import View
+    from raftalloc.integrations.kubernetes.caches.view import View
 
 
 @dataclass(slots=True)
@@ -29,13 +29,14 @@ class Margins:
 async def measure_margins(view: View) -> defaultdict[str, Margins]:
     """Return the margins by namespace. They include the pods that queued Jobs will create."""
     await view.synced()
-    found: defaultdict[str, Margins] = defaultdict(Margins)
+    margins: defaultdict[str, Margins] = defaultdict(Margins)
     pods = [pod for pod in view.pods.items.values() if pod.is_managed and not pod.has_succeeded]
+    # A Job counts at its full size whether or not its pods exist, so skip those that do.
     singles = ((pod, 1) for pod in pods if not view.jobs.owner_of(pod))
     for pod, count in chain(singles, view.jobs.all_expected()):
         for kind, added in zip(("memory", "disk"), pod.rounding, strict=True):
-            found[pod.namespace].rounding[kind] += count * added
+            margins[pod.namespace].rounding[kind] += count * added
     for pod in pods:
         if pod.gated:
-            found[pod.namespace].gated.update({**pod.resources, ALLOCATIONS: 1})
-    return found
+            margins[pod.namespace].gated.update({**pod.resources, ALLOCATIONS: 1})
+    return margins

@@ -6,7 +6,6 @@ overwritten. A ResourceQuota that this module published is never read as a sourc
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
 
     from raftalloc.integrations.kubernetes.apiserver.api import Object
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
-    from raftalloc.integrations.kubernetes.scheduling.view import View
+    from raftalloc.integrations.kubernetes.caches.view import View
 
 NAMESPACES: Final = Resource("api/v1", "namespaces")
 RESOURCE_QUOTAS: Final = Resource("api/v1", "resourcequotas")
@@ -78,11 +77,12 @@ class QuotaSync:
     """A controller component. A namespace's quota has the namespace's name."""
 
     def __init__(self, view: View, recorder: Recorder) -> None:
-        api = self._api = view.api
+        api = view.api
+        self._api = api
         self._view = view
         self._client = view.client
         self._recorder = recorder
-        self._margins: defaultdict[str, Margins] = defaultdict(Margins)
+        self._margins: Mapping[str, Margins] = {}
         self._namespaces = Cache(api, NAMESPACES, _project_namespace)
         self._resource_quotas = Cache(api, RESOURCE_QUOTAS, _project_resource_quota)
         self._queue = WorkQueue("quotas", self._reconcile, workers=4)
@@ -148,6 +148,7 @@ class QuotaSync:
             await self._export(name)
 
     async def _import(self, name: str) -> None:
+        """Copy the namespace's ResourceQuotas to its raftalloc quota."""
         if name in (_ROOT, _DEFAULT):
             problem = f"the quota {name} also limits other namespaces and agents"
             self._record(name, "QuotaConflict", f"{problem}; use another namespace or owner")
@@ -161,7 +162,7 @@ class QuotaSync:
             message = f"only Kubernetes enforces ResourceQuotas with scopes: {', '.join(scoped)}"
             self._record(name, "QuotaScopeIgnored", message)
         hard = [quota.hard for quota in sources.values() if not quota.is_scoped]
-        limits = quota_mapping.import_limits(hard, self._margins[name].rounding)
+        limits = quota_mapping.import_limits(hard, self._margins.get(name, Margins()).rounding)
         if limits == quota_mapping.configured_limits(self._tree.get(name)):
             return
         try:
@@ -182,6 +183,7 @@ class QuotaSync:
         self._record(name, "QuotaImported", message, warning=False)
 
     async def _export(self, name: str) -> None:
+        """Publish the namespace's effective raftalloc limits as a ResourceQuota."""
         if name not in self._tree:
             remedy = f"run `raftalloc quota set {name} cpu=...`"
             self._record(name, "QuotaMissing", f"no quota {name} is configured; {remedy}")
@@ -197,9 +199,11 @@ class QuotaSync:
         """Make the published ResourceQuota hold `limits`, or delete it if there are none."""
         path = RESOURCE_QUOTAS.path(name, PUBLISHED_NAME)
         current = self._by_namespace.get(name, {}).get(PUBLISHED_NAME)
-        # Otherwise the gated pods of two groups could keep both from being completed.
-        gated = self._margins[name].gated
-        hard = quota_mapping.export_limits({kind: n + gated[kind] for kind, n in limits.items()})
+        # Kubernetes counts gated pods too. Without a margin for them, two incomplete groups could
+        # fill the ResourceQuota, and neither could create its remaining pods.
+        gated = self._margins.get(name, Margins()).gated
+        with_margin = {kind: limit + gated[kind] for kind, limit in limits.items()}
+        hard = quota_mapping.export_limits(with_margin)
         if current is not None and not current.is_published:
             if hard:
                 problem = f"the ResourceQuota {PUBLISHED_NAME} belongs to another manager"

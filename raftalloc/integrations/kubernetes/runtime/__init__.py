@@ -1,1 +1,1 @@
-"""Components, work queues and health probes."""
+"""Work queues, watches and the running of components."""

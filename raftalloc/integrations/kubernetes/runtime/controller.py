@@ -1,4 +1,4 @@
-"""Runs the controller's components side by side."""
+"""Run the controller's components side by side."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps a local copy of some raftalloc state current, by loading it and then watching events."""
+"""Keep a local copy of some raftalloc state current, by loading it and then watching events."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 RELOAD_SECONDS: Final = 300.0
-"""A restored cluster has other state but emits no event about it, so reload now and then."""
+"""A restored cluster has other state but emits no event about it, so reload periodically."""
 _log = get_logger(__name__)
 
 
@@ -54,7 +54,9 @@ class Follower:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._watch(index), RELOAD_SECONDS)
             except RaftallocError as error:
-                failures = failures + 1 if self.problem else 1
+                if not self.problem:  # The last attempt succeeded.
+                    failures = 0
+                failures += 1
                 self.problem = f"cannot follow raftalloc: {error}"
                 _log.warning("watch interrupted", resource="raftalloc", error=str(error))
                 await asyncio.sleep(backoff_seconds(failures))

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.errors import RaftallocError
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
+
+T = TypeVar("T")
 
 BACKOFF_MAX_SECONDS: Final = 5.0
+CATCH_UP_SECONDS: Final = 1.0
+"""Delay before a key is reconciled again, when a cache is known to be behind."""
+_CONCURRENT_CALLS_MAX: Final = 256
 _log = get_logger(__name__)
 
 
@@ -23,6 +28,19 @@ def monotonic() -> float:
 def backoff_seconds(failures: int) -> float:
     """Return the delay after a number of consecutive failures."""
     return min(0.05 * (1 << min(failures, 10)), BACKOFF_MAX_SECONDS)
+
+
+async def for_each(items: Sequence[T], call: Callable[[T], Awaitable[None]]) -> None:
+    """Call on every item, several at a time, and then raise the first error."""
+    if len(items) == 1:
+        await call(items[0])
+        return
+    errors: list[BaseException | None] = []
+    for start in range(0, len(items), _CONCURRENT_CALLS_MAX):
+        calls = map(call, items[start : start + _CONCURRENT_CALLS_MAX])
+        errors += await asyncio.gather(*calls, return_exceptions=True)
+    if error := next(filter(None, errors), None):
+        raise error
 
 
 class WorkQueue:
@@ -38,10 +56,12 @@ class WorkQueue:
     def __init__(self, name: str, reconcile: Callable[[str], Awaitable[None]], workers: int = 1):
         self.name = name
         self._reconcile = reconcile
-        self._workers = workers
+        self.workers = workers
         self._ready: asyncio.Queue[str] = asyncio.Queue()
         self._dirty: set[str] = set()
+        """The keys that were added since their last reconciliation began."""
         self._active: set[str] = set()
+        """The keys that are being reconciled. One that is also dirty becomes ready afterwards."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._failures: dict[str, int] = {}
         self.errors = 0
@@ -68,7 +88,7 @@ class WorkQueue:
         """Work until cancelled."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                for _ in range(self._workers):
+                for _ in range(self.workers):
                     tasks.create_task(self._work())
         finally:
             for key in list(self._timers):
@@ -99,7 +119,7 @@ class WorkQueue:
     def _retry(self, key: str, error: Exception) -> None:
         self.errors += 1
         failures = self._failures[key] = self._failures.get(key, 0) + 1
-        if failures.bit_count() == 1:  # A lasting failure is logged ever more rarely.
+        if failures.bit_count() == 1:  # Log only the 1st, 2nd, 4th, 8th, ... failure.
             log = _log.warning if isinstance(error, RaftallocError) else _log.exception
             log("reconcile failed", queue=self.name, key=key, error=str(error), attempt=failures)
         self.add_after(key, backoff_seconds(failures))

@@ -1,1 +1,1 @@
-"""Node discovery and pod admission."""
+"""The reconcilers of nodes, pods and pod groups. Start with `scheduler`."""

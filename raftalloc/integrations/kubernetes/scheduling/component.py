@@ -1,4 +1,4 @@
-"""Assembles node discovery and pod scheduling, and reports on their health."""
+"""Assemble node discovery and pod scheduling, and report on their health."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from raftalloc.errors import ConfigError
 from raftalloc.integrations.kubernetes.apiserver.api import Resource
 from raftalloc.integrations.kubernetes.apiserver.events import Recorder
+from raftalloc.integrations.kubernetes.caches.view import View
 from raftalloc.integrations.kubernetes.model.naming import cluster_name
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
 from raftalloc.integrations.kubernetes.scheduling.discovery import NodeDiscovery
 from raftalloc.integrations.kubernetes.scheduling.scheduler import PodScheduler
-from raftalloc.integrations.kubernetes.scheduling.view import View
 from raftalloc.telemetry.controller_metrics import ControllerSample
 from raftalloc.telemetry.logs import get_logger
 
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
     from raftalloc.integrations.kubernetes.apiserver.api import Api
+    from raftalloc.integrations.kubernetes.model.pods import Pod
 
 _log = get_logger(__name__)
 
@@ -55,7 +56,7 @@ class Scheduling:
     async def run(self) -> None:
         _log.info("controller started", server=self.view.api.server, cluster=self.view.cluster)
         await self.view.check_rules()
-        if self.view.pins:
+        if self.view.pins_pods:
             _log.warning(
                 "pods are pinned to their nodes, which overrides kube-scheduler",
                 remedy="upgrade every replica, then run `raftalloc admin raise-rules 3`",
@@ -70,21 +71,9 @@ class Scheduling:
     def sample(self) -> ControllerSample:
         view = self.view
         scheduler = self._scheduler
-        queues = (
-            self._discovery.queue,
-            scheduler.queue,
-            scheduler.waits.queue,
-            scheduler.handover.queue,
-            self._recorder.queue,
-        )
+        queues = (self._discovery.queue, *scheduler.queues, self._recorder.queue)
         stages = Counter(
-            "gated"
-            if pod.gated
-            else "binding"
-            if not pod.node
-            else "bound"
-            if pod.is_managed
-            else "unmanaged"
+            _stage(pod)
             for pod in view.pods.items.values()
             if (pod.node or pod.is_managed) and not pod.has_succeeded
         )
@@ -97,3 +86,11 @@ class Scheduling:
             errors={queue.name: queue.errors for queue in queues},
             lists={"nodes": view.nodes.lists, "pods": view.pods.lists},
         )
+
+
+def _stage(pod: Pod) -> str:
+    if pod.gated:
+        return "gated"
+    if not pod.node:
+        return "binding"
+    return "bound" if pod.is_managed else "unmanaged"

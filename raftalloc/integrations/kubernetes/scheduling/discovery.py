@@ -1,4 +1,14 @@
-"""Registers Kubernetes nodes with raftalloc, less the resources of pods that it does not manage."""
+"""Register the Kubernetes nodes with raftalloc.
+
+Invariant: a node's registered capacity is its allocatable amount, less what pods use without an
+allocation. A node with 8 cores and an unmanaged 1-core DaemonSet pod is registered with 7.
+
+Labels become attributes. Two cases depend on the pods that wait:
+
+- A selector that raftalloc's constraints cannot express becomes a *marker* attribute on the nodes
+  that match it (see `NodeSelector.marker`).
+- A node with more labels than fit is *crowded*. It keeps those that waiting pods select on.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +20,7 @@ from raftalloc.agent.registration import find_node, merge_node
 from raftalloc.api.node_values import to_layer
 from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.integrations.kubernetes.apiserver.api import NODES
+from raftalloc.integrations.kubernetes.caches.occupancy import adjust_count
 from raftalloc.integrations.kubernetes.model.naming import CLUSTER_ATTRIBUTE, CORDON_ATTRIBUTE
 from raftalloc.integrations.kubernetes.model.nodes import ATTRIBUTES_MAX, build_registration
 from raftalloc.integrations.kubernetes.placement.bindings import vacate
@@ -20,10 +31,11 @@ from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from raftalloc.api.v1.types_pb2 import Allocation
+    from raftalloc.integrations.kubernetes.caches.view import View
+    from raftalloc.integrations.kubernetes.model.jobs import Job
     from raftalloc.integrations.kubernetes.model.node_filter import NodeSelector
     from raftalloc.integrations.kubernetes.model.nodes import Node
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.scheduling.view import View
 
 _WORKERS: Final = 64
 _RECHECK_SECONDS: Final = 2.0
@@ -38,28 +50,29 @@ class NodeDiscovery:
     """Reconciles each node's registration.
 
     Attributes:
-        settled: Set once every node of the first list has had its turn.
+        settled: Set once every node of the first list has been reconciled.
     """
 
     def __init__(self, view: View) -> None:
-        self._view, self._fleet = view, view.client.fleet
+        self._view = view
+        self._fleet = view.client.fleet
         self._marked: Counter[NodeSelector] = Counter()
+        """The number of waiting pods for each selector that needs a marker."""
         self._selected: Counter[str] = Counter()
+        """The number of other waiting pods that select on each label key."""
         self._subtracted: dict[str, set[str]] = {}
+        """For each node, the UIDs of the pods that its last registration subtracted."""
         self._crowded: set[str] = set()
         self._unsettled: set[str] = set()
         self._registered_at: dict[str, int] = {}
+        """The log index of each node's last registration, to recognize its event."""
         self.settled = asyncio.Event()
         self.queue = WorkQueue("nodes", self._reconcile, _WORKERS)
         events = events_pb2.EventFilter(types=_EVENT_TYPES)
         self.follower = Follower(view.client, events, self._load, self._apply)
         view.nodes.subscribe(lambda name, _old, _new: self.queue.add(name))
         view.pods.subscribe(self._on_pod)
-        view.jobs.cache.subscribe(
-            lambda key, old, new: self._on_pod(
-                key, *(job.pod if job else None for job in (old, new))
-            )
-        )
+        view.jobs.cache.subscribe(self._on_job)
         view.allocations.subscribe(self._on_allocation)
 
     async def run(self) -> None:
@@ -95,22 +108,22 @@ class NodeDiscovery:
         if old and old.gated:
             self._count_selector(old.gated.selector, -1)
 
+    def _on_job(self, key: str, old: Job | None, new: Job | None) -> None:
+        """Treat a Job's template as a waiting pod, since its request needs the same attributes."""
+        self._on_pod(key, old.pod if old else None, new.pod if new else None)
+
     def _count_selector(self, selector: NodeSelector, change: int) -> None:
         """Track the attributes that waiting pods need. Unneeded ones go with a later update."""
         if selector.marker:
             if selector not in self._marked:
                 self._add_all()
-            self._marked[selector] += change
-            if not self._marked[selector]:
-                del self._marked[selector]
+            adjust_count(self._marked, selector, change)
             return
-        for key, _, _ in selector.required:
-            if key not in self._selected:
+        for requirement in selector.required:
+            if requirement.key not in self._selected:
                 for name in self._crowded:
                     self.queue.add(name)
-            self._selected[key] += change
-            if not self._selected[key]:
-                del self._selected[key]
+            adjust_count(self._selected, requirement.key, change)
 
     def _on_allocation(self, allocation: Allocation) -> None:
         pods = self._view.occupancy.on(allocation.node_id) if allocation.node_id else ()
@@ -126,11 +139,11 @@ class NodeDiscovery:
         amounts = Counter(() if pod.has_succeeded else pod.resources)
         allocation = self._view.allocations.get(pod.allocation_id)
         if allocation and pod.owns(allocation):
-            if not (self._view.pins or pod.is_deleting):
+            if not (self._view.pins_pods or pod.is_deleting):
                 return Counter()  # The allocation follows the pod's node and size.
             if allocation.node_id == pod.node:
                 amounts.subtract(dict(allocation.resources))
-        return +amounts
+        return +amounts  # Only the positive amounts.
 
     def _is_ours(self, node: fleet_pb2.Node) -> bool:
         return node.attributes.get(CLUSTER_ATTRIBUTE) == self._view.cluster
@@ -148,6 +161,8 @@ class NodeDiscovery:
                 await self._update(node, current)
             elif current:
                 await self._remove(name)
+            else:
+                self._forget(name)
         finally:
             self._unsettled.discard(name)
             if not self._unsettled:
@@ -156,23 +171,30 @@ class NodeDiscovery:
     async def _remove(self, name: str) -> None:
         if await self._view.api.get(NODES.path(name=name)) is not None:
             return  # The cache is behind.
-        if not self._view.pins:
+        if not self._view.pins_pods:
             await vacate(self._view, name)
         await self._fleet.remove_node(fleet_pb2.RemoveNodeRequest(node_id=name, force=True))
+        self._forget(name)
+        _log.info("node removed", node=name)
+
+    def _forget(self, name: str) -> None:
         self._crowded.discard(name)
         self._subtracted.pop(name, None)
         self._registered_at.pop(name, None)
-        _log.info("node removed", node=name)
 
     async def _update(self, node: Node, current: fleet_pb2.Node | None) -> None:
-        """Register the node. The cordon's marker is set before the cordon, and removed after it."""
+        """Register the node, and mirror its cordon.
+
+        `CORDON_ATTRIBUTE` identifies a cordon as the controller's. It is set before the cordon and
+        removed after it, so that a crash in between cannot leave a cordon that looks like an operator's.
+        """
         wanted = self._describe(node)
-        is_marked = current is not None and CORDON_ATTRIBUTE in current.attributes
+        is_our_cordon = current is not None and CORDON_ATTRIBUTE in current.attributes
         state = current.state if current else fleet_pb2.Node.STATE_READY
         is_open = state == fleet_pb2.Node.STATE_READY
-        if node.cordon_reason and (is_open or is_marked):
+        if node.cordon_reason and (is_open or is_our_cordon):
             wanted.attributes[CORDON_ATTRIBUTE] = node.cordon_reason
-        elif is_marked and state == fleet_pb2.Node.STATE_CORDONED:
+        elif is_our_cordon and state == fleet_pb2.Node.STATE_CORDONED:
             await self._fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node.name))
         if current is None or to_layer(wanted) != _reported_values(current):
             merge = fleet_pb2.NodeMerge(
@@ -185,12 +207,13 @@ class NodeDiscovery:
 
     def _describe(self, node: Node) -> fleet_pb2.NodeValues:
         taken: Counter[str] = Counter()
-        subtracted = self._subtracted[node.name] = set()
+        subtracted: set[str] = set()
+        self._subtracted[node.name] = subtracted
         for pod in self._view.occupancy.on(node.name):
             if amounts := self._unallocated(pod):
                 taken.update(amounts)
                 subtracted.add(pod.uid)
-        markers = [each.marker for each in self._marked if each.matches(node.labels)]
+        markers = [selector.marker for selector in self._marked if selector.matches(node.labels)]
         values = build_registration(node, self._view.cluster, taken, markers, self._selected)
         if len(values.attributes) == ATTRIBUTES_MAX:
             self._crowded.add(node.name)

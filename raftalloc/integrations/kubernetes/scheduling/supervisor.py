@@ -1,8 +1,17 @@
-"""Keeps an ungated pod in step with its allocation."""
+"""Keep an ungated pod in step with its allocation.
+
+Invariant: an allocation is charged for the node and size that its pod really has. Where the two
+differ, the allocation follows the pod, and the pod is evicted only if that is impossible.
+
+    The pod is bound to another node       move the allocation there
+    The pod was resized in place           resize the allocation
+    The pod is not bound in time           free the node, and keep the quota
+    The allocation is preempted, must
+    migrate or has ended                   evict the pod, or suspend its Job
+"""
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
@@ -22,29 +31,28 @@ from raftalloc.integrations.kubernetes.apiserver.api import ApiError
 from raftalloc.integrations.kubernetes.model.naming import GATE
 from raftalloc.integrations.kubernetes.placement.bindings import rebind
 from raftalloc.integrations.kubernetes.placement.victims import VictimReview
-from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic
-from raftalloc.integrations.kubernetes.scheduling import pod_actions
+from raftalloc.integrations.kubernetes.runtime.workqueue import CATCH_UP_SECONDS, monotonic
+from raftalloc.integrations.kubernetes.writes import pod_actions
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
+    from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.scheduling.view import View
     from raftalloc.integrations.kubernetes.workloads.requeue import Requeuer
 
 EVICTION_RETRY_SECONDS: Final = 5.0
 RESIZE_RETRY_SECONDS: Final = 30.0
-REFUSAL_SECONDS: Final = 5.0
-"""How long raftalloc must refuse a pod's node or size before the pod is evicted."""
+REJECTION_SECONDS: Final = 5.0
+"""How long raftalloc must reject a pod's node or size before the pod is evicted."""
 AVOID_SECONDS: Final = 300.0
 """How long the pinned pods of an owner avoid a node on which one of them could not be bound."""
 SILENT_SCHEDULER_FACTOR: Final = 10
 """The bind timeout is this much longer without an objection, since the scheduler may only be busy."""
 _AVOIDED_MAX: Final = 64
-_CATCH_UP_SECONDS: Final = 1.0
-_NO_ROOM: Final = (NO_CAPACITY, NODE_STATE, NOT_RESIZABLE, POOL_DEDICATED)
+_NODE_UNAVAILABLE: Final = (NO_CAPACITY, NODE_STATE, NOT_RESIZABLE, POOL_DEDICATED)
 _log = get_logger(__name__)
 
 
@@ -68,19 +76,20 @@ class Supervisor:
         self._bind_timeout = bind_timeout
         self._requeuer = requeuer
         self._unbound_since: dict[str, float] = {}
-        self._refused_since: dict[str, float] = {}
+        self._rejected_since: dict[str, float] = {}
         self.victims = VictimReview(view)
         self._avoided: dict[tuple[str, str], float] = {}
+        """The time until which the pods of an owner avoid a node, by (owner, node)."""
         view.pods.subscribe(self._on_pod)
 
     def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
         if old and (new is None or new.node or new.uid != old.uid):
             self._unbound_since.pop(old.uid, None)
-            self._refused_since.pop(old.uid, None)
+            self._rejected_since.pop(old.uid, None)
 
     def avoided_nodes(self, pods: Iterable[Pod]) -> list[str]:
         """Return the nodes that recently refused a sibling, by a rule that raftalloc cannot see."""
-        now = asyncio.get_running_loop().time()
+        now = monotonic()
         owners = {pod.owner for pod in pods}
         self._avoided = {key: until for key, until in self._avoided.items() if until > now}
         return sorted({node for owner, node in self._avoided if owner in owners})[:_AVOIDED_MAX]
@@ -93,19 +102,29 @@ class Supervisor:
         if allocation.state == Allocation.STATE_MIGRATING:
             message = f"Allocation {allocation.id} must leave node {allocation.node_id}"
             return await self._evict(pod, "Evicted", message)
-        if pod.node not in ("", allocation.node_id) and not self._view.pins:
+        is_bound_elsewhere = pod.node not in ("", allocation.node_id)
+        if is_bound_elsewhere and not self._view.pins_pods:
             return await self._follow(pod, allocation)
         if is_victim:
             return await self._preempt(pod, allocation)
         delays = [await self._resize(pod, allocation), await self._await_binding(pod, allocation)]
         return min(filter(None, delays), default=None)
 
-    async def reclaim(self, pod: Pod, held: Sequence[Allocation]) -> bool:
-        """Name an ungated pod's allocation again after an edit. Return False if it has none."""
+    async def restore_annotations(self, pod: Pod, allocations: Sequence[Allocation]) -> bool:
+        """Undo an edit of the annotations that name an ungated pod's allocation.
+
+        Returns:
+            Whether they needed restoring.
+        """
         named = self._view.allocations.get(pod.allocation_id)
         if pod.gated or (named and pod.owns(named)):
             return False
-        own = next((each for each in held if each.fencing_token and not each.replaces_id), None)
+        granted = (
+            allocation
+            for allocation in allocations
+            if allocation.fencing_token and not allocation.replaces_id
+        )
+        own = next(granted, None)
         # If the named allocation was the pod's, then `own` replaced it in a migration.
         if own and not pod.owns(await self._look_up(pod.allocation_id)):
             message = f"The pod still holds allocation {own.id}, so its annotations were restored"
@@ -129,32 +148,33 @@ class Supervisor:
         return Allocation()
 
     async def _preempt(self, pod: Pod, allocation: Allocation) -> float | None:
-        if not (pod.node or pod.group or self._view.pins or allocation.node_id == UNPLACED):
-            await rebind(self._view, allocation, UNPLACED)  # Its node may be all that is needed.
+        is_unbound_single = not pod.node and not pod.group
+        can_unplace = not self._view.pins_pods and allocation.node_id != UNPLACED
+        if is_unbound_single and can_unplace:
+            # Freeing its node may be all that the preemptor needs.
+            await rebind(self._view, allocation, UNPLACED)
         elif await self.victims.should_evict(allocation) and not pod.is_deleting:
-            cause = allocation.preemptor_id
-            why = f"for request {cause}" if cause > 0 else "to enforce a quota or budget"
+            preemptor = allocation.preemptor_id
+            why = f"for request {preemptor}" if preemptor > 0 else "to enforce a quota or budget"
             await self._evict(pod, "Preempted", f"Allocation {allocation.id} is preempted {why}")
         return EVICTION_RETRY_SECONDS
 
     async def _follow(self, pod: Pod, allocation: Allocation) -> float | None:
         """Charge a pod's node for what it uses. If that would displace other work, evict the pod."""
-        amounts = (
-            None
-            if allocation.reservation_id and pod.node != allocation.node_id
-            else pod.node_resources
-        )
+        leaves_reservation = allocation.reservation_id and pod.node != allocation.node_id
+        amounts = None if leaves_reservation else pod.node_resources
         try:
             await rebind(self._view, allocation, pod.node or allocation.node_id, amounts)
         except (InvalidRequest, Rejected) as error:
-            if isinstance(error, Rejected) and error.code not in _NO_ROOM:
-                return _CATCH_UP_SECONDS
+            if isinstance(error, Rejected) and error.code not in _NODE_UNAVAILABLE:
+                return CATCH_UP_SECONDS
             # The capacity of an unmanaged pod that has just left may not be registered yet.
-            if monotonic() < self._refused_since.setdefault(pod.uid, monotonic()) + REFUSAL_SECONDS:
-                return _CATCH_UP_SECONDS
+            rejected_since = self._rejected_since.setdefault(pod.uid, monotonic())
+            if monotonic() < rejected_since + REJECTION_SECONDS:
+                return CATCH_UP_SECONDS
             message = f"Allocation {allocation.id} cannot follow the pod on {pod.node}: {error}"
             return await self._evict(pod, "Evicted", message)
-        self._refused_since.pop(pod.uid, None)
+        self._rejected_since.pop(pod.uid, None)
         self._actions["rebound"] += 1
         return None
 
@@ -165,14 +185,14 @@ class Supervisor:
         """
         if pod.is_deleting:
             return None
-        found = await self._look_up(pod.allocation_id)
-        if not pod.owns(found):
+        allocation = await self._look_up(pod.allocation_id)
+        if not pod.owns(allocation):
             message = (
                 f"The pod does not hold allocation {pod.allocation_id}, and counts as unmanaged"
             )
             self._recorder.record(pod.reference, "Unmanaged", message, warning=True)
-        elif found.state == Allocation.STATE_ENDED:  # Otherwise the cache is behind.
-            message = f"Allocation {found.id} ended: {found.end_reason}"
+        elif allocation.state == Allocation.STATE_ENDED:  # Otherwise the cache is behind.
+            message = f"Allocation {allocation.id} ended: {allocation.end_reason}"
             return await self._evict(pod, "Evicted", message)
         return None
 
@@ -187,21 +207,21 @@ class Supervisor:
                 return EVICTION_RETRY_SECONDS
             is_evicted = await pod_actions.evict(self._view.api, pod)
         except ApiError as error:
-            if not error.status:
+            if not error.status:  # The API server did not respond.
                 raise
             self._actions["eviction_blocked"] += 1
             text = f"{message}, but the pod cannot be evicted yet: {error}"
             self._recorder.record(pod.reference, "EvictionBlocked", text, warning=True)
             return EVICTION_RETRY_SECONDS
         if is_evicted:
-            self._note(pod, "evicted", reason, message)
+            self._report_end(pod, "evicted", reason, message)
         return None
 
     async def _resize(self, pod: Pod, allocation: Allocation) -> float | None:
         held = dict(allocation.resources)
         wanted = pod.resources
-        provided = {kind: n for kind, n in held.items() if kind_scope(kind) == PROVIDER}
-        if pod.problem:
+        provided = {kind: amount for kind, amount in held.items() if kind_scope(kind) == PROVIDER}
+        if pod.problem:  # Its annotations are invalid, so keep the provider amounts as they are.
             wanted = provided | pod.node_resources
         if wanted == held or allocation.node_id == UNPLACED:
             return None
@@ -214,7 +234,9 @@ class Supervisor:
         try:
             await self._view.client.allocator.resize(request)
         except (InvalidRequest, Rejected) as error:
-            if not self._view.pins and held != provided | pod.node_resources:
+            # Kubernetes has already resized the containers, so charge them despite the rejection.
+            has_resized_containers = held != provided | pod.node_resources
+            if has_resized_containers and not self._view.pins_pods:
                 message = f"The resized pod is charged, although it would not be admitted: {error}"
                 self._recorder.record(
                     pod.reference, "Overcommitted", message, warning=True, topic="-"
@@ -227,31 +249,35 @@ class Supervisor:
         return None
 
     async def _await_binding(self, pod: Pod, allocation: Allocation) -> float | None:
-        if pod.node or (allocation.node_id == UNPLACED and not pod.group):
+        """Wait for kube-scheduler to bind a pod, and free the granted node after the timeout."""
+        if pod.node:
             return None
-        now = asyncio.get_running_loop().time()
+        if allocation.node_id == UNPLACED and not pod.group:
+            return None  # It holds no node, so it may wait indefinitely.
+        now = monotonic()
         timeout = self._bind_timeout * (1 if pod.unschedulable else SILENT_SCHEDULER_FACTOR)
-        left = self._unbound_since.setdefault(pod.uid, now) + timeout - now
-        if left > 0:
-            return left
+        deadline = self._unbound_since.setdefault(pod.uid, now) + timeout
+        if now < deadline:
+            return deadline - now
         cause = pod.unschedulable or "no scheduler has tried"
         message = f"The pod was not bound within {timeout:g}s: {cause}"
         if pod.group and await self._requeuer.requeue_unbound(pod, message):
             return EVICTION_RETRY_SECONDS
-        if not self._view.pins:
+        if not self._view.pins_pods:
             if allocation.node_id != UNPLACED:
                 await rebind(self._view, allocation, UNPLACED)
                 self._actions["not_bound"] += 1
                 kept = f"Allocation {allocation.id} keeps its quota and frees {allocation.node_id}"
                 self._recorder.record(pod.reference, "NotBound", f"{kept}. {message}", warning=True)
             return None
+        # A pinned pod can never run elsewhere, so it must be replaced.
         if pod.owner and pod.unschedulable:
             self._avoided[pod.owner, allocation.node_id] = now + AVOID_SECONDS
         if await pod_actions.discard(self._view.api, pod, message):
-            self._note(pod, "not_bound", "NotBound", message)
+            self._report_end(pod, "not_bound", "NotBound", message)
         return None
 
-    def _note(self, pod: Pod, action: str, reason: str, message: str) -> None:
+    def _report_end(self, pod: Pod, action: str, reason: str, message: str) -> None:
         self._actions[action] += 1
         self._recorder.record(pod.reference, reason, message, warning=True)
         _log.info("pod ended", pod=f"{pod.namespace}/{pod.name}", reason=reason, detail=message)

@@ -1,4 +1,4 @@
-"""Tells pods why their request is pending."""
+"""Record events that explain why a pod's request is pending."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
+    from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
     from raftalloc.integrations.kubernetes.placement.handover import Handover
-    from raftalloc.integrations.kubernetes.scheduling.view import View
 
 FIRST_SECONDS: Final = 1.0
 """A shorter wait gets no event."""
@@ -40,27 +40,32 @@ class WaitReporter:
         self._handover.watch(agent, pods)
 
     def stop(self, agent: str) -> bool:
-        """Stop reporting on an agent. Return whether its pods were told that they wait."""
+        """Stop reporting on an agent. Return whether its pods got an event about the wait."""
         self._waiting.pop(agent, None)
         self._handover.stop(agent)
         return self._intervals.pop(agent, None) is not None
 
     async def _explain(self, agent: str) -> None:
-        held = self._view.allocations.of(agent)
-        if pending := [each for each in held if each.state == Allocation.STATE_WAITING]:
+        allocations = self._view.allocations.of(agent)
+        pending = [request for request in allocations if request.state == Allocation.STATE_WAITING]
+        if pending:
             await self._report(agent, pending[0].id)
         if agent in self._waiting:
             self.queue.add_after(agent, self._intervals.get(agent, FIRST_SECONDS))
 
     async def _report(self, agent: str, request_id: int) -> None:
         request = ExplainRequest(request_id=request_id, without_estimate=True)
-        found = await self._view.client.allocator.explain(request)
-        if not found.position or agent not in self._waiting:
+        explanation = await self._view.client.allocator.explain(request)
+        if not explanation.position or agent not in self._waiting:
             return
-        blockers = found.blockers[:_BLOCKERS_MAX]
-        causes = "; ".join(each.message for each in blockers) or "earlier requests go first"
-        message = f"Request {request_id} is at position {found.position} in the queue: {causes}"
-        topic = repr([request_id, *((each.code, each.kind, each.rule) for each in blockers)])
+        blockers = explanation.blockers[:_BLOCKERS_MAX]
+        causes = "; ".join(blocker.message for blocker in blockers) or "earlier requests go first"
+        message = (
+            f"Request {request_id} is at position {explanation.position} in the queue: {causes}"
+        )
+        # The topic omits the position and the amounts, so that only a new cause gives a new event.
+        cause_keys = [(blocker.code, blocker.kind, blocker.rule) for blocker in blockers]
+        topic = repr([request_id, *cause_keys])
         for pod in self._waiting[agent]:
             self._recorder.record(pod.reference, "Queued", message, topic=topic)
         previous = self._intervals.get(agent, 2 * FIRST_SECONDS)

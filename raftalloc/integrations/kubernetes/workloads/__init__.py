@@ -1,1 +1,1 @@
-"""Admits whole workloads: pod groups and Jobs."""
+"""Form gangs from pod groups and Jobs, and requeue them as a whole."""

@@ -1,19 +1,23 @@
-"""Decides which members of a pod group start together, and which allocation each gets."""
+"""Decide which members of a pod group start together, and which allocation each gets.
+
+A gang forms once the waiting pods and the members that have already succeeded reach the group's size.
+In a group of 4 of which 3 have succeeded, the retry of the last pod is a gang by itself.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftalloc.integrations.kubernetes.scheduling.demand import node_needs, requirements, shape
-from raftalloc.integrations.kubernetes.workloads.job_model import count_wanted
+from raftalloc.integrations.kubernetes.model.jobs import count_wanted
+from raftalloc.integrations.kubernetes.placement.demand import node_needs, shape
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Hashable, Sequence
 
     from raftalloc.api.v1.types_pb2 import Allocation
+    from raftalloc.integrations.kubernetes.model.jobs import Job
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.workloads.job_model import Job
 
 
 class Gang(NamedTuple):
@@ -34,8 +38,10 @@ def count_needed(active: Sequence[Pod], members: Collection[Pod], jobs: Sequence
     if len(jobs) == 1 and jobs[0].has_own_group:
         return min(size, count_wanted(jobs[0], members))
     finished = Counter(pod.owner for pod in members if pod.has_succeeded)
+    # A Job's status also counts the pods that are already deleted. `|` takes the larger count.
     finished |= Counter({job.pod.uid: job.finished for job in jobs})
-    return size - sum(finished[owner] for owner in {pod.owner for pod in active} if owner)
+    owners = {pod.owner for pod in active if pod.owner}
+    return size - sum(finished[owner] for owner in owners)
 
 
 def form_gang(
@@ -54,35 +60,40 @@ def form_gang(
         problem = "The pods of the group differ in node selection, tolerations or GPU vendor"
         remedy = "run `raftalloc admin raise-rules 3` to allow that"
         return Gang(obstacle=f"{problem}; {remedy}", is_invalid=True)
-    if len(waiting) < (needed := count_needed(waiting, members, jobs)):
+    needed = count_needed(waiting, members, jobs)
+    if len(waiting) < needed:
         return Gang(obstacle=f"Waiting until {needed} pods of the group are ready to be scheduled")
     return Gang(waiting[: waiting[0].group_size])
 
 
 def _differ_in_nodes(pods: Sequence[Pod]) -> bool:
-    vendors = {requirements(pod).gpu_resource for pod in pods} - {""}
-    return len(vendors) > 1 or len({node_needs(pod)[:2] for pod in pods}) > 1
+    all_needs = [node_needs(pod) for pod in pods]
+    vendors = {needs.gpu_resource for needs in all_needs if needs.gpu_resource}
+    selections = {(needs.selector, needs.tolerations) for needs in all_needs}
+    return len(vendors) > 1 or len(selections) > 1
 
 
 def match(
     pods: Sequence[Pod], spare: Sequence[Allocation], fits: Callable[[Pod, Allocation], bool]
 ) -> list[tuple[Pod, Allocation]]:
     """Pair pods with allocations in order, first with those of exactly their size."""
-    free = sorted(spare, key=lambda each: each.id)
+    free = sorted(spare, key=lambda allocation: allocation.id)
     pairs = []
     if len(pods) == len(free) and all(map(fits, pods, free)):
         return list(zip(pods, free, strict=True))
-    for is_exact in (True, False):
+    for needs_exact_size in (True, False):
         unpaired: list[Pod] = []
-        failed: set[Hashable] = set()
+        failed_shapes: set[Hashable] = set()
         for pod in pods:
-            for index, allocation in enumerate(() if shape(pod) in failed else free):
-                is_same = dict(allocation.resources) == pod.resources
-                if (is_same or not is_exact) and fits(pod, allocation):
-                    pairs.append((pod, free.pop(index)))
+            # Pods of one shape fit the same allocations, so one failed search answers for all.
+            candidates = [] if shape(pod) in failed_shapes else free
+            for position, allocation in enumerate(candidates):
+                has_exact_size = dict(allocation.resources) == pod.resources
+                if (has_exact_size or not needs_exact_size) and fits(pod, allocation):
+                    pairs.append((pod, free.pop(position)))
                     break
             else:
-                failed.add(shape(pod))
+                failed_shapes.add(shape(pod))
                 unpaired.append(pod)
         pods = unpaired
     return pairs

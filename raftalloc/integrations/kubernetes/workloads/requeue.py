@@ -1,25 +1,35 @@
-"""Takes whole workloads off their nodes, so that they wait in the queue again."""
+"""Take whole workloads off their nodes, so that they wait in the queue again.
+
+A Job is suspended, and the pods of any other group are evicted for their owner to replace. A group
+that is requeued repeatedly waits twice as long each time, so that it does not keep taking nodes.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.integrations.kubernetes.scheduling import pod_actions
-from raftalloc.integrations.kubernetes.workloads import job_actions
 from raftalloc.integrations.kubernetes.workloads.gangs import count_needed
+from raftalloc.integrations.kubernetes.writes import job_actions, pod_actions
 from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
     from collections import Counter
 
     from raftalloc.integrations.kubernetes.apiserver.events import Recorder
+    from raftalloc.integrations.kubernetes.caches.members import Members
+    from raftalloc.integrations.kubernetes.caches.view import View
+    from raftalloc.integrations.kubernetes.model.jobs import Job
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.scheduling.members import Members
-    from raftalloc.integrations.kubernetes.scheduling.view import View
-    from raftalloc.integrations.kubernetes.workloads.job_model import Job
 
 DELAY_MAX_SECONDS: Final = 600.0
 _FORGET_SECONDS: Final = 3_600.0
+
+
+class _Delay(NamedTuple):
+    """A group's last delay: its length, and its end as a Unix time."""
+
+    seconds: float = 0
+    ends_at: float = 0
 
 
 class Requeuer:
@@ -36,18 +46,22 @@ class Requeuer:
         self._view = view
         self._members = members
         self._recorder = recorder
-        self._actions, self.bind_timeout, self._clock = actions, bind_timeout, SystemClock()
-        self._delays: dict[str, tuple[float, float]] = {}
-        """The length and the end of each group's last delay."""
+        self._actions = actions
+        self.bind_timeout = bind_timeout
+        self._clock = SystemClock()
+        self._delays: dict[str, _Delay] = {}
         self._in_progress: set[str] = set()
+        """The groups and Job UIDs that are being requeued. Their pods are checked concurrently."""
 
     def _now(self) -> float:
         return self._clock.wall_ms() / 1000
 
     def delay(self, group: str) -> float:
         """Return the seconds until a requeued group may be requested again, or 0."""
+        # A Job's annotation keeps its delay across restarts of the controller.
         ends = [job.queued_after for job in self._view.jobs.of(group)]
-        return max(0, max([self._delays.get(group, (0, 0))[1], *ends]) - self._now())
+        ends.append(self._delays.get(group, _Delay()).ends_at)
+        return max(0, max(ends) - self._now())
 
     async def suspend(self, job: Job, reason: str, message: str, *, warning: bool = True) -> None:
         if job.is_suspended or job.pod.uid in self._in_progress:
@@ -64,20 +78,20 @@ class Requeuer:
     async def suspend_owner(self, pod: Pod, reason: str, message: str) -> bool:
         """Suspend a pod's Job in place of an eviction. Return False if it has no queued Job."""
         job = self._view.jobs.owner_of(pod)
-        if (
-            job
-            and not job.is_suspended
-            and await pod_actions.evict(self._view.api, pod, dry_run=True)
-        ):
+        if job is None:
+            return False
+        # Suspension ignores disruption budgets, so ask with a dry run first.
+        if not job.is_suspended and await pod_actions.evict(self._view.api, pod, dry_run=True):
             await self.suspend(job, reason, message)
-        return job is not None
+        return True
 
     async def requeue_unbound(self, pod: Pod, message: str) -> bool:
         """Requeue the group of a pod that was not bound in time, unless it can run without the pod."""
-        pods = [each for each in self._members.active(pod.group) if not each.is_deleting]
+        pods = [member for member in self._members.active(pod.group) if not member.is_deleting]
         members = self._members.of(pod.group)
         jobs = self._view.jobs.of(pod.group)
-        is_short = sum(bool(each.node) for each in pods) < count_needed([pod, *pods], members, jobs)
+        bound_count = sum(bool(member.node) for member in pods)
+        is_short = bound_count < count_needed([pod, *pods], members, jobs)
         return is_short and await self.requeue(pod.group, message)
 
     async def requeue(self, group: str, message: str) -> bool:
@@ -97,10 +111,12 @@ class Requeuer:
     async def _end(self, group: str, pods: list[Pod], message: str) -> None:
         api = self._view.api
         jobs = self._view.jobs
-        for pod in {each.owner: each for each in pods if each.node}.values():
+        # A disruption budget must object before any pod is ended, so try one pod of each owner.
+        samples = {pod.owner: pod for pod in pods if pod.node}
+        for pod in samples.values():
             await pod_actions.evict(api, pod, dry_run=True)
         # Unbound pods go last: after a failure or a crash, they start the next attempt.
-        for pod in sorted(pods, key=lambda each: not each.node):
+        for pod in sorted(pods, key=lambda pod: not pod.node):
             if not jobs.owner_of(pod) and await pod_actions.evict(api, pod):
                 self._actions["evicted"] += 1
                 self._recorder.record(pod.reference, "Requeued", message, warning=True)
@@ -112,9 +128,12 @@ class Requeuer:
             return
         now = self._now()
         self._delays = {
-            name: each for name, each in self._delays.items() if each[1] > now - _FORGET_SECONDS
+            name: delay
+            for name, delay in self._delays.items()
+            if delay.ends_at > now - _FORGET_SECONDS
         }
-        previous, _ = self._delays.get(group, (0, 0))
-        seconds = min(2 * previous or self.bind_timeout, DELAY_MAX_SECONDS)
-        self._delays[group] = seconds, now + seconds
+        previous = self._delays.get(group)
+        seconds = 2 * previous.seconds if previous else self.bind_timeout
+        seconds = min(seconds, DELAY_MAX_SECONDS)
+        self._delays[group] = _Delay(seconds, now + seconds)
         self._actions["requeued"] += 1

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.integrations.kubernetes.apiserver.api import NODES, PODS
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache, object_key
+from raftalloc.integrations.kubernetes.caches.allocations import AllocationCache
+from raftalloc.integrations.kubernetes.caches.jobs import Jobs
+from raftalloc.integrations.kubernetes.caches.occupancy import Occupancy
+from raftalloc.integrations.kubernetes.caches.restrictions import RestrictionReader
+from raftalloc.integrations.kubernetes.caches.services import Services
 from raftalloc.integrations.kubernetes.model.nodes import project_node
 from raftalloc.integrations.kubernetes.model.pods import Pod, project_pod
-from raftalloc.integrations.kubernetes.placement.occupancy import Occupancy
-from raftalloc.integrations.kubernetes.placement.restrictions import RestrictionReader
-from raftalloc.integrations.kubernetes.placement.services import Services
 from raftalloc.integrations.kubernetes.runtime.controller import run_components
-from raftalloc.integrations.kubernetes.scheduling.allocations import AllocationCache
-from raftalloc.integrations.kubernetes.workloads.jobs import Jobs
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
@@ -32,18 +32,24 @@ class View:
         self.pods: Cache[Pod] = Cache(api, PODS, self.project_pod)
         self.occupancy = Occupancy(self.pods)
         self.services = Services(api)
-        self.restrictions = RestrictionReader(self)
-        self.jobs = Jobs(api, cluster, self.pods)
-        self.pins = True
-        """Whether the cluster's rules are too old for an allocation to follow its pod."""
         self.allocations = AllocationCache(client, cluster)
+        self.restrictions = RestrictionReader(
+            client, cluster, self.nodes, self.occupancy, self.allocations
+        )
+        self.jobs = Jobs(api, cluster, self.pods)
+        self.pins_pods = True
+        """Whether pods must be pinned to the granted node.
+
+        Before rules version 3, an allocation cannot follow its pod to a node of kube-scheduler's choice.
+        """
 
     def project_pod(self, body: Object) -> Pod | None:
         return project_pod(body, self.cluster, self.pods.items.get(object_key(body)))
 
     async def check_rules(self) -> None:
-        if self.pins and (await self.client.admin.status()).rules_version >= RULES_3:
-            self.pins = False
+        """Stop pinning pods once the cluster's rules version has been raised."""
+        if self.pins_pods and (await self.client.admin.status()).rules_version >= RULES_3:
+            self.pins_pods = False
 
     @property
     def problem(self) -> str:

@@ -10,7 +10,7 @@ from raftalloc.integrations.kubernetes.model.naming import parse_agent
 from raftalloc.integrations.kubernetes.runtime.follower import Follower
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from raftalloc.client.client import Client
 
@@ -23,7 +23,7 @@ _IDS_MAX: Final = 10_000
 class AllocationCache:
     """The allocations and pending requests that this principal has in the cluster's workflow.
 
-    An event only says which ID to read again, so the copy never interprets one.
+    Events are not interpreted. Each only names an ID, whose current value is then read.
     """
 
     def __init__(self, client: Client, cluster: str) -> None:
@@ -35,7 +35,9 @@ class AllocationCache:
         self._by_node: dict[str, dict[int, None]] = {}
         self._by_preemptor: dict[int, dict[int, None]] = {}
         self._by_kind: dict[str, dict[int, None]] = {}
+        """By the kind of agent: "pod" or "group"."""
         self._forgotten: set[int] = set()
+        """The IDs that this controller ended, until no read in flight can still return them."""
         self._listeners: list[Callable[[Allocation], None]] = []
         self._index = 0
         events = events_pb2.EventFilter(types=_EVENT_TYPES, workflow_id=cluster)
@@ -49,23 +51,22 @@ class AllocationCache:
         return self._by_id.get(allocation_id)
 
     def of(self, agent: str) -> list[Allocation]:
-        return [self._by_id[each] for each in self._by_agent.get(agent, ())]
+        return self._look_up(self._by_agent.get(agent, ()))
 
     def on(self, node: str) -> list[Allocation]:
-        return [self._by_id[each] for each in self._by_node.get(node, ())]
+        return self._look_up(self._by_node.get(node, ()))
 
     def victims(self, preemptor: int) -> list[Allocation]:
-        return [self._by_id[each] for each in self._by_preemptor.get(preemptor, ())]
+        return self._look_up(self._by_preemptor.get(preemptor, ()))
 
     def of_groups(self) -> list[Allocation]:
-        return [self._by_id[each] for each in self._by_kind.get("group", ())]
+        return self._look_up(self._by_kind.get("group", ()))
 
     async def read(self, agent: str = "") -> list[Allocation]:
         """Read the current allocations of one agent, or of all, from the cluster."""
         request = allocator_pb2.ListRequest(agent_id=agent, workflow_id=self._cluster)
-        return [
-            each async for each in self._client.allocator.list_all(request) if self._is_ours(each)
-        ]
+        listed = self._client.allocator.list_all(request)
+        return [allocation async for allocation in listed if self._is_ours(allocation)]
 
     def add(self, allocation: Allocation, index: int) -> None:
         """Record the outcome of a call at log `index`, unless the watch is already past it."""
@@ -80,22 +81,26 @@ class AllocationCache:
     async def _load(self) -> int:
         self._forgotten.clear()
         identity = await self._client.access.who_am_i()
-        self._principal, self._index, known = identity.principal, identity.index, set(self._by_id)
-        current = {each.id: each for each in await self.read()}
-        for allocation_id in known - current.keys():
+        self._principal = identity.principal
+        self._index = identity.index
+        known_ids = set(self._by_id)
+        current = {allocation.id: allocation for allocation in await self.read()}
+        for allocation_id in known_ids - current.keys():
             self._store(allocation_id, None)
         for allocation_id, allocation in current.items():
             self._store(allocation_id, allocation)
         return identity.index
 
     async def _apply(self, response: events_pb2.WatchResponse) -> None:
-        ids = list({each.subject: None for each in response.events if not self._has_seen(each)})
+        new_events = (event for event in response.events if not self._has_seen(event))
+        ids = list(dict.fromkeys(event.subject for event in new_events))
         forgotten = set(self._forgotten)
-        found = []
+        allocations = []
         for start in range(0, len(ids), _IDS_MAX):
-            found += await self._client.allocator.get_many(ids[start : start + _IDS_MAX])
-        for allocation_id, each in zip(ids, found, strict=True):
-            self._store(allocation_id, each if each and self._is_ours(each) else None)
+            allocations += await self._client.allocator.get_many(ids[start : start + _IDS_MAX])
+        for allocation_id, allocation in zip(ids, allocations, strict=True):
+            is_kept = allocation and self._is_ours(allocation)
+            self._store(allocation_id, allocation if is_kept else None)
         self._forgotten -= forgotten  # Every later read begins after they ended.
         self._index = response.index
 
@@ -107,27 +112,35 @@ class AllocationCache:
     def _is_ours(self, allocation: Allocation) -> bool:
         return allocation.principal == self._principal and bool(parse_agent(allocation.agent_id))
 
-    def _index_keys(self, each: Allocation) -> list[tuple[dict[Any, dict[int, None]], object]]:
+    def _index_keys(
+        self, allocation: Allocation
+    ) -> list[tuple[dict[Any, dict[int, None]], object]]:
         return [
-            (self._by_agent, each.agent_id),
-            (self._by_node, each.node_id),
-            (self._by_preemptor, each.preemptor_id),
-            (self._by_kind, each.agent_id.partition("/")[0]),
+            (self._by_agent, allocation.agent_id),
+            (self._by_node, allocation.node_id),
+            (self._by_preemptor, allocation.preemptor_id),
+            (self._by_kind, allocation.agent_id.partition("/")[0]),
         ]
+
+    def _look_up(self, ids: Iterable[int]) -> list[Allocation]:
+        return [self._by_id[allocation_id] for allocation_id in ids]
 
     def _store(self, allocation_id: int, new: Allocation | None) -> None:
         old = self._by_id.pop(allocation_id, None)
-        for index, key in self._index_keys(old) if old else ():
-            del index[key][allocation_id]
-            if not index[key]:
-                del index[key]
+        if old:
+            for index, key in self._index_keys(old):
+                del index[key][allocation_id]
+                if not index[key]:
+                    del index[key]
         if allocation_id in self._forgotten:
             new = None
         if new is not None:
             # A copy, because a part of a response keeps all of it in memory.
-            self._by_id[allocation_id] = new = Allocation.FromString(new.SerializeToString())
+            new = Allocation.FromString(new.SerializeToString())
+            self._by_id[allocation_id] = new
             for index, key in self._index_keys(new):
                 index.setdefault(key, {})[allocation_id] = None
-        if new != old and (changed := new or old):
+        changed = new or old
+        if changed and new != old:
             for listener in self._listeners:
                 listener(changed)

@@ -5,16 +5,15 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from raftalloc.integrations.kubernetes.apiserver.api import PODS
+from raftalloc.integrations.kubernetes.apiserver.api import JOBS, PODS
 from raftalloc.integrations.kubernetes.model import naming
-from raftalloc.integrations.kubernetes.scheduling.pod_actions import unless_changed
-from raftalloc.integrations.kubernetes.workloads.jobs import JOBS
+from raftalloc.integrations.kubernetes.writes.pod_actions import unless_changed
 
 if TYPE_CHECKING:
     from raftalloc.api.v1.types_pb2 import Allocation
     from raftalloc.integrations.kubernetes.apiserver.api import Api, Object
+    from raftalloc.integrations.kubernetes.model.jobs import Job
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.workloads.job_model import Job
 
 
 async def suspend(api: Api, job: Job, queued_after: float) -> bool:
@@ -34,7 +33,7 @@ async def resume(api: Api, job: Job) -> bool:
             return False
         gates = {"schedulingGates": [{"name": naming.GATE}]}
         spec["template"] = {"metadata": job.membership, "spec": gates}
-    return await _patch(api, job, None, spec)
+    return await _patch(api, job, queued_after=None, spec=spec)
 
 
 async def adopt(api: Api, job: Job, pod: Pod, allocation: Allocation | None = None) -> bool:
@@ -44,13 +43,12 @@ async def adopt(api: Api, job: Job, pod: Pod, allocation: Allocation | None = No
         annotations[naming.ALLOCATION_ANNOTATION] = str(allocation.id)
         annotations[naming.TOKEN_ANNOTATION] = str(allocation.fencing_token)
     path = PODS.path(pod.namespace, pod.name)
-    current = (await api.get(path) or {}).get(
-        "metadata", {}
-    )  # A bound pod's version is not cached.
-    if current.get("uid") != pod.uid or (
-        allocation and naming.ALLOCATION_ANNOTATION in current.get("annotations", {})
-    ):
+    body = await api.get(path) or {}  # A bound pod's version is not cached.
+    current = body.get("metadata", {})
+    if current.get("uid") != pod.uid:
         return False
+    if allocation and naming.ALLOCATION_ANNOTATION in current.get("annotations", {}):
+        return False  # It has been adopted meanwhile.
     changes = {"annotations": annotations, "resourceVersion": current["resourceVersion"]}
     return await unless_changed(api.patch(path, {"metadata": job.membership | changes}))
 

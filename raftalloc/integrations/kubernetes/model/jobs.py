@@ -69,7 +69,9 @@ class Job:
 def count_wanted(job: Job, members: Iterable[Pod]) -> int:
     """Return `Job.wanted`, allowing for successes that the Job's status does not show yet."""
     succeeded = sum(pod.has_succeeded and pod.owner == job.pod.uid for pod in members)
-    return min(job.wanted, (job.completions or 0) - succeeded) if succeeded else job.wanted
+    if not succeeded:
+        return job.wanted
+    return min(job.wanted, (job.completions or 0) - succeeded)
 
 
 def project_job(body: Object, cluster: str) -> Job | None:
@@ -79,7 +81,7 @@ def project_job(body: Object, cluster: str) -> Job | None:
     status = body.get("status", {})
     template = spec["template"]["spec"]
     pod_metadata = spec["template"].get("metadata", {})
-    conditions = {each["type"] for each in status.get("conditions", ()) if each["status"] == "True"}
+    conditions = true_conditions(status)
     group = pod_metadata.get("labels", {}).get(naming.GROUP_LABEL)
     is_prepared = bool(group) and {"name": naming.GATE} in template.get("schedulingGates", ())
     has_ended = "deletionTimestamp" in metadata or conditions.intersection(_ENDING)
@@ -92,6 +94,7 @@ def project_job(body: Object, cluster: str) -> Job | None:
         wanted = max(0, min(wanted, completions - finished))
     elif finished:
         wanted = 0  # A work queue starts no pod after the first success.
+    # A label value has at most 63 characters.
     own_group = f"{metadata['name'][:54]}-{metadata['uid'][:8]}"
     size = pod_metadata.get("annotations", {}).get(naming.GROUP_SIZE_ANNOTATION)
     membership = {
@@ -99,6 +102,7 @@ def project_job(body: Object, cluster: str) -> Job | None:
         "annotations": {naming.GROUP_SIZE_ANNOTATION: size or str(wanted or 1)},
     }
     is_labelled = naming.QUEUE_LABEL in metadata.get("labels", {})
+    # The Job controller doubles its delay with each failure after the first.
     doublings = min(max(status.get("failed", 0) - 1, 0), 10)
     return Job(
         pod=_project_template(body, membership, cluster),
@@ -120,18 +124,29 @@ def project_job(body: Object, cluster: str) -> Job | None:
     )
 
 
+def true_conditions(status: Object) -> set[str]:
+    """Return the types of the conditions in an object's status that hold."""
+    conditions = status.get("conditions", ())
+    return {condition["type"] for condition in conditions if condition["status"] == "True"}
+
+
 def _is_queued(body: Object, *, is_prepared: bool) -> bool:
-    """Without the label, a Job of gated group members counts unless another party suspends it."""
+    """Return whether the controller may suspend and resume a Job.
+
+    The queue label decides. Without it, a Job of gated group members counts, unless another
+    controller owns it or another party has suspended it.
+    """
     metadata = body["metadata"]
     if (label := metadata.get("labels", {}).get(naming.QUEUE_LABEL)) is not None:
         return bool(label.lower() != "false")
     if body["spec"].get("suspend"):
         return is_prepared and naming.QUEUED_ANNOTATION in metadata.get("annotations", {})
-    owners = [each for each in metadata.get("ownerReferences", ()) if each.get("controller")]
-    return is_prepared and all(each["kind"] == "CronJob" for each in owners)
+    owners = [owner for owner in metadata.get("ownerReferences", ()) if owner.get("controller")]
+    return is_prepared and all(owner["kind"] == "CronJob" for owner in owners)
 
 
 def _count_finished(status: Object) -> int:
+    """Count the successes, and the indexes that failed permanently, which are listed as "1,3-5"."""
     count: int = status.get("succeeded", 0)
     for span in filter(None, status.get("failedIndexes", "").split(",")):
         first, _, last = span.partition("-")
@@ -146,6 +161,7 @@ def _parse_time(text: str) -> float:
 
 
 def _project_template(body: Object, membership: Object, cluster: str) -> ExpectedPod:
+    """Build the gated group member that the Job's template would create."""
     template = body["spec"]["template"]
     metadata = body["metadata"]
     written = template.get("metadata", {})
@@ -156,13 +172,13 @@ def _project_template(body: Object, membership: Object, cluster: str) -> Expecte
     }
     spec = {**template["spec"], "schedulingGates": [{"name": naming.GATE}]}
     for key in ("containers", "initContainers"):
-        spec[key] = [_default_requests(each) for each in spec.get(key, ())]
+        spec[key] = [_default_requests(container) for container in spec.get(key, ())]
     node = spec.pop("nodeName", "")
     pod = project_pod({"metadata": metadata, "spec": spec}, cluster)
     assert pod is not None, "a gated pod is always kept"
     if node:
         pod = replace(pod, problem="nodeName bypasses scheduling; use a nodeSelector")
-    return ExpectedPod(**{each.name: getattr(pod, each.name) for each in fields(pod)})
+    return ExpectedPod(**{field.name: getattr(pod, field.name) for field in fields(pod)})
 
 
 def _default_requests(container: Object) -> Object:

@@ -1,4 +1,8 @@
-"""Follows the Jobs that are queued through `spec.suspend`, and predicts their pods."""
+"""Follow the Jobs that are queued through `spec.suspend`, and predict their pods.
+
+A suspended Job has no pods, so its request is built from *expected pods*: copies of its template,
+one for each pod that it would create if it were resumed.
+"""
 
 from __future__ import annotations
 
@@ -8,29 +12,45 @@ from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftalloc.integrations.kubernetes.apiserver.api import ApiError, Resource
+from raftalloc.integrations.kubernetes.apiserver.api import JOBS, ApiError, Resource
 from raftalloc.integrations.kubernetes.apiserver.cache import Cache
+from raftalloc.integrations.kubernetes.model.jobs import count_wanted, project_job
 from raftalloc.integrations.kubernetes.model.pods import with_priority
-from raftalloc.integrations.kubernetes.workloads.job_model import count_wanted, project_job
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
     from raftalloc.integrations.kubernetes.apiserver.api import Api, Object
+    from raftalloc.integrations.kubernetes.model.jobs import Job
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.workloads.job_model import Job
 
-JOBS: Final = Resource("apis/batch/v1", "jobs")
 PRIORITY_CLASSES: Final = Resource("apis/scheduling.k8s.io/v1", "priorityclasses")
 PERMISSION_RETRY_SECONDS: Final = 60.0
 _REVIEWS: Final = Resource("apis/authorization.k8s.io/v1", "selfsubjectaccessreviews")
-_PERMISSIONS: Final = (
-    *(("batch", "jobs", "", verb) for verb in ("list", "watch", "patch")),
-    ("batch", "jobs", "status", "patch"),
-    *(("scheduling.k8s.io", "priorityclasses", "", verb) for verb in ("list", "watch")),
-)
 _log = get_logger(__name__)
+
+
+class _Permission(NamedTuple):
+    """The `resourceAttributes` of an access review."""
+
+    group: str
+    resource: str
+    subresource: str
+    verb: str
+
+    def __str__(self) -> str:
+        return f"{self.verb} {self.resource}/{self.subresource}".rstrip("/")
+
+
+_PERMISSIONS: Final = (
+    _Permission("batch", "jobs", "", "list"),
+    _Permission("batch", "jobs", "", "watch"),
+    _Permission("batch", "jobs", "", "patch"),
+    _Permission("batch", "jobs", "status", "patch"),
+    _Permission("scheduling.k8s.io", "priorityclasses", "", "list"),
+    _Permission("scheduling.k8s.io", "priorityclasses", "", "watch"),
+)
 
 
 class _PriorityClass(NamedTuple):
@@ -59,7 +79,9 @@ class Jobs:
         self._by_uid: dict[str, Job] = {}
         self._by_group: dict[str, dict[str, Job]] = {}
         self._ungrouped: dict[str, dict[str, Pod]] = {}
+        """The pods without a group, by the UID of their owner and then their own."""
         self._samples: dict[str, Pod] = {}
+        """A real pod of each Job, by the Job's UID. See `_predict`."""
         self._listeners: list[Callable[[str], None]] = []
         self.cache.subscribe(self._on_job)
         self._classes.subscribe(lambda *_: self._notify(*self._by_group))
@@ -80,27 +102,27 @@ class Jobs:
     async def _await_permissions(self) -> None:
         while True:
             try:
-                missing = [each for each in _PERMISSIONS if not await self._is_allowed(*each)]
+                missing = [
+                    permission
+                    for permission in _PERMISSIONS
+                    if not await self._is_allowed(permission)
+                ]
             except ApiError as error:
                 if error.status != HTTPStatus.FORBIDDEN:
                     await asyncio.sleep(1)
                     continue
-                missing = [("", _REVIEWS.plural, "", "create")]
+                missing = [_Permission("", _REVIEWS.plural, "", "create")]
             if not missing:
                 return
             if not self.synced.is_set():
-                names = [f"{verb} {name}/{part}".rstrip("/") for _, name, part, verb in missing]
-                _log.warning("Job admission is disabled", missing_permissions=", ".join(names))
+                names = ", ".join(map(str, missing))
+                _log.warning("Job admission is disabled", missing_permissions=names)
             self.synced.set()
             await asyncio.sleep(PERMISSION_RETRY_SECONDS)
 
-    async def _is_allowed(self, *permission: str) -> bool:
-        attributes = dict(
-            zip(("group", "resource", "subresource", "verb"), permission, strict=True)
-        )
-        review = await self._api.create(
-            _REVIEWS.path(), {"spec": {"resourceAttributes": attributes}}
-        )
+    async def _is_allowed(self, permission: _Permission) -> bool:
+        body = {"spec": {"resourceAttributes": permission._asdict()}}
+        review = await self._api.create(_REVIEWS.path(), body)
         return bool(review["status"]["allowed"])
 
     def _notify(self, *groups: str) -> None:
@@ -110,15 +132,17 @@ class Jobs:
 
     def _on_job(self, _key: str, old: Job | None, new: Job | None) -> None:
         if old:
-            del self._by_uid[old.pod.uid], self._by_group[old.pod.group][old.pod.uid]
+            del self._by_uid[old.pod.uid]
+            del self._by_group[old.pod.group][old.pod.uid]
             if not self._by_group[old.pod.group]:
                 del self._by_group[old.pod.group]
-            if not new or replace(old.pod, version=new.pod.version) != new.pod:
+            is_same_template = new and replace(old.pod, version=new.pod.version) == new.pod
+            if not is_same_template:
                 self._samples.pop(old.pod.uid, None)
         if new:
             self._by_uid[new.pod.uid] = new
             self._by_group.setdefault(new.pod.group, {})[new.pod.uid] = new
-        self._notify(*(each.pod.group for each in (old, new) if each))
+        self._notify(*(job.pod.group for job in (old, new) if job))
 
     def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
         if old and old.owner and not old.group:
@@ -127,7 +151,8 @@ class Jobs:
                 del self._ungrouped[old.owner]
         if new and new.owner and not new.group:
             self._ungrouped.setdefault(new.owner, {})[new.uid] = new
-        if (pod := new or old) and (job := self.owner_of(pod)):
+        pod = new or old
+        if pod and (job := self.owner_of(pod)):
             self._notify(job.pod.group)
 
     def owner_of(self, pod: Pod) -> Job | None:
@@ -148,8 +173,9 @@ class Jobs:
         for pod in own:
             if pod.is_ready:
                 self._samples[job.pod.uid] = pod
-        present = sum(_fills_place(pod, job) for pod in own)
-        return [self._predict(job)] * (count_wanted(job, own) - present)
+        present = sum(_counts_as_present(pod, job) for pod in own)
+        missing = count_wanted(job, own) - present
+        return [self._predict(job)] * missing
 
     def all_expected(self) -> Iterator[tuple[Pod, int]]:
         """Yield the pod of each Job, and the number that it runs at once."""
@@ -158,9 +184,9 @@ class Jobs:
     def _predict(self, job: Job) -> Pod:
         """Prefer a real pod to the template, which lacks what admission plugins and webhooks add."""
         classes = self._classes.items
-        default = min(
-            (each for each in classes.values() if each.is_default), default=_PriorityClass()
-        )
+        # Of several default classes, Kubernetes uses the lowest.
+        defaults = (candidate for candidate in classes.values() if candidate.is_default)
+        default = min(defaults, default=_PriorityClass())
         chosen = classes.get(job.priority_class, default)
         pod = with_priority(job.pod, chosen.value, may_preempt=chosen.may_preempt)
         if sample := self._samples.get(job.pod.uid):
@@ -175,7 +201,8 @@ class Jobs:
         return pod
 
 
-def _fills_place(pod: Pod, job: Job) -> bool:
+def _counts_as_present(pod: Pod, job: Job) -> bool:
+    """Return whether a pod makes an expected pod unnecessary."""
     if pod.gated:
         return pod.is_ready and not job.is_suspended
     return not pod.has_succeeded and (job.awaits_termination or not pod.is_deleting)

@@ -1,4 +1,4 @@
-"""Serves the controller's /metrics, /healthz and /readyz."""
+"""Serve the controller's /metrics, /healthz and /readyz."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ class Probes:
     def __init__(self, scheduling: Scheduling, host: str, port: int) -> None:
         self._address = host, port
         metrics = ControllerMetrics(scheduling.sample)
-        self._server = HttpServer(metrics=metrics.render, health=str, ready=scheduling.problem)
+        # A probe returns its problem, or "". The process is healthy for as long as it responds.
+        self._server = HttpServer(
+            metrics=metrics.render, health=lambda: "", ready=scheduling.problem
+        )
 
     async def run(self) -> None:
         try:

@@ -1,4 +1,4 @@
-"""Tells which pods belong to a Service, since kube-scheduler spreads those by default."""
+"""Find the pods that belong to a Service, since kube-scheduler spreads those by default."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ class Services:
     """The selectors of all Services, or of none if an older ClusterRole does not allow the list."""
 
     def __init__(self, api: Api) -> None:
-        self._api, self._cache = api, Cache(api, _SERVICES, project_service)
+        self._api = api
+        self._cache = Cache(api, _SERVICES, project_service)
         self._by_namespace: dict[str, dict[str, PodSelector]] = {}
         self.synced = self._cache.synced
         self._cache.subscribe(self._on_service)
@@ -39,10 +40,11 @@ class Services:
 
     def selects(self, namespace: str, labels: Mapping[str, str]) -> bool:
         selectors = self._by_namespace.get(namespace, {}).values()
-        return any(each.matches(namespace, labels) for each in selectors)
+        return any(selector.matches(namespace, labels) for selector in selectors)
 
     async def run(self) -> None:
         try:
+            # Probe the permission first. Pod scheduling must not wait for a list that is denied.
             await self._api.get(_SERVICES.path("kube-system"))
         except ApiError as error:
             self.synced.set()

@@ -1,10 +1,14 @@
-"""Turns gated pods into an allocation request."""
+"""Turn gated pods into an allocation request.
+
+The pods of a group become one gang. Pods of equal shape form a *role* of it, so a group of one
+launcher and eight workers has two roles.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.api.v1.types_pb2 import Allocation, Constraint, Terms
@@ -15,7 +19,7 @@ from raftalloc.integrations.kubernetes.model.node_filter import translate_tolera
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 
-    from raftalloc.integrations.kubernetes.model.node_filter import Taint
+    from raftalloc.integrations.kubernetes.model.node_filter import NodeSelector, Taint, Toleration
     from raftalloc.integrations.kubernetes.model.pods import Gated, Pod
 
 WAIT_MS: Final = 365 * 86_400_000
@@ -53,8 +57,9 @@ class Demand:
     ) -> AllocateRequest:
         """Build the request. `taints` are those of all nodes, and `avoided` names nodes to skip."""
         specs = [requirements(pod) for pod in self.pods]
-        taints = set(taints) if len(self.roles) > 1 else taints
-        first, *others = (_to_role(each, cluster, taints) for each in self.roles)
+        if len(self.roles) > 1:
+            taints = set(taints)  # Each role may iterate over them.
+        first, *others = (_to_role(pods, cluster, taints) for pods in self.roles)
         if avoided:
             operator = Constraint.OPERATOR_NOT_IN
             first.constraints.add(key=naming.NAME_ATTRIBUTE, operator=operator, values=avoided)
@@ -62,7 +67,7 @@ class Demand:
             agent_id=agent,
             agent_type=self.roles[0][0].namespace,
             workflow_id=cluster,
-            priority=max(each.priority for each in specs),
+            priority=max(spec.priority for spec in specs),
             resources=first.resources,
             constraints=first.constraints,
             count=len(specs),
@@ -72,7 +77,7 @@ class Demand:
                 tolerations=first.tolerations,
                 exclusive=not self.key,
                 await_release=True,
-                non_preempting=not all(each.may_preempt for each in specs),
+                non_preempting=not all(spec.may_preempt for spec in specs),
                 roles=others,
             ),
         )
@@ -83,12 +88,23 @@ def build_demand(pods: Sequence[Pod], *, has_roles: bool = False) -> Demand:
     if not has_roles:
         return Demand([pods])
     roles = _split(pods, shape)
-    return Demand(roles if len(roles) <= ROLES_MAX + 1 else _split(pods, node_needs))
+    if len(roles) > ROLES_MAX + 1:  # The first role does not count against the limit.
+        roles = _split(pods, node_needs)
+    return Demand(roles)
 
 
-def node_needs(pod: Pod) -> tuple[Hashable, ...]:
+class NodeNeeds(NamedTuple):
+    """The parts of a pod's spec that select nodes."""
+
+    selector: NodeSelector
+    tolerations: tuple[Toleration, ...]
+    gpu_resource: str
+
+
+def node_needs(pod: Pod) -> NodeNeeds:
     spec = requirements(pod)
-    return spec.selector, tuple(sorted(set(spec.tolerations), key=repr)), spec.gpu_resource
+    tolerations = tuple(sorted(set(spec.tolerations), key=repr))
+    return NodeNeeds(spec.selector, tolerations, spec.gpu_resource)
 
 
 def shape(pod: Pod) -> Hashable:
@@ -105,6 +121,7 @@ def _split(pods: Sequence[Pod], key: Callable[[Pod], Hashable]) -> list[list[Pod
 
 
 def _largest(pods: Sequence[Pod]) -> dict[str, int]:
+    """Return the largest amount of each kind among the pods."""
     resources: Counter[str] = Counter()
     for pod in pods:
         resources |= Counter(pod.resources)
@@ -125,6 +142,7 @@ def _to_role(pods: Sequence[Pod], cluster: str, taints: Iterable[Taint]) -> Term
 
 
 def requirements(pod: Pod) -> Gated:
+    """Return the requirements of a pod that is known to be gated."""
     assert pod.gated is not None, "only a gated pod has requirements"
     return pod.gated
 

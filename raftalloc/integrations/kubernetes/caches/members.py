@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from raftalloc.integrations.kubernetes.apiserver.api import Object
+    from raftalloc.integrations.kubernetes.caches.view import View
     from raftalloc.integrations.kubernetes.model.pods import Pod
-    from raftalloc.integrations.kubernetes.scheduling.view import View
 
 
 class Members:
@@ -23,7 +23,9 @@ class Members:
         self._changed = changed
         self._by_agent: dict[str, dict[str, Pod]] = {}
         self._outdated: set[str] = set()
+        """The UIDs of the pods that this controller wrote, until the watch reports the write."""
         self._departed: set[str] = set()
+        """The agents whose pod is gone, until their allocations are released."""
         view.pods.subscribe(self._on_pod)
         view.allocations.subscribe(lambda allocation: self._on_allocation(allocation.agent_id))
 
@@ -58,7 +60,7 @@ class Members:
 
     def mark_outdated(self, pod: Pod) -> None:
         """Note that a pod has changed, unless the cache has already seen that."""
-        if any(each.version == pod.version for each in self.of(pod.agent)):
+        if any(cached.version == pod.version for cached in self.of(pod.agent)):
             self._outdated.add(pod.uid)
 
     def is_outdated(self, agent: str) -> bool:
@@ -70,8 +72,9 @@ class Members:
         if agent in self._departed:  # The watch has reported the pod's end, which is final.
             return True
         cached = _summarize(self.of(agent))
-        pods = (self._view.project_pod(body) for body in await self._read(agent))
-        return cached == _summarize(pod for pod in pods if pod and agent in (pod.agent, pod.group))
+        pods = map(self._view.project_pod, await self._read(agent))
+        current = _summarize(pod for pod in pods if pod and agent in (pod.agent, pod.group))
+        return cached == current
 
     async def _read(self, agent: str) -> list[Object]:
         subject = naming.parse_agent(agent)
@@ -80,9 +83,10 @@ class Members:
         if not subject.is_group and len(subject.name) < naming.POD_NAME_MAX:
             body = await api.get(PODS.path(subject.namespace, subject.name))
             return [body] if body else []
-        selectors = (
-            {"labelSelector": f"{naming.GROUP_LABEL}={subject.name}"} if subject.is_group else {}
-        )
+        # A long name may have been cut short in the agent ID, so such a pod is found by listing.
+        selectors = {}
+        if subject.is_group:
+            selectors["labelSelector"] = f"{naming.GROUP_LABEL}={subject.name}"
         pages = api.list(PODS.path(subject.namespace), selectors)
         return [body async for page in pages for body in page["items"]]
 

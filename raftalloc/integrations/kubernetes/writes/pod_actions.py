@@ -47,7 +47,7 @@ async def evict(api: Api, pod: Pod, *, dry_run: bool = False) -> bool:
         "apiVersion": "policy/v1",
         "kind": "Eviction",
         "metadata": {"name": pod.name},
-        "deleteOptions": {"preconditions": {"uid": pod.uid}, "dryRun": ["All"] * dry_run},
+        "deleteOptions": {"preconditions": {"uid": pod.uid}, "dryRun": ["All"] if dry_run else []},
     }
     return await unless_changed(
         api.create(PODS.path(pod.namespace, pod.name, "eviction"), eviction)
@@ -71,6 +71,7 @@ async def discard(api: Api, pod: Pod, message: str) -> bool:
 
 
 async def unless_changed(write: Awaitable[object]) -> bool:
+    """Await a write. Return False if its object has changed or is gone."""
     try:
         await write
     except ApiError as error:

@@ -21,16 +21,17 @@ class Occupancy:
     Attributes:
         priorities: The number of bound pods by priority value.
         unmanaged_priorities: The same for those without an allocation.
-        named: The number of pods that name each allocation ID.
+        pods_by_allocation: The number of pods whose annotation names each allocation ID.
         nominated: The number of pods for which kube-scheduler is preempting, by node.
     """
 
     def __init__(self, pods: Cache[Pod]) -> None:
         self._by_node: dict[str, dict[str, Pod]] = {}
         self._repelled: Counter[PodSelector] = Counter()
+        """The selectors of the pods' required anti-affinity."""
         self.priorities: Counter[int] = Counter()
         self.unmanaged_priorities: Counter[int] = Counter()
-        self.named: Counter[int] = Counter()
+        self.pods_by_allocation: Counter[int] = Counter()
         self.nominated: Counter[str] = Counter()
         pods.subscribe(self._on_pod)
 
@@ -42,9 +43,11 @@ class Occupancy:
 
     def is_constrained(self, pod: Pod) -> bool:
         """Return whether a gated pod is subject to rules that raftalloc does not model."""
-        return pod.gated is not None and (
-            pod.gated.has_constraints
-            or any(each.matches(pod.namespace, pod.gated.labels) for each in self._repelled)
+        if pod.gated is None:
+            return False
+        labels = pod.gated.labels
+        return pod.gated.has_constraints or any(
+            selector.matches(pod.namespace, labels) for selector in self._repelled
         )
 
     def _on_pod(self, key: str, old: Pod | None, new: Pod | None) -> None:
@@ -58,18 +61,19 @@ class Occupancy:
             self._count(new, 1)
 
     def _count(self, pod: Pod, change: int) -> None:
-        _add(self.named, pod.allocation_id, change)
+        adjust_count(self.pods_by_allocation, pod.allocation_id, change)
         for selector in pod.repels:
-            _add(self._repelled, selector, change)
+            adjust_count(self._repelled, selector, change)
         if pod.nominated:
-            _add(self.nominated, pod.nominated, change)
+            adjust_count(self.nominated, pod.nominated, change)
         if pod.node:
-            _add(self.priorities, pod.priority, change)
+            adjust_count(self.priorities, pod.priority, change)
             if not pod.is_managed:
-                _add(self.unmanaged_priorities, pod.priority, change)
+                adjust_count(self.unmanaged_priorities, pod.priority, change)
 
 
-def _add(counts: Counter[T], key: T, change: int) -> None:
+def adjust_count(counts: Counter[T], key: T, change: int) -> None:
+    """Change a count, and drop its key at zero."""
     counts[key] += change
     if not counts[key]:
         del counts[key]

@@ -1,0 +1,1 @@
+"""Local copies of pods, nodes, Jobs and allocations, with their indexes. `view` joins them."""

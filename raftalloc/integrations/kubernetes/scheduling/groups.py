@@ -1,0 +1,348 @@
+"""Reconcile a pod group, and the Jobs that supply its members, with its allocations.
+
+Invariant: a group with no running member starts as a gang, with all its pods ungated together or none.
+Once a member runs, a replacement takes a spare allocation of the group, or else makes its own request.
+If the group stays below its size for too long, it is requeued as a whole.
+
+A Job's missing pods are requested as if they existed, so a suspended Job waits like a group of gated
+pods. Once it is resumed, its real pods take those allocations. For a Job with a parallelism of 2:
+
+    Job suspended, no pods     two expected pods form a gang, which is requested
+    gang granted               the Job is resumed, and the two allocations stay spare
+    both gated pods created    each is paired with an allocation, and both are ungated
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.integrations.kubernetes.model.jobs import ExpectedPod
+from raftalloc.integrations.kubernetes.placement.demand import build_demand
+from raftalloc.integrations.kubernetes.runtime.workqueue import monotonic
+from raftalloc.integrations.kubernetes.workloads.gangs import count_needed, form_gang, match
+from raftalloc.integrations.kubernetes.writes import job_actions
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Sequence
+
+    from raftalloc.integrations.kubernetes.caches.members import Members
+    from raftalloc.integrations.kubernetes.caches.view import View
+    from raftalloc.integrations.kubernetes.model.jobs import Job
+    from raftalloc.integrations.kubernetes.model.pods import Pod
+    from raftalloc.integrations.kubernetes.scheduling.requester import Requester
+    from raftalloc.integrations.kubernetes.workloads.requeue import Requeuer
+
+    Pairs = list[tuple[Pod, Allocation]]
+
+SUSPEND_AFTER_SECONDS: Final = 2.0
+"""A Job whose pods have the gate is suspended only after this wait, since caches lag."""
+INCOMPLETE_SECONDS: Final = 10.0
+"""A waiting Job that creates none of its missing pods for this long may be short of ResourceQuota."""
+_RECHECK_SECONDS: Final = 0.5
+
+
+@dataclass(slots=True)
+class _Group:
+    """A group during one reconciliation.
+
+    Attributes:
+        allocations: Its allocations and pending requests.
+        spare: Those of them that no pod owns.
+        waiting: The real and expected pods that lack only an allocation.
+        previous_since: `since` of the previous reconciliation.
+        since: The start time of each timed condition that still holds. See `_has_persisted`.
+    """
+
+    agent: str
+    jobs: list[Job]
+    pods: list[Pod]
+    allocations: list[Allocation]
+    spare: list[Allocation]
+    waiting: list[Pod]
+    previous_since: dict[Hashable, float]
+    since: dict[Hashable, float] = field(default_factory=dict)
+
+
+class GroupScheduler:
+    """Starts gangs, keeps allocations for replacements, and suspends Jobs while they wait."""
+
+    def __init__(
+        self, view: View, members: Members, requester: Requester, requeuer: Requeuer
+    ) -> None:
+        self._view = view
+        self._jobs = view.jobs
+        self._members = members
+        self._requester = requester
+        self._queue = requester.queue
+        self._requeuer = requeuer
+        self._singles: dict[str, set[str]] = {}
+        """For each group, the UIDs of the members that make their own request."""
+        self._since: dict[str, dict[Hashable, float]] = {}
+        self._jobs.subscribe(self._queue.add)
+
+    def may_request_alone(self, pod: Pod) -> bool | None:
+        """Return whether a gated pod makes its own request, or None until its group is reconciled."""
+        if not pod.group:
+            return self._jobs.owner_of(pod) is None
+        singles = self._singles.get(pod.group)
+        return None if singles is None else pod.uid in singles
+
+    async def serve(
+        self, agent: str, pods: list[Pod], allocations: list[Allocation], spare: list[Allocation]
+    ) -> None:
+        """Start a group, or maintain it if a member is running."""
+        jobs = self._jobs.of(agent)
+        by_id = {allocation.id: allocation for allocation in allocations}
+        waiting = self._find_waiting(agent, pods, jobs)
+        group = _Group(agent, jobs, pods, allocations, spare, waiting, self._since.get(agent, {}))
+        if running := [pod for pod in pods if self._is_running(pod, by_id)]:
+            await self._maintain(group, running)
+        else:
+            self._set_singles(group, [])
+            await self._start(group)
+        self._since[agent] = group.since
+        if not (pods or jobs):
+            del self._since[agent]
+            del self._singles[agent]
+
+    def _find_waiting(self, agent: str, pods: list[Pod], jobs: list[Job]) -> list[Pod]:
+        waiting = [pod for pod in pods if pod.is_ready and not self._is_suspended(pod)]
+        for job in jobs:
+            if problem := job.pod.problem:
+                self._requester.report(agent, [job.pod], "InvalidAnnotation", problem, warning=True)
+            else:
+                waiting += self._jobs.expected(job, self._members.of(agent))
+        # Keep each Job's pods together, in case several Jobs use the group's name in turn.
+        job_order = {job.pod.uid: (job.pod.created, job.pod.name) for job in jobs}
+        return sorted(waiting, key=lambda pod: job_order.get(pod.owner, (pod.created, pod.name)))
+
+    def _is_suspended(self, pod: Pod) -> bool:
+        job = self._jobs.owner_of(pod)
+        return job is not None and job.is_suspended
+
+    def _is_running(self, pod: Pod, known: dict[int, Allocation]) -> bool:
+        allocation = known.get(pod.allocation_id) or self._view.allocations.get(pod.allocation_id)
+        if allocation is None or not pod.owns(allocation):
+            return False
+        is_stopping = pod.is_deleting or self._is_suspended(pod)
+        return allocation.state == Allocation.STATE_LIVE and not is_stopping
+
+    def _set_singles(self, group: _Group, pods: Sequence[Pod]) -> None:
+        """Record which members request alone, and have each gated member act on that."""
+        self._singles[group.agent] = {pod.uid for pod in pods}
+        for pod in group.pods:
+            if pod.gated:
+                self._queue.add(pod.agent)
+
+    def _has_persisted(self, group: _Group, condition: Hashable, seconds: float) -> bool:
+        """Return whether every reconciliation for `seconds` has found this condition.
+
+        `condition` is any key. Including a measure of progress in it restarts the timer on progress.
+        """
+        now = monotonic()
+        since = group.previous_since.get(condition, now)
+        group.since[condition] = since
+        if now < since + seconds:
+            self._queue.add_after(group.agent, since + seconds - now)
+        return now >= since + seconds
+
+    def _timeout(self, group: _Group) -> float:
+        """Return the time to wait for a missing pod."""
+        retry_seconds = max((job.retry_seconds for job in group.jobs), default=0)
+        return self._requeuer.bind_timeout + retry_seconds
+
+    # Before a group runs
+
+    async def _start(self, group: _Group) -> None:
+        """Admit the gang if its allocations are granted. Otherwise keep exactly one request pending."""
+        agent = group.agent
+        requester = self._requester
+        may_differ = not self._view.pins_pods
+        gang = form_gang(group.waiting, self._members.of(agent), group.jobs, may_differ=may_differ)
+        if gang.obstacle:
+            reason = "InvalidGroup" if gang.is_invalid else "WaitingForGroup"
+            requester.report(agent, group.waiting, reason, gang.obstacle, warning=gang.is_invalid)
+        if delay := self._requeuer.delay(agent):
+            self._queue.add_after(agent, delay)
+        if delay or not gang.pods:
+            requester.waits.stop(agent)
+            await self._release_others(group, [])
+            await self._suspend(group)
+            return
+        demand = build_demand(gang.pods, has_roles=may_differ)
+        pairs = match(demand.pods, group.spare, requester.fits)
+        if len(pairs) == len(demand.pods):
+            await self._admit(group, pairs)
+            return
+        matching = filter(demand.is_served_by, group.spare)
+        pending = sorted(matching, key=lambda request: request.id)[:1]  # The oldest keeps its rank.
+        if pending:
+            requester.waits.watch(agent, demand.pods)
+        elif not group.spare:
+            await requester.submit(agent, replace(demand, key=_request_key(group)))
+        elif any(allocation.state == Allocation.STATE_LIVE for allocation in group.spare):
+            requester.back_off(agent)  # A node changed, and raftalloc may not know yet.
+        await self._release_others(group, pending)
+        await self._suspend(group, is_queued=bool(pending))
+
+    async def _suspend(self, group: _Group, *, is_queued: bool = False) -> None:
+        """Suspend waiting Jobs, which stops their deadlines and frees their ResourceQuota."""
+        waiting_owners = {pod.owner for pod in group.waiting}
+        for job in group.jobs:
+            # An invalid Job has no expected pods, but its real ones would start without the gate.
+            would_escape = job.pod.problem and not job.is_prepared
+            if job.is_suspended or not (job.pod.uid in waiting_owners or would_escape):
+                continue
+            missing = 0
+            if job.may_wait_gated:
+                # An expected pod has its Job's UID.
+                missing = sum(pod.uid == job.pod.uid for pod in group.waiting)
+                if not missing:
+                    continue
+                seconds = INCOMPLETE_SECONDS
+            elif is_queued and not job.is_prepared:
+                seconds = 0  # Its pods have no gate, so they are already starting.
+            else:
+                seconds = SUSPEND_AFTER_SECONDS
+            if self._has_persisted(group, (job.pod.uid, missing), seconds):
+                message = "The Job is suspended until its resources are granted"
+                await self._requeuer.suspend(job, "Waiting", message, warning=False)
+
+    async def _admit(self, group: _Group, pairs: Pairs) -> None:
+        """Ungate a granted gang once all of its pods exist, resuming their Jobs until then."""
+        await self._release_others(group, [allocation for _, allocation in pairs])
+        missing = [pod for pod, _ in pairs if isinstance(pod, ExpectedPod)]
+        if not missing:
+            if all(self._can_join(pod) for pod, _ in pairs):
+                await self._requester.ungate_all(group.agent, pairs)
+        elif self._has_persisted(group, ("missing", len(missing)), self._timeout(group)):
+            problem = f"{len(missing)} pods were not created within {self._timeout(group):g}s"
+            await self._requeuer.requeue(group.agent, f"{problem}; see the Job's other events")
+            self._queue.add_after(group.agent, _RECHECK_SECONDS)
+        else:
+            await self._resume(group, {pod.owner for pod in missing})
+            await self._adopt(group, pairs)
+
+    def _can_join(self, pod: Pod) -> bool:
+        """Return whether a pod exists, and any request of its own has been withdrawn."""
+        if self._view.allocations.of(pod.agent):
+            self._queue.add_after(pod.group, _RECHECK_SECONDS)
+            return False
+        return not isinstance(pod, ExpectedPod)
+
+    async def _resume(self, group: _Group, owners: set[str]) -> None:
+        for job in group.jobs:
+            is_due = job.is_suspended and job.has_stopped and job.pod.uid in owners
+            if is_due and await job_actions.resume(self._view.api, job):
+                self._requester.actions["resumed"] += 1
+
+    async def _adopt(self, group: _Group, pairs: Pairs) -> None:
+        """Adopt the pods of Jobs that started before their template had the gate and the group."""
+        if self._view.pins_pods:
+            pairs = []  # An allocation cannot follow a pod to its node.
+        for job in group.jobs:
+            if job.is_suspended:
+                continue
+            available = [allocation for pod, allocation in pairs if pod.uid == job.pod.uid]
+            for pod in self._jobs.ungrouped(job):
+                if pod.is_managed or available:
+                    allocation = None if pod.is_managed else _take_preferring(available, pod.node)
+                    if not await job_actions.adopt(self._view.api, job, pod, allocation):
+                        self._queue.add_after(group.agent, _RECHECK_SECONDS)
+                        return  # The cache is behind, so other allocations may be taken too.
+                elif self._has_persisted(group, pod.uid, SUSPEND_AFTER_SECONDS):
+                    message = f"Pod {pod.name} has no allocation"
+                    await self._requeuer.suspend(job, "Requeued", message)
+
+    async def _release_others(self, group: _Group, kept: Sequence[Allocation]) -> None:
+        kept_ids = {allocation.id for allocation in kept}
+        others = [allocation for allocation in group.spare if allocation.id not in kept_ids]
+        await self._requester.release(group.agent, others)
+
+    # While it runs
+
+    async def _maintain(self, group: _Group, running: list[Pod]) -> None:
+        """Give spare allocations to further pods. Those that get none are requested singly."""
+        waiting = group.waiting
+        if waiting and (delay := self._requeuer.delay(group.agent)):
+            self._queue.add_after(group.agent, delay)
+            waiting = []
+        pairs = match(waiting, group.spare, self._requester.fits)
+        paired_uids = {pod.uid for pod, _ in pairs}
+        self._set_singles(group, [pod for pod in waiting if pod.uid not in paired_uids])
+        joining = [(pod, allocation) for pod, allocation in pairs if self._can_join(pod)]
+        kept = [allocation for _, allocation in joining]
+        kept += self._keep_for_replacements(group, pairs, running)
+        await self._release_others(group, kept)
+        await self._requester.ungate_all(group.agent, joining)
+        await self._resume(group, {pod.owner for pod in waiting})
+        await self._adopt(group, pairs)
+        if len(joining) < len(waiting) and self._is_stalled(group, running):
+            message = f"A member was not replaced within {self._timeout(group):g}s"
+            await self._requeuer.requeue(group.agent, message)
+
+    def _keep_for_replacements(
+        self, group: _Group, pairs: Pairs, running: list[Pod]
+    ) -> list[Allocation]:
+        """Return the spare allocations that wait for a replacement pod, each until the timeout."""
+        candidates = [allocation for _, allocation in pairs]
+        # Only a Job's pods can be predicted, so keep every usable allocation for other owners.
+        has_other_owner = not all(map(self._jobs.owner_of, running))
+        # But an allocation that a waiting pod cannot use may hold the quota that the pod needs.
+        is_every_pod_paired = len(pairs) == len(group.waiting)
+        if has_other_owner and is_every_pod_paired:
+            members = self._members.of(group.agent)
+            finished_ids = {pod.allocation_id for pod in members if pod.has_succeeded}
+            candidates += [
+                allocation
+                for allocation in group.spare
+                if self._is_usable(allocation) and allocation.id not in finished_ids
+            ]
+        timeout = self._timeout(group)
+        return [
+            allocation
+            for allocation in candidates
+            if not self._has_persisted(group, allocation.id, timeout)
+        ]
+
+    def _is_usable(self, allocation: Allocation) -> bool:
+        return allocation.state == Allocation.STATE_LIVE and self._is_open(allocation.node_id)
+
+    def _is_open(self, name: str) -> bool:
+        node = self._view.nodes.items.get(name)
+        return node is not None and not node.cordon_reason
+
+    def _is_stalled(self, group: _Group, running: list[Pod]) -> bool:
+        """Return whether survivors have held their nodes for too long without the other members."""
+        members = self._members.of(group.agent)
+        needed = count_needed([*running, *group.waiting], members, group.jobs)
+        # A terminating member on a healthy node will free its allocation for a replacement.
+        leaving = sum(pod.is_deleting and self._is_open(pod.node) for pod in group.pods)
+        progress = frozenset(pod.uid for pod in running)
+        is_short = len(running) + leaving < needed
+        return is_short and self._has_persisted(group, progress, self._timeout(group))
+
+
+def _take_preferring(allocations: list[Allocation], node: str) -> Allocation:
+    """Remove and return an allocation on the node, or else the first."""
+    for position, allocation in enumerate(allocations):
+        if allocation.node_id == node:
+            return allocations.pop(position)
+    return allocations.pop(0)
+
+
+def _request_key(group: _Group) -> str:
+    """Return an idempotency key if earlier members still hold allocations, as on a dead node.
+
+    An exclusive request would then be rejected, so the key prevents duplicates instead.
+    """
+    if not group.allocations:
+        return ""
+    inputs = (
+        sorted(allocation.id for allocation in group.allocations),
+        [(pod.uid, pod.version) for pod in group.waiting],
+    )
+    return blake2b(repr(inputs).encode(), digest_size=16).hexdigest()

@@ -1,0 +1,271 @@
+"""Submit, use and release the allocations of pods, for the pod and group reconcilers."""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftalloc.api.v1 import allocator_pb2
+from raftalloc.api.v1.types_pb2 import Allocation
+from raftalloc.core.model import rejections
+from raftalloc.core.model.bindings import UNPLACED
+from raftalloc.errors import Forbidden, InvalidRequest, Rejected
+from raftalloc.integrations.kubernetes.apiserver.api import ApiError
+from raftalloc.integrations.kubernetes.placement.affinity import AffinityBuilder
+from raftalloc.integrations.kubernetes.placement.demand import Demand, requirements
+from raftalloc.integrations.kubernetes.placement.handover import Handover
+from raftalloc.integrations.kubernetes.placement.requests import build_request
+from raftalloc.integrations.kubernetes.runtime.workqueue import (
+    CATCH_UP_SECONDS,
+    for_each,
+    monotonic,
+)
+from raftalloc.integrations.kubernetes.scheduling.waiting import WaitReporter
+from raftalloc.integrations.kubernetes.writes import pod_actions
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Mapping, Sequence
+
+    from raftalloc.integrations.kubernetes.apiserver.events import Recorder
+    from raftalloc.integrations.kubernetes.caches.members import Members
+    from raftalloc.integrations.kubernetes.caches.view import View
+    from raftalloc.integrations.kubernetes.model.pods import Pod
+    from raftalloc.integrations.kubernetes.runtime.workqueue import WorkQueue
+    from raftalloc.integrations.kubernetes.scheduling.supervisor import Supervisor
+
+LINGER_SECONDS: Final = 0.5
+"""During a backlog, requests are collected for this long, so that they share a log entry."""
+RETRY_MAX_SECONDS: Final = 30.0
+"""Longest delay before a rejected request is submitted again."""
+REMIND_SECONDS: Final = 600.0
+"""Interval for repeating an event about a lasting condition, before the previous one expires."""
+_POLICY_ERRORS: Final = (
+    HTTPStatus.BAD_REQUEST,
+    HTTPStatus.FORBIDDEN,
+    HTTPStatus.UNPROCESSABLE_ENTITY,
+)
+_ALREADY_GONE: Final = (rejections.ALREADY_ENDED, rejections.UNKNOWN_ALLOCATION)
+
+
+class _Backoff(NamedTuple):
+    """An agent's failed requests, and the event loop time before which it submits no other."""
+
+    failures: int = 0
+    due_at: float = 0.0
+
+
+class Requester:
+    """The steps of a reconciliation that call raftalloc or ungate pods.
+
+    Attributes:
+        queue: The agents to reconcile. A step that must be repeated adds its agent again.
+        actions: The number of writes so far, by name.
+    """
+
+    def __init__(
+        self,
+        view: View,
+        members: Members,
+        supervisor: Supervisor,
+        recorder: Recorder,
+        *,
+        queue: WorkQueue,
+        actions: Counter[str],
+        headroom: Mapping[str, int],
+    ) -> None:
+        self.queue = queue
+        self.actions = actions
+        self.handover = Handover(view, headroom, supervisor.victims, self._resubmit)
+        self.waits = WaitReporter(view, recorder, self.handover)
+        self._view = view
+        self._members = members
+        self._supervisor = supervisor
+        self._recorder = recorder
+        self._allocator = view.client.allocator
+        self._allocations = view.allocations
+        self._affinity = AffinityBuilder(view)
+        self._batch_ready: asyncio.Event | None = None
+        self._backoffs: dict[str, _Backoff] = {}
+
+    # Submitting
+
+    async def submit(self, agent: str, demand: Demand) -> list[Allocation]:
+        """Submit a request, and return its allocations or the pending request.
+
+        The result is empty if the request was postponed or rejected. The agent is then retried later.
+        """
+        backoff = self._backoffs.get(agent, _Backoff())
+        delay = backoff.due_at - monotonic()
+        if delay > 0:
+            self.queue.add_after(agent, delay)
+            return []
+        await self.handover.consider_early(agent, demand.pods)
+        avoided_nodes = self._supervisor.avoided_nodes(demand.pods)
+        request = build_request(self._view, agent, demand, avoided_nodes)
+        if approval := self.handover.approvals.get(agent):
+            approval.apply(request)
+        if demand.key:  # A repeated key replays its outcome, so each attempt needs its own.
+            request.idempotency.key = f"{demand.key}/{backoff.failures}"
+        await self._await_batch()
+        try:
+            response = await self._allocator.allocate(request)
+        except (InvalidRequest, Forbidden, Rejected) as error:
+            self._on_rejected(agent, demand, str(error), type(error).__name__)
+            return []
+        if response.rejected.code == rejections.AGENT_BUSY:
+            # The agent already has a request, which the cache has not seen yet.
+            self.queue.add_after(agent, CATCH_UP_SECONDS)
+            return []
+        if response.HasField("rejected"):
+            rejection = response.rejected
+            message = f"{rejection.message}; {rejection.remedy}"
+            self._on_rejected(agent, demand, message, rejection.code)
+            return []
+        self.actions["requested"] += 1
+        allocations = list(response.granted.allocations) or [_to_pending(request, response)]
+        for allocation in allocations:
+            self._allocations.add(allocation, response.index)
+        if demand.key:
+            self.back_off(agent)  # This also gives the next attempt a new key.
+        return allocations
+
+    async def _await_batch(self) -> None:
+        """During a backlog, wait until the current batch of requests is sent."""
+        if self._batch_ready is None or self._batch_ready.is_set():
+            if len(self.queue) <= self.queue.workers:
+                return
+            self._batch_ready = asyncio.Event()
+            asyncio.get_running_loop().call_later(LINGER_SECONDS, self._batch_ready.set)
+        await self._batch_ready.wait()
+
+    def _on_rejected(self, agent: str, demand: Demand, message: str, code: str) -> None:
+        self.actions["rejected"] += 1
+        self.handover.watch(agent, demand.pods)
+        failures = self.back_off(agent)
+        if failures > 1:  # At first, a node's update may still be on its way.
+            for pod in demand.pods:
+                self._recorder.record(pod.reference, "Rejected", message, warning=True, topic=code)
+
+    def back_off(self, agent: str) -> int:
+        """Delay an agent's next request, and return its number of failed ones."""
+        failures = self._backoffs.get(agent, _Backoff()).failures + 1
+        delay = min(0.25 * (1 << min(failures, 10)), RETRY_MAX_SECONDS)
+        self._backoffs[agent] = _Backoff(failures, monotonic() + delay)
+        self.queue.add_after(agent, delay)
+        return failures
+
+    async def _resubmit(self, agent: str) -> None:
+        """Cancel an agent's pending request, and have it submit another without delay."""
+        if agent in self._backoffs:
+            self._backoffs[agent] = self._backoffs[agent]._replace(due_at=0.0)
+        for allocation in self._allocations.of(agent):
+            if allocation.state == Allocation.STATE_WAITING:
+                await self._end(allocation)
+        self.queue.add(agent)
+
+    def forget(self, agent: str) -> None:
+        """Drop the records of an agent that has nothing left to request."""
+        self._backoffs.pop(agent, None)
+        self.waits.stop(agent)
+
+    def report(
+        self, agent: str, pods: Sequence[Pod], reason: str, message: str, *, warning: bool = False
+    ) -> None:
+        """Record an event about a lasting condition, and repeat it before it expires."""
+        for pod in pods:
+            self._recorder.record(pod.reference, reason, message, warning=warning)
+        self.queue.add_after(agent, REMIND_SECONDS)
+
+    # Ungating
+
+    def fits(self, pod: Pod, allocation: Allocation) -> bool:
+        """Return whether a gated pod can be ungated with this allocation."""
+        if allocation.state != Allocation.STATE_LIVE:
+            return False
+        approval = self.handover.approvals.get(pod.agent)
+        omitted_kinds = approval.unknown_kinds if approval else ()
+        kinds = pod.resources.keys() - omitted_kinds
+        if any(allocation.resources.get(kind, 0) < pod.resources[kind] for kind in kinds):
+            return False
+        node = self._view.nodes.items.get(allocation.node_id)  # None if the cache is behind.
+        if node is not None and not node.accepts(requirements(pod)):
+            return False
+        if allocation.node_id == UNPLACED and not (approval or pod.group):
+            return False
+        return not self.handover.is_taken_by_nominee(pod, allocation.node_id)
+
+    async def ungate_all(self, agent: str, pairs: Sequence[tuple[Pod, Allocation]]) -> None:
+        has_waited = self.waits.stop(agent)
+        await for_each(pairs, lambda pair: self._ungate(agent, *pair, has_waited=has_waited))
+
+    async def _ungate(
+        self, agent: str, pod: Pod, allocation: Allocation, *, has_waited: bool
+    ) -> None:
+        approval = self.handover.approvals.get(agent) if allocation.node_id == UNPLACED else None
+        barred_nodes = approval.barred if approval else ()
+        affinity = await self._affinity.build(pod, allocation, barred_nodes)
+        try:
+            is_written = await pod_actions.ungate(self._view.api, pod, allocation, affinity)
+        except ApiError as error:
+            if error.status not in _POLICY_ERRORS:
+                raise
+            # An admission policy may object permanently, so do not hold the resources meanwhile.
+            self._recorder.record(pod.reference, "UngateFailed", str(error), warning=True)
+            self.back_off(agent)
+            await self.release(agent, [allocation])
+            return
+        self._members.mark_outdated(pod)
+        self.actions["ungated"] += is_written
+        # An immediate, ordinary grant gets no event.
+        if is_written and (has_waited or approval):
+            place = f"on node {allocation.node_id}"
+            if approval:
+                place = f"without a node: {approval.reason}"
+            message = f"Granted allocation {allocation.id} {place}"
+            self._recorder.record(pod.reference, "Granted", message)
+
+    # Releasing
+
+    async def release(self, agent: str, allocations: list[Allocation]) -> None:
+        """End allocations and pending requests, if the API server confirms the cached pods."""
+        if not allocations:
+            return
+        if await self._members.is_current(agent):
+            await for_each(allocations, self._end)
+        self.queue.add_after(agent, CATCH_UP_SECONDS)
+
+    async def _end(self, allocation: Allocation) -> None:
+        agent = allocation.agent_id
+        try:
+            if allocation.state == Allocation.STATE_WAITING:
+                cancel = allocator_pb2.CancelRequest(request_id=allocation.id, agent_id=agent)
+                await self._allocator.cancel(cancel)
+            else:
+                release = allocator_pb2.ReleaseRequest(
+                    allocation_id=allocation.id,
+                    fencing_token=allocation.fencing_token,
+                    agent_id=agent,
+                )
+                await self._allocator.release(release)
+            self.actions["released"] += 1
+        except Rejected as error:
+            if error.code == rejections.NOT_WAITING:
+                return  # It may have been granted meanwhile, and then its event is on the way.
+            if error.code not in _ALREADY_GONE:
+                raise
+        self._allocations.forget(allocation.id)
+
+
+def _to_pending(
+    request: allocator_pb2.AllocateRequest, response: allocator_pb2.AllocateResponse
+) -> Allocation:
+    """Describe a queued request as the allocation cache would read it."""
+    return Allocation(
+        id=response.queued.request_id,
+        state=Allocation.STATE_WAITING,
+        agent_id=request.agent_id,
+        resources=request.resources,
+        waiting_count=request.count,
+    )

@@ -1,0 +1,1 @@
+"""Conditional writes to pods and Jobs."""
