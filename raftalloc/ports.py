@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
+RECOVERY_SNAPSHOTS: Final = 2
+"""Recovery uses the newest snapshot, or else one fallback. Older ones only serve history."""
 UNSYNCED_BYTES_MAX: Final = 1 << 20
 """Limit on unsynced data in a large file or the event store. The next WAL sync has to wait for all
 data already queued for the disk.
@@ -463,7 +465,7 @@ class EventStore(EventReader, Protocol):
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
         """Write an immutable snapshot directory and return its path and size in bytes.
 
-        The manifest is written last. The two newest snapshots are kept.
+        The manifest is written last. Older snapshots stay until retention removes them.
         """
 
     async def load_snapshot(self) -> tuple[int, bytes, bytes] | None:
@@ -485,7 +487,7 @@ class EventStore(EventReader, Protocol):
 
 
 class PrunableStore(EventStore, Protocol):
-    """An event store that can delete its oldest blocks."""
+    """An event store that can delete its oldest blocks, and snapshots."""
 
     async def size(self) -> int:
         """Return the approximate size of the blocks and keys in bytes."""
@@ -495,6 +497,12 @@ class PrunableStore(EventStore, Protocol):
 
         Returns the number deleted. Repeat until that is 0.
         """
+
+    async def snapshot_sizes(self) -> list[tuple[int, int]]:
+        """Return the index and the size in bytes of each complete snapshot, newest first."""
+
+    async def remove_snapshot(self, index: int) -> None:
+        """Delete a snapshot, if it exists."""
 
 
 class CheckableStore(PrunableStore, Protocol):
@@ -507,4 +515,7 @@ class CheckableStore(PrunableStore, Protocol):
         """
 
     async def damaged_snapshots(self) -> list[int]:
-        """Return the indexes of the snapshots that fail their checksums."""
+        """Return the indexes of the recovery snapshots that fail their checksums."""
+
+    async def is_snapshot_intact(self, index: int) -> bool:
+        """Return whether a snapshot exists and passes its checksums."""

@@ -28,7 +28,9 @@ from raftalloc.server.wiring.replica import installed_version
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.fsm.event_log import INDEX_MAX
 from raftalloc.service.fsm.failures import EntryFailed
+from raftalloc.service.fsm.recovery import Manifest
 from raftalloc.service.peers.skipped_entries import is_pause
+from raftalloc.service.reads.history_extent import find_oldest_state
 from raftalloc.storage import rollups
 from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter
 from raftalloc.storage.directory import (
@@ -186,6 +188,7 @@ async def _write_backup(
         blocks = 0
         position = await find_intact_start(engine.history.read, engine.index)
         warnings += describe_salvage(position)
+        await _write_base(writer, engine, store, position)
         while position <= engine.index and (
             page := await engine.history.read(position, PAGE_BLOCKS)
         ):
@@ -231,6 +234,24 @@ def _write_state(writer: BackupWriter, engine: Engine, cluster_id: str) -> None:
     writer.write_header(head)
     for start in range(0, len(state), _STATE_PART_BYTES):
         writer.write_state(state[start : start + _STATE_PART_BYTES])
+
+
+async def _write_base(
+    writer: BackupWriter, engine: Engine, store: RocksStore, first_index: int
+) -> None:
+    """Write the oldest state from which the blocks from `first_index` on can be replayed."""
+    if first_index:
+        later = [index for index in await engine.history.snapshots() if index + 1 >= first_index]
+        oldest = min(later, default=None)
+    else:
+        oldest = await find_oldest_state(engine.history)
+    snapshot = store.load_snapshot_at(oldest) if oldest else None
+    if snapshot is None:
+        return
+    index, state, manifest = snapshot
+    chain = bytes.fromhex(Manifest.decode(manifest).chain)
+    for start in range(0, len(state), _STATE_PART_BYTES):
+        writer.write_base(index, chain, state[start : start + _STATE_PART_BYTES])
 
 
 def _write_rollups(writer: BackupWriter, path: str, keys: Keyring) -> list[str]:

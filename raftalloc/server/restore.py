@@ -20,7 +20,7 @@ import tempfile
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftalloc.audit.archive import Archive
 from raftalloc.audit.revocations import LostAccess, plan_repeats, read_lost_access
@@ -34,14 +34,12 @@ from raftalloc.raft.wal.segments import Identity
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring
 from raftalloc.server.offline_backup import back_up_directory, identify, require_outside
 from raftalloc.server.restore_check import check_restored
+from raftalloc.server.restore_events import Snapshot, fill_event_stores
 from raftalloc.server.wiring.bootstrap import initial_members
 from raftalloc.service.fsm.failures import PROCEDURE, EntryFailed
-from raftalloc.service.fsm.indexing import build_index_keys
-from raftalloc.service.fsm.recovery import Manifest, hash_state
 from raftalloc.service.fsm.restores import apply_restore, highest_number
 from raftalloc.storage.backups import BackupHeader, backup_key_id, parse_header, read_backup
 from raftalloc.storage.directory import IDENTITY, LOST_AND_FOUND, open_directory, select_key
-from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.rollups import DIRECTORY as ROLLUPS
 from raftalloc.storage.rollups import RollupStore
 from raftalloc.system import SystemClock, SystemDisk, SystemRng, sync_directory
@@ -95,6 +93,7 @@ class _VerifiedBackup:
     head: BackupHeader
     state: bytes
     blocks: int
+    block_bytes: int
     first_event: int
     keyring: Keyring
     warnings: tuple[str, ...] = ()
@@ -109,6 +108,14 @@ class _Start:
     warnings: tuple[str, ...]
     archived_until_ms: int
     revocations: tuple[str, ...]
+
+
+class _Target(NamedTuple):
+    """A data directory to create."""
+
+    path: Path
+    identity: Identity
+    keyring: Keyring
 
 
 def restore(
@@ -137,10 +144,12 @@ def restore(
         backup = _open_source(source, keys, lambda: _make_staging(directories[0], cleanup))
         start = _start_log(backup, clock or SystemClock(), config)
         stagings = [_make_staging(directory, cleanup) for directory in directories]
-        for member, staging, keyring in zip(members, stagings, keyrings, strict=True):
-            progress(f"creating {staging.parent}")
-            identity = Identity(config.cluster_id, member.replica_id)
-            _fill_directory(backup, start, staging, identity, members=members, keyring=keyring)
+        targets = [
+            _Target(staging, Identity(config.cluster_id, member.replica_id), keyring)
+            for member, staging, keyring in zip(members, stagings, keyrings, strict=True)
+        ]
+        progress(f"creating {', '.join(map(str, directories))}")
+        start = _fill_directories(backup, start, targets, members)
         is_encrypted = bool(backup_key_id(backup.path))
         for staging in stagings:
             _publish(staging)
@@ -173,7 +182,7 @@ def rehearse(
         member = replace(member, incarnation=SystemRng().token(membership.INCARNATION_BYTES))
         path = Path(scratch) / "replica"
         keyring = keys.select(backup_key_id(backup.path))
-        _fill_directory(backup, start, path, identity, members=(member,), keyring=keyring)
+        start = _fill_directories(backup, start, [_Target(path, identity, keyring)], (member,))
         if problem := asyncio.run(check_restored(str(path), identity, keyring, start.state)):
             raise DataDirectoryError(f"{source} does not restore: {problem}; take another backup")
     return _summarize(backup, start)
@@ -287,6 +296,7 @@ def _verify_backup(path: Path, keyring: Keyring) -> _VerifiedBackup:
     """Verify the whole backup, keeping only the snapshot in memory."""
     head: BackupHeader | None = None
     parts: list[bytes] = []
+    block_bytes = 0
     chain = b""
     count = 0
     first = 0
@@ -298,6 +308,7 @@ def _verify_backup(path: Path, keyring: Keyring) -> _VerifiedBackup:
         elif kind == "blocks":
             for index, data in content:
                 chain = _verify_chain(path, chain, index, data)
+                block_bytes += len(data)
                 first = first or index
                 count = count + 1
     state = b"".join(parts)
@@ -315,7 +326,7 @@ def _verify_backup(path: Path, keyring: Keyring) -> _VerifiedBackup:
         raise DataDirectoryError(
             f"{path}: the snapshot index does not match the header; use another backup"
         )
-    return _VerifiedBackup(path, head, state, count, first, keyring)
+    return _VerifiedBackup(path, head, state, count, block_bytes, first, keyring)
 
 
 def _verify_chain(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
@@ -330,24 +341,37 @@ def _verify_chain(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
     return block.chain
 
 
-def _fill_directory(
+def _fill_directories(
     backup: _VerifiedBackup,
     start: _Start,
-    path: Path,
-    identity: Identity,
-    *,
+    targets: Sequence[_Target],
     members: Configuration,
-    keyring: Keyring,
-) -> None:
-    cluster_id = identity.cluster_id
-    replica_id = identity.replica_id
-    opened = open_directory(
-        SystemDisk(), str(path), cluster_id=cluster_id, replica_id=replica_id, keyring=keyring
-    )
-    with closing(opened):
-        asyncio.run(_fill_event_store(backup, start, opened))
-        _fill_rollups(backup, opened)
-        _create_log(opened.raft_path, start.block.index, identity, members, keyring)
+) -> _Start:
+    """Create the data directories, and return `start` with any further warnings."""
+    with ExitStack() as stack:
+        directories = []
+        for path, identity, keyring in targets:
+            directory = open_directory(
+                SystemDisk(),
+                str(path),
+                cluster_id=identity.cluster_id,
+                replica_id=identity.replica_id,
+                keyring=keyring,
+            )
+            directories.append(stack.enter_context(closing(directory)))
+        filling = fill_event_stores(
+            directories,
+            read_backup(backup.path, backup.keyring),
+            total_block_bytes=backup.block_bytes,
+            last=Snapshot(backup.head.index, bytes.fromhex(backup.head.chain), backup.state),
+            restore_block=start.block,
+            restored_state=start.state,
+        )
+        warnings = asyncio.run(filling)
+        for directory, (_, identity, keyring) in zip(directories, targets, strict=True):
+            _fill_rollups(backup, directory)
+            _create_log(directory.raft_path, start.block.index, identity, members, keyring)
+    return replace(start, warnings=(*start.warnings, *warnings))
 
 
 def _create_log(
@@ -366,35 +390,6 @@ def _create_log(
     journal.close()
 
 
-async def _fill_event_store(
-    backup: _VerifiedBackup, start: _Start, directory: DataDirectory
-) -> None:
-    cluster_id = directory.cluster_id
-    block = start.block
-    store = RocksStore(
-        SystemDisk(), directory.events_path, keyring=directory.keyring, cluster_id=cluster_id
-    )
-
-    async def append(blocks: Sequence[tuple[int, bytes]]) -> None:
-        await store.append_all([(index, data, _index_keys(data)) for index, data in blocks])
-
-    async def save_snapshot(index: int, chain: bytes, state: bytes) -> None:
-        manifest = Manifest.create(
-            cluster_id=cluster_id, index=index, chain=chain, state_digest=hash_state(state)
-        )
-        await store.save_snapshot(index, state, manifest.encode())
-
-    try:
-        for kind, content in read_backup(backup.path, backup.keyring):
-            if kind == "blocks":
-                await append(content)
-        await save_snapshot(backup.head.index, bytes.fromhex(backup.head.chain), backup.state)
-        await append([(block.index, entries.encode_block(block))])
-        await save_snapshot(block.index, block.chain, start.state)
-    finally:
-        await store.close()
-
-
 def _fill_rollups(backup: _VerifiedBackup, directory: DataDirectory) -> None:
     """Restore the rollups. Without them, the replica builds what it can from the events."""
     frames = itertools.takewhile(
@@ -407,7 +402,3 @@ def _fill_rollups(backup: _VerifiedBackup, directory: DataDirectory) -> None:
             for part in itertools.chain([first], parts):
                 copy.write(part)
             store.install(copy)
-
-
-def _index_keys(data: bytes) -> list[str]:
-    return build_index_keys(entries.decode_events(entries.decode_block(data).events))

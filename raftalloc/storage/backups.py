@@ -6,6 +6,7 @@ checksum are 4 bytes each, big-endian. Payloads are msgpack arrays, in this orde
     ["head", {...}]                    the header
     ["state", bytes]                   repeated
     ["rollups", bytes]                 repeated; absent if the cluster has none
+    ["base", [index, chain, bytes]]    repeated: the oldest past state; absent if no event was deleted
     ["blocks", [[index, block], ...]]  repeated
     ["end", {...}]                     block count and a digest of all preceding bytes
 
@@ -126,6 +127,10 @@ class BackupWriter:
         """Append the next chunk of the serialized state."""
         self._write(self._encode_frame(["state", chunk]))
 
+    def write_base(self, index: int, chain: bytes, chunk: bytes) -> None:
+        """Append the next chunk of the state from which the blocks can be replayed."""
+        self._write(self._encode_frame(["base", [index, chain, chunk]]))
+
     def write_rollups(self, part: bytes) -> None:
         """Append the next part of the exported rollups."""
         self._write(self._encode_frame(["rollups", part]))
@@ -236,6 +241,8 @@ def _has_valid_content(kind: object, content: Any) -> bool:
             type(pair) is list and list(map(type, pair)) == [int, bytes] and pair[0] >= 0
             for pair in content
         )
+    if kind == "base":
+        return type(content) is list and list(map(type, content)) == [int, bytes, bytes]
     return kind not in ("state", "rollups") or type(content) is bytes
 
 

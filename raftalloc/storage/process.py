@@ -60,6 +60,9 @@ _METHODS: Final = (
     "begin_load",
     "read_chunk",
     "snapshots",
+    "snapshot_sizes",
+    "remove_snapshot",
+    "is_snapshot_intact",
     "scrub",
     "damaged_snapshots",
     "note",
@@ -178,6 +181,15 @@ class ProcessStore:
 
     async def snapshots(self) -> list[int]:
         return list(await self._call("snapshots"))
+
+    async def snapshot_sizes(self) -> list[tuple[int, int]]:
+        return [(index, size) for index, size in await self._call("snapshot_sizes")]
+
+    async def remove_snapshot(self, index: int) -> None:
+        await self._call("remove_snapshot", index)
+
+    async def is_snapshot_intact(self, index: int) -> bool:
+        return bool(await self._call("is_snapshot_intact", index))
 
     async def scrub(self, cursor: bytes) -> bytes:
         return bytes(await self._call("scrub", cursor))

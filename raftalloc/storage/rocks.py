@@ -253,8 +253,21 @@ class RocksStore:
     async def load_snapshot(self) -> tuple[int, bytes, bytes] | None:
         return self._snapshots.load()
 
+    def load_snapshot_at(self, index: int) -> tuple[int, bytes, bytes] | None:
+        """Load the newest intact snapshot at or before `index`."""
+        return self._snapshots.load_at(index)
+
     async def snapshots(self) -> list[int]:
         return self._snapshots.indices()
+
+    async def snapshot_sizes(self) -> list[tuple[int, int]]:
+        return list(self._snapshots.sizes().items())
+
+    async def remove_snapshot(self, index: int) -> None:
+        self._snapshots.remove(index)
+
+    async def is_snapshot_intact(self, index: int) -> bool:
+        return self._snapshots.is_intact(index)
 
     @_translating
     async def scrub(self, cursor: bytes) -> bytes:
@@ -317,7 +330,7 @@ class RocksStore:
                     page = []
                     size = 0
             await target.set_note(await self.note(), page)
-            for index in reversed(self._snapshots.indices()):
+            for index in self._snapshots.indices():
                 if snapshot := self._snapshots.load_at(index):
                     await target.save_snapshot(*snapshot)
 

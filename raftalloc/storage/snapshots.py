@@ -1,11 +1,14 @@
 """State snapshots, stored as immutable directories.
 
     snap-<index>/state      the serialized state
-    snap-<index>/db/        a checkpoint of the event store, if it supports one
+    snap-<index>/db/        a checkpoint of the event store, in the newest two only
     snap-<index>/MANIFEST   a line of JSON, followed by its SHA-256
 
 The manifest holds the index, the format, the state's size and SHA-256, and the caller's own
 manifest. It is written last, so a partially written snapshot is never loaded.
+
+The newest two serve recovery. Older ones serve queries on past states until the caller removes them.
+They lose their checkpoints, whose hard links would keep deleted event files on the disk.
 
 With encryption, the caller's manifest is sealed and bound to the index and size. The state is sealed
 in pieces, each bound to its position and to that sealed manifest. Sizes and digests describe the
@@ -19,9 +22,11 @@ import hashlib
 import io
 import json
 import logging
-from typing import TYPE_CHECKING, Final, cast
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.ports import RECOVERY_SNAPSHOTS
 from raftalloc.security.keyring import NO_ENCRYPTION, OVERHEAD_BYTES, Keyring, sealing_key_id
 
 if TYPE_CHECKING:
@@ -32,12 +37,17 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 FORMAT: Final = 1
-SNAPSHOTS_KEPT: Final = 2
-"""The newest snapshot and one fallback."""
 _PIECE_BYTES: Final = 4 << 20
 _MANIFEST: Final = "MANIFEST"
+_CHECKPOINT: Final = "db"
 _STATE: Final = "state"
 _PREFIX: Final = "snap-"
+
+
+class _StoredManifest(NamedTuple):
+    state_bytes: int
+    state_sha256: str
+    caller_manifest: bytes
 
 
 class SnapshotStore:
@@ -47,23 +57,26 @@ class SnapshotStore:
         self._keyring = keyring
         self._disk = disk
         self._path = path
+        self._past_sizes: dict[int, int] = {}
+        """Sizes of the snapshots that recovery no longer uses, to avoid rereading their manifests."""
 
     def save(
         self, index: int, state: bytes, manifest: bytes, checkpoint: Callable[[str], None]
     ) -> tuple[str, int]:
-        """Write a snapshot, prune old ones, and return its path and state size in bytes.
+        """Write a snapshot, and return its path and state size in bytes.
 
         An existing valid snapshot at `index` is left unchanged.
         """
         directory = self._directory(index)
         if self._load(index) is None:
-            self._disk.remove_tree(directory)
+            self.remove(index)
             self._disk.make_directory(directory)
-            checkpoint(f"{directory}/db")
+            if sum(other > index for other in self.indices()) < RECOVERY_SNAPSHOTS:
+                checkpoint(f"{directory}/{_CHECKPOINT}")
             stored, manifest = self._seal(index, state, manifest)
             self._disk.write(f"{directory}/{_STATE}", stored)
             self._disk.write(f"{directory}/{_MANIFEST}", _encode_manifest(index, stored, manifest))
-        self._prune()
+        self._remove_leftovers()
         return directory, len(state)
 
     def load(self) -> tuple[int, bytes, bytes] | None:
@@ -88,15 +101,39 @@ class SnapshotStore:
 
     def indices(self) -> list[int]:
         """Return the indexes of snapshots with a valid manifest, newest first."""
-        return [index for index in self._all_indices() if self._read_manifest(index) is not None]
+        return list(self.sizes())
+
+    def sizes(self) -> dict[int, int]:
+        """Return the stored state size of each snapshot with a valid manifest, newest first."""
+        sizes: dict[int, int] = {}
+        for index in self._all_indices():
+            if index in self._past_sizes:
+                sizes[index] = self._past_sizes[index]
+            elif manifest := self._read_manifest(index):
+                sizes[index] = manifest.state_bytes
+        self._past_sizes = dict(list(sizes.items())[RECOVERY_SNAPSHOTS:])
+        return sizes
 
     def damaged(self) -> list[int]:
-        """Return the indexes of the snapshots that were completed, but fail their checksums."""
-        return [
+        """Return the indexes of the recovery snapshots that were completed, but fail their checksums."""
+        completed = (
             index
             for index in self._all_indices()
-            if _MANIFEST in self._disk.list(self._directory(index)) and self._read(index) is None
+            if _MANIFEST in self._disk.list(self._directory(index))
+        )
+        return [
+            index for index in islice(completed, RECOVERY_SNAPSHOTS) if not self.is_intact(index)
         ]
+
+    def is_intact(self, index: int) -> bool:
+        """Return whether a snapshot exists and passes its checksums."""
+        return self._read(index) is not None
+
+    def remove(self, index: int) -> None:
+        """Delete a snapshot, if it exists. The manifest goes first, so a crash leaves no valid part."""
+        self._past_sizes.pop(index, None)
+        self._disk.remove_tree(f"{self._directory(index)}/{_MANIFEST}")
+        self._disk.remove_tree(self._directory(index))
 
     def _directory(self, index: int) -> str:
         return f"{self._path}/{_PREFIX}{index:020d}"
@@ -109,8 +146,8 @@ class SnapshotStore:
         )
         return sorted((int(name) for name in names if name.isdigit()), reverse=True)
 
-    def _read_manifest(self, index: int) -> tuple[str, bytes] | None:
-        """Return the state's digest and the caller's manifest, or None if the file is invalid."""
+    def _read_manifest(self, index: int) -> _StoredManifest | None:
+        """Parse a snapshot's manifest file, or return None if it is invalid."""
         content = self._disk.read(f"{self._directory(index)}/{_MANIFEST}")
         if content is None:
             return None
@@ -121,8 +158,12 @@ class SnapshotStore:
             fields = json.loads(body)
             if (fields["format"], fields["index"]) != (FORMAT, index):
                 return None
-            return fields["state_sha256"], base64.b64decode(fields["manifest"])
-        except (ValueError, TypeError, KeyError, RecursionError):
+            return _StoredManifest(
+                state_bytes=int(fields["state_bytes"]),
+                state_sha256=fields["state_sha256"],
+                caller_manifest=base64.b64decode(fields["manifest"]),
+            )
+        except (ValueError, TypeError, KeyError, RecursionError, OverflowError):
             return None
 
     def _read(self, index: int) -> tuple[bytes, bytes] | None:
@@ -131,9 +172,9 @@ class SnapshotStore:
         state = self._disk.read(f"{self._directory(index)}/{_STATE}")
         if manifest is None or state is None:
             return None
-        if hashlib.sha256(state).hexdigest() != manifest[0]:
+        if hashlib.sha256(state).hexdigest() != manifest.state_sha256:
             return None
-        return state, manifest[1]
+        return state, manifest.caller_manifest
 
     def _load(self, index: int) -> tuple[bytes, bytes] | None:
         stored = self._read(index)
@@ -169,12 +210,14 @@ class SnapshotStore:
             state.write(self._keyring.open(piece, _piece_context(start, manifest)))
         return state.getvalue(), opened
 
-    def _prune(self) -> None:
+    def _remove_leftovers(self) -> None:
+        """Delete interrupted snapshots, and the checkpoints of those that recovery no longer uses."""
         complete = self.indices()
-        keep = set(complete[:SNAPSHOTS_KEPT])
-        for index in self._all_indices():
-            if index not in keep and index < complete[0]:
-                self._disk.remove_tree(self._directory(index))
+        for index in set(self._all_indices()).difference(complete):
+            if index < complete[0]:
+                self.remove(index)
+        for index in complete[RECOVERY_SNAPSHOTS:]:
+            self._disk.remove_tree(f"{self._directory(index)}/{_CHECKPOINT}")
 
 
 def _manifest_context(index: int, stored_bytes: int) -> bytes:

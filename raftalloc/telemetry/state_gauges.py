@@ -56,6 +56,8 @@ class Scrape:
     time_offset_ms: int | None
     wall_clock_offset_ms: int | None
     store_problems: Mapping[str, str]
+    history_from_ms: int
+    is_history_shortened: bool
 
     @cached_property
     def waiting(self) -> list[_Waiting]:
@@ -215,6 +217,11 @@ def _damage_rows(scrape: Scrape) -> Iterator[Row]:
     for store, problem in scrape.store_problems.items():
         if store != "archive":  # It has a metric of its own.
             yield (store,), (bool(problem),)
+
+
+def _history_rows(scrape: Scrape) -> Iterator[Row]:
+    seconds = (scrape.now_ms - scrape.history_from_ms) / 1000 if scrape.history_from_ms else 0
+    yield (), (seconds, scrape.is_history_shortened)
 
 
 def _disk_rows(scrape: Scrape) -> Iterator[Row]:
@@ -385,6 +392,18 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
         ("store",),
         {"raftalloc_store_damaged": "1 if the `events`, `snapshots` or `rollups` are damaged."},
         _damage_rows,
+    ),
+    GaugeTable(
+        "history",
+        (),
+        {
+            "raftalloc_history_seconds": "How far back this replica can rebuild past states.",
+            "raftalloc_history_shortened": (
+                "1 if `storage.retention_gb` has deleted events that `storage.retention_days` "
+                "would keep."
+            ),
+        },
+        _history_rows,
     ),
     GaugeTable(
         "disk",

@@ -125,7 +125,11 @@ async def check_replicas(client: Client, _arguments: Arguments) -> list[dict[str
 
 
 async def find_history_start(client: Client, _arguments: Arguments) -> dict[str, int]:
-    """Return the time of the oldest retained event, or 0 if there is none."""
-    lowest = (await client.admin.status()).lowest_index
-    page = await client.events.read(events_pb2.ReadRequest(from_index=lowest, page_size=10))
+    """Return the time from which past states are available, or 0 if there are no events."""
+    status = await client.admin.status()
+    if status.history_from_ms:
+        return {"start_ms": status.history_from_ms}
+    # Replicas before 0.4.0 do not report it.
+    request = events_pb2.ReadRequest(from_index=status.lowest_index, page_size=10)
+    page = await client.events.read(request)
     return {"start_ms": page.events[0].at_ms if page.events else 0}

@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from raftalloc.core.codec.entries import Block, encode_block
 from raftalloc.service.fsm.retention import Retention
 from raftalloc.storage import rocks
 from raftalloc.system import SystemDisk
@@ -28,11 +29,15 @@ def store(tmp_path, monkeypatch, run):
     run(store.close())
 
 
+def random_block(index):
+    return encode_block(Block(index, index, os.urandom(BLOCK_BYTES), b"", bytes(32)))
+
+
 async def snapshot_and_prune(store, bytes_max, blocks=BLOCKS_PER_SNAPSHOT):
     """Append blocks, then run a pass. Return the bytes retained and the bytes in SST files."""
     _, last = await store.bounds()
     indices = range(last + 1, last + blocks + 1)
-    await store.append_all([(index, os.urandom(BLOCK_BYTES), KEYS) for index in indices])
+    await store.append_all([(index, random_block(index), KEYS) for index in indices])
     await store.save_snapshot(indices[-1], b"state", b"manifest")
     await Retention(store, age_ms_max=0, bytes_max=bytes_max).prune(now_ms=0)
     read = store._db.property_int_value

@@ -50,11 +50,20 @@ def test_complete_snapshot_is_not_rewritten(snapshots: SnapshotStore):
     assert (directory / "MANIFEST").stat().st_mtime_ns == before
 
 
-def test_damaged_snapshot_does_not_count_towards_retention(snapshots: SnapshotStore):
-    (save(snapshots, 10) / "state").write_bytes(b"damaged")
-    for index in (20, 30, 40, 50):
+def test_only_recovery_snapshots_keep_their_checkpoints(snapshots: SnapshotStore, tmp_path: Path):
+    for index in (20, 30, 40, 50, 10):
+        snapshots.save(index, b"state", b"said", lambda path: Path(path).mkdir())
+    assert snapshots.indices() == [50, 40, 30, 20, 10]
+    assert [path.parent.name[-2:] for path in sorted(tmp_path.glob("*/db"))] == ["40", "50"]
+
+
+def test_removed_snapshot_is_gone_for_another_reader(snapshots: SnapshotStore, tmp_path: Path):
+    for index in (10, 20, 30, 40):
         save(snapshots, index)
-    assert snapshots.indices() == [50, 40]
+    reader = SnapshotStore(SystemDisk(), str(tmp_path))
+    assert reader.sizes() == dict.fromkeys((40, 30, 20, 10), len(b"state 10"))
+    snapshots.remove(20)
+    assert reader.indices() == [40, 30, 10]
 
 
 def test_manifest_of_another_index_is_rejected(snapshots: SnapshotStore, tmp_path: Path):

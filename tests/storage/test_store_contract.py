@@ -119,7 +119,7 @@ def test_blocks_survive_reopening(opened: Opener, run: Run):
     run(scenario())
 
 
-def test_newest_snapshot_is_loaded_and_one_older_is_kept(opened: Opener, run: Run):
+def test_newest_snapshot_is_loaded_and_older_ones_stay_until_removed(opened: Opener, run: Run):
     async def scenario() -> None:
         async with opened() as store:
             await _fill(store, [3])
@@ -128,7 +128,9 @@ def test_newest_snapshot_is_loaded_and_one_older_is_kept(opened: Opener, run: Ru
                 assert str(index) in path
                 assert size == len(b"state 10")
         async with opened() as store:
-            assert await store.snapshots() == [40, 30]
+            await store.remove_snapshot(20)
+            assert await store.snapshots() == [40, 30, 10]
+            assert [index for index, _ in await store.snapshot_sizes()] == [40, 30, 10]
             assert await store.load_snapshot() == (40, b"state 40", b"said")
 
     run(scenario())

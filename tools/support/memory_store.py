@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-SNAPSHOTS_KEPT: Final = 2
 
 
 class MemoryStore:
@@ -64,8 +62,6 @@ class MemoryStore:
 
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
         self._snapshots[index] = (bytes(state), manifest)
-        for old in sorted(self._snapshots)[:-SNAPSHOTS_KEPT]:
-            del self._snapshots[old]
         return f"memory:{index}", len(state)
 
     async def load_snapshot(self) -> tuple[int, bytes, bytes] | None:
@@ -76,6 +72,12 @@ class MemoryStore:
 
     async def snapshots(self) -> list[int]:
         return sorted(self._snapshots, reverse=True)
+
+    async def snapshot_sizes(self) -> list[tuple[int, int]]:
+        return [(index, len(self._snapshots[index][0])) for index in await self.snapshots()]
+
+    async def remove_snapshot(self, index: int) -> None:
+        self._snapshots.pop(index, None)
 
     async def note(self) -> bytes:
         return self._metadata

@@ -95,6 +95,8 @@ class DirectorySource:
                 reached = page[-1][0]
             if not index and not await self._has_first_block():
                 raise MissingBlocks(0)
+            if 0 < time_ms < rewound.state.now_ms:  # The time is before the oldest state.
+                raise MissingBlocks(index)
         except MissingBlocks as missing:
             lowest = min(self._snapshots.indices(), default=head)
             raise Compacted(index, lowest) from missing

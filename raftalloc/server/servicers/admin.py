@@ -23,7 +23,7 @@ from raftalloc.service.fsm.failures import PROCEDURE, describe_failure
 from raftalloc.service.reads.whatif import Fork, TooMuch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Awaitable, Callable, Collection, Mapping
 
     from raftalloc.config import Config
     from raftalloc.ports import Clock, Consensus, EventReader
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.fsm.snapshotter import SerializedState
     from raftalloc.service.peers.gossip import Gossip
+    from raftalloc.service.reads.history_extent import HistoryExtent
 
 DIGEST_WAIT_SECONDS: Final = 2.0
 
@@ -68,6 +69,7 @@ class AdminServicer(ReplicasServicer):
         version: str,
         key_id: str,
         store_problems: Callable[[], Mapping[str, str]],
+        measure_history: Callable[[], Awaitable[HistoryExtent]],
         archive_key_ids: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._config = config
@@ -84,6 +86,7 @@ class AdminServicer(ReplicasServicer):
         self._version = version
         self._key_id = key_id
         self._store_problems = store_problems
+        self._measure_history = measure_history
         self._archive_key_ids = archive_key_ids
         self._started = clock.monotonic()
 
@@ -95,6 +98,7 @@ class AdminServicer(ReplicasServicer):
             lowest, stored = await self._store.bounds()
         except DataDirectoryError:  # `store_problems` reports it.
             lowest = stored = 0
+        history = await self._measure_history()
         at_ms = validation.time_ms("digest_at_ms", request.digest_at_ms)
         digest = await self._digest_at(at_ms) if request.with_digest else None
         # Do not await below: all values must come from the same state.
@@ -155,6 +159,9 @@ class AdminServicer(ReplicasServicer):
             unconfirmed_step_ms=state.operations.unconfirmed_step_ms,
             last_backup_ms=state.operations.backup_ms,
             store_problems={name: text for name, text in self._store_problems().items() if text},
+            history_from_index=history.from_index,
+            history_from_ms=history.from_ms,
+            history_shortened=history.is_shortened_by_size,
         )
         response.forwarding_problem = self._forwarding.lasting_problem
         if (credentials := self._credentials) is not None:

@@ -38,6 +38,7 @@ from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.fsm.failures import EntryFailed
 from raftalloc.service.fsm.retention import Retention
+from raftalloc.service.history.keeper import HistoryKeeper
 from raftalloc.service.leader.bulk_turns import BulkTurns
 from raftalloc.service.leader.id_pacer import IdPacer
 from raftalloc.service.leader.proposer import Proposer
@@ -95,6 +96,7 @@ class Components:
     leadership: Leadership
     clock: ClusterClock
     past_states: PastStates
+    history: HistoryKeeper
     rollups: RollupFollower
     estimates: LiveEstimator
     digests: DivergenceDetector
@@ -174,13 +176,15 @@ class ComponentBuilder(BuildContext):
         audit = open_audit(
             self, engine, store, retention, directory.keyring, consensus, proposer, cluster_clock
         )
+        past_states = self._build_past_states(directory, engine, cluster_clock)
+        history = self._build_history(engine, store, retention, past_states, consensus)
         if engine.expects_batches:
             await KERNEL_LOADER.wait(self.ports.clock)
         await consensus.start()
         await ticker.start()
         event_repair.start()
         store.scrubber.start()
-        past_states = self._build_past_states(directory, engine, cluster_clock)
+        history.start()
         return Components(
             store=engine.history,
             engine=engine,
@@ -192,6 +196,7 @@ class ComponentBuilder(BuildContext):
             leadership=self._build_leadership(consensus, ticker),
             clock=cluster_clock,
             past_states=past_states,
+            history=history,
             rollups=rollups,
             estimates=self._build_estimates(engine, past_states, rollups, cluster_clock),
             digests=gossip.digests,
@@ -426,6 +431,26 @@ class ComponentBuilder(BuildContext):
         )
         self.exit_stack.push_async_callback(past_states.close)
         return past_states
+
+    def _build_history(
+        self,
+        engine: Engine,
+        store: PrunableStore,
+        retention: Retention,
+        past_states: PastStates,
+        consensus: InstrumentedReplica,
+    ) -> HistoryKeeper:
+        history = HistoryKeeper(
+            engine=engine,
+            store=store,
+            retention=retention,
+            past_states=past_states,
+            peers=consensus,
+            clock=self.ports.clock,
+            cluster_id=self.config.cluster_id,
+        )
+        self.exit_stack.push_async_callback(history.close)
+        return history
 
     def _build_rollups(
         self,

@@ -37,6 +37,8 @@ def register_state_gauges(metrics: Metrics, components: Components, directory: s
             time_offset_ms=components.clock.offset_ms(),
             wall_clock_offset_ms=components.clock.local_offset_ms(),
             store_problems=components.store_problems(),
+            history_from_ms=components.history.extent.from_ms,
+            is_history_shortened=components.history.extent.is_shortened_by_size,
         )
 
     metrics.register(TableCollector(TABLES, sample, metrics.guard))

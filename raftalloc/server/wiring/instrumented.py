@@ -100,6 +100,12 @@ class InstrumentedStore:
     async def snapshots(self) -> list[int]:
         return await self._inner.snapshots()
 
+    async def snapshot_sizes(self) -> list[tuple[int, int]]:
+        return await self._inner.snapshot_sizes()
+
+    async def remove_snapshot(self, index: int) -> None:
+        await self._inner.remove_snapshot(index)
+
     async def note(self) -> bytes:
         return await self._inner.note()
 

@@ -436,6 +436,7 @@ def _build_servicers(
             version=installed_version(),
             cluster_clock=components.clock,
             store_problems=components.store_problems,
+            measure_history=components.history.measure,
             key_id=components.keyring.active_id,
             archive_key_ids=components.audit.archive_key_ids,
         ),

@@ -102,6 +102,10 @@ class QueryWorker:
                     self._replayer.state, recent, targets, request, now_ms, process_time
                 )
                 return msgpack.packb((ranges.pack(), process_time() - started))
+            case "time_ms":
+                return self._replayer.state.now_ms
+            case "snapshot_part":
+                return msgpack.packb(self._replayer.snapshot_part(*arguments))
             case "digest":
                 return content_digest(self._replayer.state).encode()
             case _:

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgpack
 
+from raftalloc.core.codec import entries
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -51,8 +53,9 @@ class ContiguousHistory:
         return (first[0][0], highest) if first else (0, 0)
 
     async def snapshots(self) -> list[int]:
-        """Return the indices of complete snapshots, newest first."""
-        return await self._store.snapshots()
+        """Return the indices of the complete snapshots after the newest gap, newest first."""
+        snapshots = await self._store.snapshots()
+        return [index for index in snapshots if index + 1 >= self._gaps.floor]
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +94,11 @@ class Gaps:
     def floor(self) -> int:
         """First index after the newest gap, or 0 if there are no gaps."""
         return self._gaps[-1].until + 1 if self._gaps else 0
+
+    @property
+    def lost_until(self) -> int:
+        """Last index of the newest gap that no replica can fill, or 0 if there is none."""
+        return max((gap.until for gap in self._gaps if gap.is_lost), default=0)
 
     @property
     def next_to_repair(self) -> Gap | None:
@@ -138,6 +146,19 @@ class Gaps:
         async with self._write_lock:
             await self._write(_truncate(self._gaps, index, chain))
 
+    async def reopen(self, index: int, chain: bytes) -> bool:
+        """Let repair retry the blocks after `index` in a lost gap, now that `chain` can verify them.
+
+        Returns whether `index` is in such a gap.
+        """
+        for gap in self._gaps:
+            if gap.is_lost and gap.after < index < gap.until:
+                lost = Gap(gap.after, gap.after_chain, index, chain, is_lost=True)
+                await self.fill(gap, (lost, Gap(index, chain, gap.until, gap.until_chain)), ())
+                self.changed.set()
+                return True
+        return False
+
     async def fill(
         self, gap: Gap, remaining: Sequence[Gap], blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
@@ -160,6 +181,17 @@ class Gaps:
         rows = [astuple(gap) for gap in gaps]
         await self._store.set_note(msgpack.packb(rows) if rows else b"", blocks)
         self._gaps = tuple(gaps)
+
+
+def is_first_block(data: bytes) -> bool:
+    """Return whether a block is the first in the hash chain."""
+    return extends_chain(entries.CHAIN_START, data)
+
+
+def extends_chain(chain: bytes, data: bytes) -> bool:
+    """Return whether a block directly follows the one whose hash is `chain`. Raises `ValueError`."""
+    block = entries.decode_block(data)
+    return block.chain == entries.next_chain(chain, block.index, block.entry, block.events)
 
 
 def _truncate(gaps: Sequence[Gap], index: int, chain: bytes) -> tuple[Gap, ...]:

@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
+from raftalloc.ports import RECOVERY_SNAPSHOTS
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -52,6 +53,15 @@ class Scrubber:
             logger.error("a snapshot is damaged; check the disk", indexes=indexes)
         self.snapshot_problem = indexes and f"the snapshot at index {indexes} is damaged"
 
+    async def _remove_damaged_past_states(self) -> None:
+        """Remove the older snapshots that are damaged. Queries then replay from an earlier one."""
+        for index in (await self._store.snapshots())[RECOVERY_SNAPSHOTS:]:
+            await self._clock.sleep(PAUSE_SECONDS)
+            is_intact = await self._store.is_snapshot_intact(index)
+            if not is_intact and index in await self._store.snapshots():
+                logger.error("removing a damaged past state; check the disk", index=index)
+                await self._store.remove_snapshot(index)
+
     async def _run(self) -> None:
         while True:
             try:
@@ -61,6 +71,7 @@ class Scrubber:
                     await self._clock.sleep(PAUSE_SECONDS)
                 if self.event_problem == known:
                     self.event_problem = ""
+                await self._remove_damaged_past_states()
             except (DataDirectoryError, ReplicaFailed, OSError) as error:
                 self.report(error)
             await self._clock.sleep(PASS_SECONDS)

@@ -12,10 +12,9 @@ from raftalloc.audit.chain import ChainHead
 from raftalloc.core.codec import entries
 from raftalloc.core.model.restores import JUMP_MIN
 from raftalloc.errors import RaftallocError, Unavailable
-from raftalloc.service.fsm.event_log import INDEX_MAX
+from raftalloc.service.fsm.event_log import INDEX_MAX, is_first_block
 from raftalloc.service.fsm.restores import last_index_before, stored_losses
 from raftalloc.service.fsm.retention import first_index_since
-from raftalloc.service.watch.streams import is_first_block
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Iterator

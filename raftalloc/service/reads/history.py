@@ -26,8 +26,8 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import views
+from raftalloc.service.fsm.event_log import is_first_block
 from raftalloc.service.fsm.indexing import find_allocation
-from raftalloc.service.watch.streams import is_first_block
 from raftalloc.service.watch.subscriptions import EventFilter, LoggedEvent, filter_events
 
 if TYPE_CHECKING:

@@ -5,7 +5,8 @@ module runs in the replica: it resolves the log index, streams blocks to a worke
 number of workers, waiting callers and the query time. The event loop only forwards bytes, and
 workers cannot touch the live state.
 
-Cancelling a caller does not cancel the work, so a retry reuses the worker's progress.
+Cancelling a caller does not cancel the work, and a long replay pauses before the time limit, so a
+retry reuses the worker's progress.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from raftalloc.errors import (
     Unavailable,
 )
 from raftalloc.service.fsm.retention import first_index_since
+from raftalloc.service.reads.history_extent import find_oldest_state
 from raftalloc.service.reads.live_copy import LiveCopier
 from raftalloc.telemetry.logs import get_logger
 
@@ -39,6 +41,8 @@ WAITING_MAX: Final = 16
 PAGE_BLOCKS: Final = 128
 QUERY_SECONDS_MAX: Final = 60.0
 """Time limit per query, after which the worker is killed."""
+REPLAY_SHARE: Final = 0.75
+"""The part of the time limit after which a replay pauses."""
 IDLE_SECONDS: Final = 60.0
 """Stop a worker after this much idle time, since it holds a full state in memory."""
 _CALLER_ERRORS: Final = ("Rejected", "Forbidden", "InvalidRequest")
@@ -63,11 +67,12 @@ class LogPosition:
 
 @dataclass(frozen=True, slots=True)
 class _Query:
-    """A worker call."""
+    """A worker call. A nonzero `time_ms` is the time that the state must not be later than."""
 
     name: str
     arguments: tuple[object, ...]
     accepts_later_state: bool
+    time_ms: int
 
 
 class ReaderError(Exception):
@@ -127,7 +132,7 @@ class PastStates:
             ReaderError: The worker returned an error.
         """
         index = await self._resolve_index(at)
-        return await self._dispatch(index, _Query(method, arguments, at.is_now))
+        return await self._dispatch(index, _Query(method, arguments, at.is_now, at.time_ms))
 
     async def _dispatch(self, index: int, query: _Query) -> bytes:
         worker = await self._acquire(index)
@@ -186,12 +191,8 @@ class PastStates:
             return DataDirectoryError(
                 f"the event store is damaged: blocks are missing before index {block_index}"
             )
-        snapshots = [
-            snapshot_index
-            for snapshot_index in await self._store.snapshots()
-            if snapshot_index >= block_index - 1
-        ]
-        return Compacted(index, min(snapshots, default=self._engine.index))
+        start = await find_oldest_state(self._store, after=index)
+        return Compacted(index, self._engine.index if start is None else start)
 
     # Worker management
 
@@ -237,6 +238,7 @@ class PastStates:
         timer = self._clock.call_later(
             self._seconds_max, lambda: self._stop_worker(worker, timed_out=True)
         )
+        worker.replay_deadline = self._clock.monotonic() + self._seconds_max * REPLAY_SHARE
         try:
             if worker.child is None:
                 module, *arguments = self._program
@@ -247,6 +249,9 @@ class PastStates:
                 await self._catch_up(worker, index)
             elif worker.index != index:
                 await self._rewind(worker, index)
+            # A time before the oldest block resolves to the base state, which may be later.
+            if query.time_ms and await worker.call("time_ms") > query.time_ms:
+                raise Compacted(max(0, worker.index - 1), worker.index)
             result: bytes = await worker.call(query.name, *query.arguments)
             return result
         except ReaderError as error:
@@ -259,7 +264,7 @@ class PastStates:
             self._check_open()
             if worker.timed_out:
                 raise Unavailable(
-                    f"the query took longer than {self._seconds_max:g} s; narrow it or query just after a snapshot"
+                    f"the query took longer than {self._seconds_max:g} s; narrow it"
                 ) from eof
             raise Unavailable("the query worker exited; try again") from eof
         finally:
@@ -301,6 +306,12 @@ class PastStates:
             if block_index:
                 raise await self._missing_block_error(index, block_index)
             reached = page[-1][0]
+            if reached < index and self._clock.monotonic() > worker.replay_deadline:
+                worker.index = reached
+                raise Unavailable(
+                    f"rebuilding the state at index {index} has reached index {reached}; "
+                    "try again to continue"
+                )
         worker.index = index
 
     def _stop_worker(self, worker: _Worker, *, timed_out: bool = False) -> None:
@@ -331,6 +342,7 @@ class _Worker:
         """`LiveCopier.events` when the state was current, or None if it never was."""
         self.is_busy = False
         self.timed_out = False
+        self.replay_deadline = 0.0
         self.idle_timer: Timer | None = None
 
     def acquire(self) -> _Worker:

@@ -7,16 +7,30 @@ the result is either exact or an error.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from raftalloc.core.codec import entries
 from raftalloc.core.state.root import State
 from raftalloc.errors import DataDirectoryError
-from raftalloc.service.fsm.recovery import decode_local_snapshot
+from raftalloc.service.fsm.event_log import extends_chain
+from raftalloc.service.fsm.recovery import decode_local_snapshot, hash_state
 from raftalloc.service.fsm.replay import fold_block
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+PART_BYTES: Final = 192 << 10
+"""Small enough for a message to a peer."""
+
+
+class SnapshotPart(NamedTuple):
+    """A part of a serialized state, with the facts about the whole. Sent to peers by position."""
+
+    log_index: int
+    chain: bytes
+    state_digest: str
+    total_bytes: int
+    data: bytes
 
 
 class SnapshotDirectory(Protocol):
@@ -44,6 +58,8 @@ class StateCursor:
         self._snapshots = snapshots
         self.state = State.genesis()
         self.chain: bytes = entries.CHAIN_START
+        self._serialized: SnapshotPart | None = None
+        """The whole serialized state, while `snapshot_part` is reading it."""
 
     def rewind(self, index: int) -> int:
         """Move to the closest state at or below `index` and return its index, to fold from."""
@@ -93,6 +109,16 @@ class StateCursor:
         self.state = State.genesis()
         self.chain = entries.CHAIN_START
 
+    def snapshot_part(self, offset: int) -> SnapshotPart:
+        """Return the part of the serialized state that starts at `offset`."""
+        whole = self._serialized
+        if whole is None or whole.chain != self.chain:
+            data = entries.encode_state(self.state)
+            whole = SnapshotPart(self.state.index, self.chain, hash_state(data), len(data), data)
+        end = offset + PART_BYTES
+        self._serialized = whole if end < whole.total_bytes else None
+        return whole._replace(data=whole.data[offset:end])
+
     def fork(self) -> State:
         """Return an independent copy of the state. Costs O(state)."""
         return entries.decode_state(entries.encode_state(self.state))
@@ -110,7 +136,6 @@ class StateCursor:
 def _extends_chain(chain: bytes, data: bytes) -> bool:
     """Return whether a block extends `chain`. Also True if unreadable: corrupt, not missing."""
     try:
-        block = entries.decode_block(data)
+        return extends_chain(chain, data)
     except ValueError:
         return True
-    return entries.next_chain(chain, block.index, block.entry, block.events) == block.chain

@@ -9,9 +9,9 @@ from raftalloc.core import work
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.results import EVENTS
 from raftalloc.core.model import events
+from raftalloc.service.fsm.event_log import is_first_block
 from raftalloc.service.fsm.indexing import agent_key, workflow_key
 from raftalloc.service.reads.history import INDEX_MAX, PAGE_BLOCKS
-from raftalloc.service.watch.streams import is_first_block
 from raftalloc.service.watch.subscriptions import EventFilter, LoggedEvent, filter_events
 
 if TYPE_CHECKING:

@@ -21,6 +21,7 @@ from raftalloc.errors import (
     ReplicaFailed,
     Unavailable,
 )
+from raftalloc.service.fsm.event_log import is_first_block
 from raftalloc.service.fsm.restores import find_restore_over
 from raftalloc.service.watch.subscriptions import (
     BufferedMatches,
@@ -397,14 +398,6 @@ def throttle_seconds(watchers: int) -> float:
     """
     return min(
         THROTTLE_SECONDS_MAX, max(0, watchers - UNTHROTTLED_WATCHERS) / MESSAGES_PER_SECOND_MAX
-    )
-
-
-def is_first_block(data: bytes) -> bool:
-    """Return whether a block is the first in the hash chain."""
-    block = entries.decode_block(data)
-    return block.chain == entries.next_chain(
-        entries.CHAIN_START, block.index, block.entry, block.events
     )
 
 

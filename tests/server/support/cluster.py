@@ -56,23 +56,26 @@ class InProcessCluster:
         return found
 
 
-def cluster_config(path: Path, ports: Sequence[int]) -> Config:
+def cluster_config(path: Path, ports: Sequence[int], extra: str = "") -> Config:
     text = '[cluster]\nid = "t"\n[storage]\nevent_store = "inline"\n[tls]\nmode = "off"\n'
     text += f"[limits]\nmessage_bytes = {MESSAGE_BYTES}\n"
     for row in range(3):
         text += f"[replicas.n{row}]\n"
         for name, port in zip(("grpc", "raft", "http"), ports[3 * row :], strict=False):
             text += f'{name} = "127.0.0.1:{port}"\n'
-    (path / "cluster.toml").write_text(text)
+    (path / "cluster.toml").write_text(text + extra)
     return load_config(path / "cluster.toml", {})
 
 
 @asynccontextmanager
 async def running_cluster(
-    path: Path, free_ports: Callable[[int], list[int]]
+    path: Path,
+    free_ports: Callable[[int], list[int]],
+    extra: str = "",
+    clock: SystemClock | None = None,
 ) -> AsyncIterator[InProcessCluster]:
-    config = cluster_config(path, free_ports(9))
-    clock = SystemClock()
+    config = cluster_config(path, free_ports(9), extra)
+    clock = clock or SystemClock()
     network = LocalNetwork(clock)
     ports = system_ports(clock=clock, net=network)
     fatal: list[BaseException] = []

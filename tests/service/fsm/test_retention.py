@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import pytest
 
+from raftalloc.core.codec import entries
+from raftalloc.service.fsm import thinning
 from raftalloc.service.fsm.retention import Retention
 from tests.service.support.fakes import Replica, cpu_request, entry_of, node
 from tools.support.memory_store import MemoryStore
@@ -53,8 +56,9 @@ def test_size_limit_prunes_the_oldest_blocks_first(run: Run):
     async def scenario() -> None:
         store = MemoryStore()
         replica = await filled_replica(store, snapshots=(90, 100))
-        size = await store.size()
-        await Retention(store, age_ms_max=0, bytes_max=size // 2).prune(now_ms=100_000)
+        snapshot_bytes = sum(size for _, size in await store.snapshot_sizes())
+        bytes_max = snapshot_bytes + await store.size() // 2
+        await Retention(store, age_ms_max=0, bytes_max=bytes_max).prune(now_ms=100_000)
         assert 4 <= len(await stored_indexes(store)) <= 6
         assert max(await stored_indexes(store)) == 100
         await replica.close()
@@ -117,3 +121,61 @@ def test_the_lowest_hold_limits_pruning_until_it_advances(run: Run):
         await replica.close()
 
     run(scenario())
+
+
+def test_blocks_wait_for_a_requested_base(run: Run):
+    async def scenario() -> None:
+        store = MemoryStore()
+        replica = await filled_replica(store, snapshots=(20, 90, 100))
+        retention = Retention(store, age_ms_max=45_000, bytes_max=0)
+        requested: list[int] = []
+        retention.request_base = lambda index: requested.append(index) is None
+        await retention.prune(now_ms=100_000)
+        assert requested == [50]
+        assert (await stored_indexes(store))[0] == 30
+        await store.save_snapshot(50, b"state", b"")
+        await retention.prune(now_ms=100_000)
+        assert (await stored_indexes(store))[0] == 60
+        assert await store.snapshots() == [100, 90, 50]
+        await replica.close()
+
+    run(scenario())
+
+
+async def run_steadily(retention: Retention, store: MemoryStore, state_bytes: int) -> None:
+    """Write a block of 1 kB a second and a snapshot after every fifth. Check the base each time."""
+    requested: list[int] = []
+    retention.request_base = lambda index: requested.append(index) is None
+    chain = entries.CHAIN_START
+    for index in range(1, 3_001):
+        chain = entries.next_chain(chain, index, bytes(1_000), b"")
+        block = entries.Block(index, index * 1_000, bytes(1_000), b"", chain)
+        await store.append(index, entries.encode_block(block), [])
+        if index % 5 == 0:
+            requested.append(index)
+        while requested:
+            await store.save_snapshot(requested.pop(), bytes(state_bytes), b"")
+            await retention.prune(now_ms=index * 1_000)
+        lowest, _ = await store.bounds()
+        assert lowest == 1 or min(await store.snapshots()) == lowest - 1
+
+
+@pytest.mark.parametrize("state_bytes", [2_000, 40_000, 200_000])
+def test_snapshots_count_towards_the_size_limit(run: Run, state_bytes: int):
+    store = MemoryStore()
+    retention = Retention(store, age_ms_max=10**9, bytes_max=1_000_000)
+    run(run_steadily(retention, store, state_bytes))
+    assert run(retention.is_shortened_by_size(now_ms=3_000_000))
+    assert 850_000 < retention.store_bytes <= 1_000_000
+
+
+def test_snapshots_stay_spread_over_the_retention_period(run: Run, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(thinning, "SNAPSHOTS_MAX", 32)
+    store = MemoryStore()
+    retention = Retention(store, age_ms_max=1_000_000, bytes_max=10**9)
+    run(run_steadily(retention, store, state_bytes=100))
+    snapshots = run(store.snapshots())
+    assert len(snapshots) <= 32
+    assert 1_000 <= 3_000 - snapshots[-1] <= 1_070
+    assert max(newer - older for newer, older in pairwise(snapshots)) <= 100
+    assert not run(retention.is_shortened_by_size(now_ms=3_000_000))

@@ -87,6 +87,7 @@ def test_pruned_position_reports_the_lowest_retained_index(run: Run):
     async def scenario() -> None:
         store = MemoryStore()
         replica, digests = await replica_after(store, simple_entries(40), snapshot_entries=10)
+        await store.remove_snapshot(10)
         await store.prune(15)
         past, _ = open_past_states(replica, store)
         lowest = min(each for each in await store.snapshots() if each >= 14)
@@ -202,6 +203,40 @@ def test_timed_out_worker_is_killed_and_replaced(run: Run):
         await past.close()
         await replica.close()
 
+    run(scenario())
+
+
+def test_time_before_the_base_state_is_compacted(run: Run):
+    async def scenario() -> None:
+        store = MemoryStore()
+        replica, digests = await replica_after(store, simple_entries(25), snapshot_entries=10)
+        await store.prune(11)
+        past, _ = open_past_states(replica, store)
+        assert (await past.query(LogPosition(time_ms=1_009_000), "digest")).decode() == digests[10]
+        with pytest.raises(Compacted) as raised:
+            await past.query(LogPosition(time_ms=1_008_999), "digest")
+        assert raised.value.lowest_index == 10
+        await past.close()
+        await replica.close()
+
+    run(scenario())
+
+
+def test_long_replay_pauses_and_a_retry_continues_it(run: Run, monkeypatch: pytest.MonkeyPatch):
+    async def scenario() -> None:
+        store = MemoryStore()
+        replica, digests = await replica_after(store, simple_entries(9))
+        past, spawn = open_past_states(replica, store)
+        for reached in (3, 6):
+            with pytest.raises(Unavailable, match=f"has reached index {reached}"):
+                await past.query(LogPosition(9), "digest")
+        assert (await past.query(LogPosition(9), "digest")).decode() == digests[9]
+        assert spawn.frames.count("fold") == 3
+        await past.close()
+        await replica.close()
+
+    monkeypatch.setattr("raftalloc.service.reads.past_states.PAGE_BLOCKS", 3)
+    monkeypatch.setattr("raftalloc.service.reads.past_states.REPLAY_SHARE", -1)
     run(scenario())
 
 

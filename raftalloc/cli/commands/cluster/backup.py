@@ -138,7 +138,7 @@ def restore(
         raise InvalidRequest("config", "is required", "name the new cluster.toml, or use --verify")
     loaded = load_config(config)
     with ProgressBar() as progress:
-        steps = len(loaded.replicas) + 1
+        steps = 2  # Checking the source, and creating the directories.
         step = iter(range(steps))
         result = make(
             file,

@@ -11,7 +11,7 @@ from raftalloc.api.v1 import admin_pb2, events_pb2, rollups_pb2
 from raftalloc.cli.commands.cluster.status import fetch_statuses
 from raftalloc.cli.progress import ProgressBar
 from raftalloc.client.rpc.status import UnknownMethod
-from raftalloc.errors import OutcomeUnknown, ReplicaFailed, Unavailable
+from raftalloc.errors import Compacted, OutcomeUnknown, ReplicaFailed, Unavailable
 from raftalloc.server.offline_backup import BackupResult
 from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter
 from raftalloc.storage.salvage import PAGE_BLOCKS, describe_salvage, find_intact_start
@@ -27,6 +27,8 @@ RECORD_SECONDS: Final = 10.0
 """A backup must not depend on a quorum, so it waits no longer for its log entries."""
 CATCH_UP_POLLS: Final = 100
 POLL_SECONDS: Final = 0.1
+PRUNED_ATTEMPTS_MAX: Final = 3
+"""Retention can delete the oldest events while a backup is reading them."""
 _FAILURES: Final = (ReplicaFailed, Unavailable, OutcomeUnknown)
 
 
@@ -106,6 +108,14 @@ class _Backup:
     async def _write(
         self, endpoint: str, position: int = 0, *, with_rollups: bool = True
     ) -> tuple[int, int]:
+        for _ in range(PRUNED_ATTEMPTS_MAX - 1):
+            with suppress(Compacted):
+                return await self._write_once(endpoint, position, with_rollups=with_rollups)
+        return await self._write_once(endpoint, position, with_rollups=with_rollups)
+
+    async def _write_once(
+        self, endpoint: str, position: int, *, with_rollups: bool
+    ) -> tuple[int, int]:
         client = self._client
         rollups = rollups_pb2.ExportRollupsResponse()
         blocks = 0
@@ -117,6 +127,8 @@ class _Backup:
         with ProgressBar() as progress, BackupWriter(self._file, self._keyring) as writer:
             index = await _write_state(client, endpoint, writer, status)
             await _write_rollups(client, endpoint, writer, rollups)
+            if not position:  # A salvaged backup lacks the blocks that follow the base.
+                await _write_base(client, endpoint, writer, index)
             while position <= index:
                 request = events_pb2.ReadBlocksRequest(from_index=position, page_size=PAGE_BLOCKS)
                 page = await client.events.read_blocks(request, endpoint=endpoint)
@@ -144,6 +156,20 @@ async def _write_rollups(
         writer.write_rollups(response.part)
         request.offset += len(response.part)
         response = await client.usage.export_rollups(request, endpoint=endpoint)
+
+
+async def _write_base(client: Client, endpoint: str, writer: BackupWriter, last_index: int) -> None:
+    """Write the oldest past state, unless the blocks start from the empty state."""
+    index = (await client.admin.status(endpoint=endpoint)).history_from_index
+    if not 0 < index < last_index:
+        return
+    request = admin_pb2.ReadStateRequest(at_index=index)
+    while True:
+        part = await client.admin.read_state(request, endpoint=endpoint)
+        writer.write_base(part.index, bytes.fromhex(part.chain_digest), part.part)
+        request.offset += len(part.part)
+        if request.offset >= part.total_bytes:
+            return
 
 
 async def _write_state(

@@ -10,7 +10,7 @@ import typer
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
-from raftalloc.cli.commands.cluster.status_problems import find_problems
+from raftalloc.cli.commands.cluster.status_problems import find_problems, find_warnings
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.local_cluster import find_leader, member_ids
 from raftalloc.cli.output import Exit
@@ -108,6 +108,7 @@ def status(
     statuses = connection.call(lambda client: fetch_statuses(client, with_digest=digest))
     summary = assess_health(statuses)
     problems = list(find_problems(_successful_responses(statuses)))
+    warnings = list(find_warnings(_successful_responses(statuses)))
     if connection.as_json:
         output.show_json(
             {
@@ -119,6 +120,8 @@ def status(
                 "paused_index": summary.paused_index,
                 "digests_differ": summary.diverged,
                 "problems": [each.text for each in problems],
+                "warnings": [warning.text for warning in warnings],
+                "history_from_ms": _history_from_ms(_successful_responses(statuses)),
                 "replicas": {
                     endpoint: {"error": output.error_record(response)}
                     if isinstance(response, RaftallocError)
@@ -129,7 +132,7 @@ def status(
         )
     else:
         _print_status(statuses, summary)
-        for problem in problems:
+        for problem in problems + warnings:
             output.print_line(f"warning: {problem.text}", note=problem.remedy, error=True)
     if summary.exit_code is not Exit.OK:
         raise typer.Exit(int(summary.exit_code))
@@ -222,6 +225,12 @@ def _latest_status(
 ) -> admin_pb2.StatusResponse | None:
     """Return the newest status, preferring members: a removed replica's view is stale."""
     return max(responses, key=lambda each: (not each.removed, each.applied_index), default=None)
+
+
+def _history_from_ms(responses: Sequence[admin_pb2.StatusResponse]) -> int:
+    """Return the time from which every member can rebuild past states, or 0 if none reports it."""
+    members = (response for response in responses if not response.removed)
+    return max((response.history_from_ms for response in members), default=0)
 
 
 def _learners(latest: admin_pb2.StatusResponse | None) -> tuple[str, ...]:
@@ -415,6 +424,9 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
             note=f"clock {output.format_time(latest.clock_ms)}"
             + (f", last backup {output.format_time(at)}" if (at := latest.last_backup_ms) else ""),
         )
+        if from_ms := _history_from_ms(responses):
+            length = output.format_duration(max(0, latest.clock_ms - from_ms))
+            output.print_line(f"history reaches back to {output.format_time(from_ms)}", note=length)
         if latest.paused_index:
             output.print_line(
                 f"RECOVERY MODE: timers and admission have been paused since index {latest.paused_index}, "

@@ -19,14 +19,14 @@ _STORE_REMEDIES: Final = {
 
 
 class Problem(NamedTuple):
-    """A warning that fails `status --strict`."""
+    """A warning and its remedy."""
 
     text: str
     remedy: str
 
 
 def find_problems(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
-    """Yield the problems of the cluster, and then those of each member."""
+    """Yield the problems of the cluster, and then those of each member. They fail `--strict`."""
     members = [each for each in responses if not each.removed]
     if not members:
         return
@@ -55,6 +55,19 @@ def find_problems(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
             yield Problem(text, "synchronize it with NTP")
         for store, problem in sorted(each.store_problems.items()):
             yield Problem(f"{each.replica_id}: {problem}", _STORE_REMEDIES.get(store, ""))
+
+
+def find_warnings(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
+    """Yield the warnings that do not fail `--strict`, because the replicas are healthy."""
+    shortened = [status for status in responses if status.history_shortened and not status.removed]
+    if shortened:
+        names = ", ".join(status.replica_id for status in shortened)
+        length_ms = min(status.clock_ms - status.history_from_ms for status in shortened)
+        yield Problem(
+            f"{names}: the size limit keeps only {format_duration(max(0, length_ms))} of history, "
+            "less than storage.retention_days",
+            "raise storage.retention_gb if the disk has room, or lower storage.retention_days",
+        )
 
 
 def _describe(offset_ms: int) -> str:

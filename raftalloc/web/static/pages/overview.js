@@ -139,6 +139,13 @@ function queueHead({ rows }) {
   ]);
 }
 
+function historyLength(status) {
+  const from = Number(status.history_from_ms ?? 0);
+  if (!from) return muted("–");
+  const length = elapsed(Math.max(0, Number(status.clock_ms) - from));
+  return status.history_shortened ? stacked(length, "shortened by the size limit") : length;
+}
+
 function replicaTable(replicas) {
   const role = ({ member, status }) => {
     if (!status) return badge("unreachable", "bad");
@@ -150,6 +157,7 @@ function replicaTable(replicas) {
     ["Role", (replica) => stacked(role(replica), replica.status?.divergence)],
     ["Version", figure((status) => status.version), "number"],
     ["Log index", figure((status) => number(status.applied_index)), "number"],
+    ["History", figure(historyLength), "number"],
     ["Uptime", figure((status) => elapsed(status.uptime_ms)), "number"],
   ]);
 }

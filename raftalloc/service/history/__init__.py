@@ -1,0 +1,1 @@
+"""The upkeep of the snapshots from which past states are rebuilt."""
