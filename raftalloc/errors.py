@@ -211,7 +211,7 @@ class NotLeader(Unavailable):
 
 
 class Overloaded(Unavailable):
-    """The replica is overloaded and shed the request before it reached the log.
+    """The replica is overloaded or low on disk space, and shed the request before it reached the log.
 
     Attributes:
         retry_after: Minimum seconds to wait before retrying, or 0 if not reported.

@@ -76,6 +76,14 @@ groups:
 
   - name: raftalloc-replicas
     rules:
+      - alert: RaftallocDiskLow
+        expr: raftalloc_disk_low == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Replica {{ $labels.instance }} has too little disk space for new work.
+          runbook: docs/guides/runbook.md#raftallocdisklow
+
       - alert: RaftallocDiskAlmostFull
         expr: raftalloc_disk_available_bytes / raftalloc_disk_size_bytes < 0.05
         for: 5m

@@ -153,6 +153,21 @@ tests:
               summary: raftalloc-a rejected a request with LIMIT_REACHED.
               runbook: docs/guides/runbook.md#raftallocsizelimitreached
 
+  - name: RaftallocDiskLow
+    interval: 1m
+    input_series:
+      - {series: 'raftalloc_disk_low{job="raftalloc-a",instance="n1"}', values: 0 1+0x9}
+      - {series: 'raftalloc_disk_low{job="raftalloc-b",instance="n1"}', values: 0+0x10}
+    alert_rule_test:
+      - {alertname: RaftallocDiskLow, eval_time: 1m, exp_alerts: []}
+      - alertname: RaftallocDiskLow
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: raftalloc-a, instance: n1}
+            exp_annotations:
+              summary: Replica n1 has too little disk space for new work.
+              runbook: docs/guides/runbook.md#raftallocdisklow
+
   - name: RaftallocDiskAlmostFull
     interval: 1m
     input_series:

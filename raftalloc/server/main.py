@@ -33,6 +33,7 @@ from raftalloc.server.wiring.context import system_ports
 from raftalloc.server.wiring.credentials import load_credentials, watch_credentials
 from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.replica import installed_version, open_replica
+from raftalloc.storage.disk_space import is_disk_full
 from raftalloc.system import explain_bind_failure
 from raftalloc.telemetry.logs import configure, get_logger
 
@@ -55,7 +56,7 @@ _EPILOG: Final = f"""\
 exit codes:
   0   clean shutdown after a signal
   2   invalid arguments
-  {EXIT_SOFTWARE}  internal error or disk failure; see the log
+  {EXIT_SOFTWARE}  internal error, disk failure or full disk; see the log
   {EXIT_DIRECTORY}  the data directory cannot be used
   {EXIT_CONFIG}  invalid configuration, or a port is in use
 """
@@ -98,8 +99,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except socket.gaierror as error:
         return _report_error(f"cannot resolve {error.filename}: {error.strerror}", EXIT_SOFTWARE)
     except DataDirectoryError as error:
-        return _report_error(str(error), EXIT_DIRECTORY)
-    except RaftallocError as error:
+        # Space can return, so a full disk must not stop the service manager from retrying.
+        return _report_error(str(error), EXIT_SOFTWARE if is_disk_full(error) else EXIT_DIRECTORY)
+    except (RaftallocError, OSError) as error:
         log.exception("replica could not start")
         return _report_error(str(error), EXIT_SOFTWARE)
     return 0

@@ -16,7 +16,9 @@ acknowledged.
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -127,7 +129,7 @@ def _lock_and_initialize(
             raise DataDirectoryError(
                 f"{path}: a new replica needs at least {FREE_BYTES_MIN >> 20} MiB of free disk space; "
                 "free some space, or use another directory"
-            )
+            ) from OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         for name in SUBDIRECTORIES:
             disk.make_directory(f"{path}/{name}")
         if not found:

@@ -370,7 +370,7 @@ async def _serve(path: str, cluster_id: str, request_fd: int, response_fd: int) 
         store = await open_when_unlocked(
             lambda: _ChildStore(SystemDisk(), path, keyring, cluster_id)
         )
-    except DataDirectoryError as error:
+    except (DataDirectoryError, OSError) as error:
         write_frame(response_fd, msgpack.packb((0, ("DataDirectoryError", str(error)), None)))
         return
     write_frame(response_fd, msgpack.packb((0, None, None)))

@@ -42,6 +42,7 @@ from rocksdict import (
 from raftalloc.errors import DataDirectoryError
 from raftalloc.ports import UNSYNCED_BYTES_MAX
 from raftalloc.security.keyring import NO_ENCRYPTION, Keyring, sealing_key_id
+from raftalloc.storage.disk_space import is_disk_full
 from raftalloc.storage.snapshots import SnapshotStore
 
 if TYPE_CHECKING:
@@ -442,7 +443,7 @@ def _describe_open_error(error: Exception) -> str:
     # RocksDB's messages for a lock held by another process and by this one.
     if "While lock file" in text or "lock hold by current process" in text:
         return f"the event store is in use by another process ({text})"
-    if "no space left" in text.lower() or "read-only" in text.lower():
+    if is_disk_full(error) or "read-only" in text.lower():
         return f"the event store cannot be written ({text}); check disk space and permissions"
     return f"the event store cannot be opened ({text}); {_REBUILD}"
 

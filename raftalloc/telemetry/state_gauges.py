@@ -56,6 +56,8 @@ class Scrape:
     time_offset_ms: int | None
     wall_clock_offset_ms: int | None
     store_problems: Mapping[str, str]
+    needed_disk_bytes: int
+    refuses_new_work: bool
     history_from_ms: int
     is_history_shortened: bool
 
@@ -215,7 +217,7 @@ def _idempotency_rows(scrape: Scrape) -> Iterator[Row]:
 
 def _damage_rows(scrape: Scrape) -> Iterator[Row]:
     for store, problem in scrape.store_problems.items():
-        if store != "archive":  # It has a metric of its own.
+        if store not in ("archive", "disk"):  # They have metrics of their own.
             yield (store,), (bool(problem),)
 
 
@@ -226,7 +228,8 @@ def _history_rows(scrape: Scrape) -> Iterator[Row]:
 
 def _disk_rows(scrape: Scrape) -> Iterator[Row]:
     usage = shutil.disk_usage(scrape.directory)
-    yield (), (usage.total, usage.free)
+    is_low = bool(scrape.store_problems["disk"])
+    yield (), (usage.total, usage.free, scrape.needed_disk_bytes, is_low, scrape.refuses_new_work)
 
 
 TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
@@ -412,6 +415,11 @@ TABLES: Final[tuple[GaugeTable[Scrape], ...]] = (
             "raftalloc_disk_size_bytes": "Size of the file system that holds the data directory.",
             "raftalloc_disk_available_bytes": (
                 "Free space on the file system that holds the data directory."
+            ),
+            "raftalloc_disk_needed_bytes": "The free space below which the disk counts as low.",
+            "raftalloc_disk_low": "1 while this replica's disk is low on space.",
+            "raftalloc_disk_refusing_work": (
+                "1 while this replica leads and refuses new work for lack of disk space."
             ),
         },
         _disk_rows,

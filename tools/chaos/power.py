@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 EXT4_IOC_SHUTDOWN: Final = 0x8004587D
 NO_LOG_FLUSH: Final = 2
 """Flush neither the journal nor dirty data."""
-DISK_MEGABYTES: Final = 64
+DISK_MEGABYTES: Final = 160
 UNMOUNT_SECONDS: Final = 60.0
 _UNMOUNT_PAUSE_SECONDS: Final = 0.05
 

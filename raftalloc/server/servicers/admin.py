@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.fsm.snapshotter import SerializedState
+    from raftalloc.service.leader.space_guard import SpaceGuard
     from raftalloc.service.peers.gossip import Gossip
     from raftalloc.service.reads.history_extent import HistoryExtent
 
@@ -69,6 +70,7 @@ class AdminServicer(ReplicasServicer):
         version: str,
         key_id: str,
         store_problems: Callable[[], Mapping[str, str]],
+        space: SpaceGuard,
         measure_history: Callable[[], Awaitable[HistoryExtent]],
         archive_key_ids: Callable[[], Collection[str]] = tuple,
     ) -> None:
@@ -86,6 +88,7 @@ class AdminServicer(ReplicasServicer):
         self._version = version
         self._key_id = key_id
         self._store_problems = store_problems
+        self._space = space
         self._measure_history = measure_history
         self._archive_key_ids = archive_key_ids
         self._started = clock.monotonic()
@@ -159,6 +162,7 @@ class AdminServicer(ReplicasServicer):
             unconfirmed_step_ms=state.operations.unconfirmed_step_ms,
             last_backup_ms=state.operations.backup_ms,
             store_problems={name: text for name, text in self._store_problems().items() if text},
+            refuses_new_work=self._space.refusal() is not None,
             history_from_index=history.from_index,
             history_from_ms=history.from_ms,
             history_shortened=history.is_shortened_by_size,

@@ -158,6 +158,7 @@ class AllocatorServicer:
         await self._writer.admit_batch(request, batch_request.estimate_rows(request), call)
         check = partial(call.authority.check, self._engine.state)
         rows = batch_request.parse(request, call.principal, self._request_cache(call), check)
+        rows = self._writer.fail_refused_rows(rows)
         result = await self._writer.submit(rows.envelopes, call) if rows.envelopes else None
         message = batch_response.build_response(self._engine.state, rows, result)
         for outcome, subject_id in batch_response.incomplete_renewals(message, rows):

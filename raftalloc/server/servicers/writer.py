@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message_factory import GetMessageClass
 
+from raftalloc.core import work
 from raftalloc.core.access.quota_changes.tree import QuotaCommand
 from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model import rejections
@@ -34,6 +35,7 @@ from raftalloc.server.rpc import BULK_BYTES_MIN, SERVICES, STREAM
 from raftalloc.server.status import INDEX, RULES, rejection_to_error
 from raftalloc.service.leader.backlog import URGENT_COMMANDS_MAX
 from raftalloc.service.leader.proposer import BATCH_COMMANDS_MAX
+from raftalloc.service.leader.space_guard import NEW_WORK, command_types
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -43,15 +45,20 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import types_pb2
     from raftalloc.core.model.commands import Command
     from raftalloc.core.model.records import Outcome
+    from raftalloc.server.convert.batch_request import ParsedBatch
     from raftalloc.server.rpc import Call
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.proposer import ProposalResult, Proposer
+    from raftalloc.service.leader.space_guard import SpaceGuard
 
 
 class Writer:
     """Submits commands and records their log index in the call's trailing metadata."""
 
-    def __init__(self, proposer: Proposer, engine: Engine, *, embedded: bool = False) -> None:
+    def __init__(
+        self, proposer: Proposer, engine: Engine, space: SpaceGuard, *, embedded: bool = False
+    ) -> None:
+        self._space = space
         self._proposer = proposer
         self._engine = engine
         self._embedded = embedded
@@ -100,6 +107,34 @@ class Writer:
             await turns.wait_for_turn(rows)
             self._proposer.shed_early(get_rank, rows)
 
+    def fail_refused_rows(self, batch: ParsedBatch) -> ParsedBatch:
+        """While disk space is low, fail the new work in a mixed batch, so that the rest proceeds."""
+        refusal = self._space.refusal()
+        if refusal is None:
+            return batch
+        if len({issubclass(kind, NEW_WORK) for kind in command_types(batch.envelopes)}) < 2:
+            return batch
+        envelopes, row_numbers, failures = [], [], dict(batch.failures)
+        for row, envelope in work.counted(zip(batch.row_numbers, batch.envelopes, strict=True), 5):
+            if self._is_new_work(envelope):
+                failures[row] = refusal
+            else:
+                envelopes.append(envelope)
+                row_numbers.append(row)
+        return replace(batch, envelopes=envelopes, row_numbers=row_numbers, failures=failures)
+
+    def _has_new_work(self, envelopes: Sequence[CommandEnvelope]) -> bool:
+        if not any(issubclass(kind, NEW_WORK) for kind in command_types(envelopes)):
+            return False
+        return any(map(self._is_new_work, work.counted(envelopes, 5)))
+
+    def _is_new_work(self, envelope: CommandEnvelope) -> bool:
+        """Return False for the retry of an applied command, which must not be reported as failed."""
+        if not isinstance(envelope.command, NEW_WORK):
+            return False
+        session = self._engine.state.sessions.sessions.get(envelope.origin.session)
+        return session is None or session.outcomes.get(envelope.origin.sequence) is None
+
     async def submit(self, envelopes: Sequence[CommandEnvelope], call: Call) -> ProposalResult:
         """Submit commands and return their outcomes, including rejections. Raises Forbidden."""
         # Decoding a columnar batch would be slow. Its parser has checked the distinct requests,
@@ -116,6 +151,9 @@ class Writer:
                 await self.require_rules(max(map(required_rules, commands), default=0))
         if not self._engine.state.rules.acknowledged_outcomes:
             envelopes = _without_acknowledgements(envelopes)
+        refusal = self._space.refusal()
+        if refusal is not None and self._has_new_work(envelopes):
+            raise refusal
         result = await self._proposer.submit(
             envelopes, stream=str(call.metadata.get(STREAM, "")), delay=call.delay_seconds
         )

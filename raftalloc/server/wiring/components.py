@@ -42,6 +42,7 @@ from raftalloc.service.history.keeper import HistoryKeeper
 from raftalloc.service.leader.bulk_turns import BulkTurns
 from raftalloc.service.leader.id_pacer import IdPacer
 from raftalloc.service.leader.proposer import Proposer
+from raftalloc.service.leader.space_guard import SpaceGuard
 from raftalloc.service.leader.ticker import Ticker
 from raftalloc.service.peers.divergence import DivergenceDetector, SnapshotVerifier
 from raftalloc.service.peers.event_repair import EventRepair
@@ -56,6 +57,7 @@ from raftalloc.service.rollups.recent_work import fetch_recent_work
 from raftalloc.service.rollups.worker import RollupWorker
 from raftalloc.service.watch.streams import WatchHub
 from raftalloc.storage.directory import mark_stopped, open_directory, read_stopped_index
+from raftalloc.storage.disk_space import DiskSpaceMeter
 from raftalloc.storage.key_pipe import KeyedSpawner
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
@@ -97,6 +99,7 @@ class Components:
     clock: ClusterClock
     past_states: PastStates
     history: HistoryKeeper
+    space: SpaceGuard
     rollups: RollupFollower
     estimates: LiveEstimator
     digests: DivergenceDetector
@@ -116,6 +119,7 @@ class Components:
             "snapshots": self.scrubber.snapshot_problem,
             "rollups": self.rollups.problem or describe_set_aside(self.directory),
             "archive": archive and f"the archive cannot be written: {archive}",
+            "disk": self.space.problem,
         }
 
 
@@ -178,6 +182,7 @@ class ComponentBuilder(BuildContext):
         )
         past_states = self._build_past_states(directory, engine, cluster_clock)
         history = self._build_history(engine, store, retention, past_states, consensus)
+        space = self._build_space_guard(directory, engine, retention, consensus, gossip)
         if engine.expects_batches:
             await KERNEL_LOADER.wait(self.ports.clock)
         await consensus.start()
@@ -185,6 +190,7 @@ class ComponentBuilder(BuildContext):
         event_repair.start()
         store.scrubber.start()
         history.start()
+        space.start()
         return Components(
             store=engine.history,
             engine=engine,
@@ -197,6 +203,7 @@ class ComponentBuilder(BuildContext):
             clock=cluster_clock,
             past_states=past_states,
             history=history,
+            space=space,
             rollups=rollups,
             estimates=self._build_estimates(engine, past_states, rollups, cluster_clock),
             digests=gossip.digests,
@@ -451,6 +458,26 @@ class ComponentBuilder(BuildContext):
         )
         self.exit_stack.push_async_callback(history.close)
         return history
+
+    def _build_space_guard(
+        self,
+        directory: DataDirectory,
+        engine: Engine,
+        retention: Retention,
+        consensus: InstrumentedReplica,
+        gossip: Gossip,
+    ) -> SpaceGuard:
+        meter = DiskSpaceMeter(directory.raft_path, self.config.raft.segment_bytes)
+        space = SpaceGuard(
+            replica_id=self.replica_id,
+            measure=lambda: meter.measure(retention.store_bytes, retention.snapshot_bytes),
+            engine=engine,
+            consensus=consensus,
+            gossip=gossip,
+            clock=self.ports.clock,
+        )
+        self.exit_stack.push_async_callback(space.close)
+        return space
 
     def _build_rollups(
         self,

@@ -37,6 +37,8 @@ def register_state_gauges(metrics: Metrics, components: Components, directory: s
             time_offset_ms=components.clock.offset_ms(),
             wall_clock_offset_ms=components.clock.local_offset_ms(),
             store_problems=components.store_problems(),
+            needed_disk_bytes=components.space.space.needed_bytes,
+            refuses_new_work=components.space.refusal() is not None,
             history_from_ms=components.history.extent.from_ms,
             is_history_shortened=components.history.extent.is_shortened_by_size,
         )

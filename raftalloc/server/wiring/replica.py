@@ -378,7 +378,7 @@ def _build_servicers(
 ) -> Mapping[str, object]:
     """Create a servicer for each API service, keyed by service name."""
     engine = components.engine
-    writer = Writer(components.proposer, engine, embedded=not config.replicas)
+    writer = Writer(components.proposer, engine, components.space, embedded=not config.replicas)
     rollups = RollupReads(follower=components.rollups, engine=engine, clock=components.clock)
     owners = OwnerCache(engine=engine, store=components.store)
     notices = NoticesServicer(
@@ -436,6 +436,7 @@ def _build_servicers(
             version=installed_version(),
             cluster_clock=components.clock,
             store_problems=components.store_problems,
+            space=components.space,
             measure_history=components.history.measure,
             key_id=components.keyring.active_id,
             archive_key_ids=components.audit.archive_key_ids,

@@ -62,6 +62,8 @@ class Retention:
         """The last index of a permanent gap in the blocks. Earlier snapshots cannot be a base."""
         self.store_bytes = 0
         """The size of the blocks and snapshots, as last measured."""
+        self.snapshot_bytes = 0
+        """The size of the newest snapshot, as last measured."""
         self._requested_base = -1
         self._snapshot_times: dict[int, int] = {}
         self._pass_lock = asyncio.Lock()
@@ -107,6 +109,7 @@ class Retention:
         block_bytes = await self._store.size()
         snapshot_sizes = dict(await self._store.snapshot_sizes())
         self.store_bytes = block_bytes + sum(snapshot_sizes.values())
+        self.snapshot_bytes = next(iter(snapshot_sizes.values()), 0)
         return block_bytes, snapshot_sizes
 
     async def _thin_snapshots(self, now_ms: int) -> None:

@@ -12,6 +12,7 @@ messages are dropped, since no single message is essential.
     f   first index in the Raft log
     k   cluster second of a requested content checkpoint, or 0
     w   wall clock, in ms since the epoch (`wall_clocks.py`)
+    l   whether disk space is low (`space_guard.py`)
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from raftalloc.service.peers.skipped_entries import PauseReport
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from raftalloc.service.fsm.wall_clocks import WallClocks
     from raftalloc.service.peers.divergence import DivergenceDetector
@@ -62,6 +63,9 @@ class Gossip:
     ) -> None:
         self.peers: dict[str, PeerVersion] = {}
         """Versions by replica id, for peers that have reported since this process started."""
+        self.peers_low_on_space: set[str] = set()
+        """The peers whose last message reported low disk space."""
+        self.is_low_on_space: Callable[[], bool] = lambda: False
         self.digests = digests
         self.skips = skips
         self._version = version
@@ -89,6 +93,7 @@ class Gossip:
                 "f": self.skips.first_index(),
                 "k": self.digests.requested_second,
                 "w": self._clocks.local_ms(),
+                "l": self.is_low_on_space(),
             }
         )
 
@@ -107,6 +112,10 @@ class Gossip:
                 "dropped malformed gossip message", replica=replica_id, reason=repr(error)
             )
             return
+        if payload.get("l"):
+            self.peers_low_on_space.add(replica_id)
+        else:
+            self.peers_low_on_space.discard(replica_id)
         last_index = max([index for index, _, _ in checkpoints], default=0)
         self.skips.receive_pause_report(replica_id, report)
         self.skips.receive(

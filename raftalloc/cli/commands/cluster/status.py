@@ -94,7 +94,7 @@ def status(
         bool,
         typer.Option(
             "--strict",
-            help="Also exit with 1 in recovery mode, for a problem with a clock or a store, "
+            help="Also exit with 1 in recovery mode, for a problem with a clock, a store or disk space, "
             "or unless every member is up, voting and able to serve calls.",
         ),
     ] = False,

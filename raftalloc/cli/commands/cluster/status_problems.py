@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 _STORE_REMEDIES: Final = {
     "events": "replace this replica; if it is the only one, back it up and restore the backup",
     "snapshots": "check the disk; the next two snapshots replace it",
+    "disk": "free some space or enlarge the volume; never delete files in the data directory",
 }
 
 
@@ -36,6 +37,11 @@ def find_problems(responses: Sequence[StatusResponse]) -> Iterator[Problem]:
         yield Problem(
             f"cluster time is {_describe(offset_ms)} the wall clocks",
             ahead if offset_ms > 0 else "an upgraded leader steps it forward",
+        )
+    if latest.refuses_new_work:
+        yield Problem(
+            "new work is refused, because disk space is low",
+            "releases, renewals and administration continue; new work resumes when space returns",
         )
     if latest.unconfirmed_step_ms:
         yield Problem(
