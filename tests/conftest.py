@@ -18,6 +18,7 @@ from raftalloc.memory import gc_paused
 from tests.marks import LONG_VARIABLE, skip_or_fail
 from tools.chaos.power import NoPowerDisk, PowerDisk, unavailable_reason
 from tools.support.namespaces import require as require_namespaces
+from tools.support.volumes import small_volume
 from tools.support.waiting import WAIT_TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -181,3 +182,10 @@ def power_disk(tmp_path: Path) -> Iterator[PowerDisk]:
     yield disk
     with contextlib.suppress(subprocess.CalledProcessError):  # the test may have left it unmounted
         disk.unmount()
+
+
+@pytest.fixture
+def volume(tmp_path):
+    """An empty file system of 128 MiB."""
+    with small_volume(tmp_path / "volume") as path:
+        yield path

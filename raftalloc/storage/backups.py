@@ -1,7 +1,7 @@
 """The backup file format: the state at a log index and the event blocks leading up to it.
 
-The line `raftalloc-backup 1` is followed by frames of `length | crc32c | payload`. Length and
-checksum are 4 bytes each, big-endian. Payloads are msgpack arrays, in this order:
+The line `raftalloc-backup 3` is followed by frames of `length | crc32c | payload`. Length and
+checksum are 4 bytes each, big-endian. Payloads are zlib streams of msgpack arrays, in this order:
 
     ["head", {...}]                    the header
     ["state", bytes]                   repeated
@@ -10,15 +10,18 @@ checksum are 4 bytes each, big-endian. Payloads are msgpack arrays, in this orde
     ["blocks", [[index, block], ...]]  repeated
     ["end", {...}]                     block count and a digest of all preceding bytes
 
-An encrypted backup starts with `raftalloc-backup 2`. Each payload is sealed and bound to the digest
-of all preceding bytes, so frames cannot be dropped, reordered or taken from another backup.
+An encrypted backup starts with `raftalloc-backup 4`. Each payload is compressed, then sealed and bound
+to the digest of all preceding bytes, so frames cannot be dropped, reordered or taken from another
+backup. Releases before 0.4.0 wrote the same without compression, as versions 1 and 2.
 """
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import os
 import struct
+import zlib
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -42,11 +45,18 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import BinaryIO
 
-MAGIC: Final = b"raftalloc-backup 1\n"
-ENCRYPTED_MAGIC: Final = b"raftalloc-backup 2\n"
+MAGIC: Final = b"raftalloc-backup 3\n"
+ENCRYPTED_MAGIC: Final = b"raftalloc-backup 4\n"
+UNCOMPRESSED_MAGIC: Final = b"raftalloc-backup 1\n"
+UNCOMPRESSED_ENCRYPTED_MAGIC: Final = b"raftalloc-backup 2\n"
+MAGIC_PREFIX: Final = b"raftalloc-backup "
 FORMAT: Final = 1
 TEMP_SUFFIX: Final = ".part"
 FRAME_BYTES_MAX: Final = 1 << 30
+PAYLOAD_BYTES_MAX: Final = 256 << 20
+"""The most that one frame may decompress to. A page of blocks has a few megabytes."""
+COMPRESSION_LEVEL: Final = 4
+_NO_HARD_LINKS: Final = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL)
 _FRAME_HEADER: Final = struct.Struct(">II")
 _CREATE_NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 _DIGEST_BYTES: Final = 32
@@ -141,7 +151,11 @@ class BackupWriter:
         self._write(self._encode_frame(["blocks", list(blocks)]))
 
     def _encode_frame(self, payload: list[object]) -> bytes:
-        data = self._keyring.seal(msgpack.packb(payload), _frame_context(self._hash))
+        packed = msgpack.packb(payload)
+        if len(packed) > PAYLOAD_BYTES_MAX:
+            raise DataDirectoryError(f"{self._path}: a {payload[0]} frame is too large to restore")
+        compressed = zlib.compress(packed, COMPRESSION_LEVEL)
+        data = self._keyring.seal(compressed, _frame_context(self._hash))
         return _FRAME_HEADER.pack(len(data), value(data)) + data
 
     def _write(self, data: bytes) -> None:
@@ -151,13 +165,26 @@ class BackupWriter:
 
     def _publish(self) -> None:
         try:
-            # Unlike a rename, a link cannot overwrite a file created in the meantime.
-            os.link(self._temp_path, self._path)
+            _link_or_rename(self._temp_path, self._path)
         except FileExistsError as error:
             raise DataDirectoryError(
                 f"{self._path} already exists; choose another file name"
             ) from error
         sync_directory(str(self._path.parent))
+
+
+def _link_or_rename(source: Path, target: Path) -> None:
+    """Give a file a new name. Raises `FileExistsError` instead of overwriting."""
+    try:
+        # Unlike a rename, a link cannot overwrite a file created in the meantime.
+        os.link(source, target)
+    except OSError as error:
+        if error.errno not in _NO_HARD_LINKS:
+            raise
+        # As on SMB shares. The temporary file still keeps out other backups of this name.
+        if target.exists():
+            raise FileExistsError(target) from error
+        source.rename(target)
 
 
 def read_backup(path: Path, keyring: Keyring = NO_ENCRYPTION) -> Iterator[tuple[str, Any]]:
@@ -171,9 +198,12 @@ def read_backup(path: Path, keyring: Keyring = NO_ENCRYPTION) -> Iterator[tuple[
         with path.open("rb") as file:
             keyring = keyring.select(_read_key_id(path, file))
             file.seek(0)
-            file_hash.update(file.read(len(MAGIC)))
+            magic = file.read(len(MAGIC))
+            file_hash.update(magic)
+            is_compressed = magic in (MAGIC, ENCRYPTED_MAGIC)
             while True:
-                data, kind, content = _read_frame(path, file, keyring, _frame_context(file_hash))
+                context = _frame_context(file_hash)
+                data, kind, content = _read_frame(path, file, keyring, context, is_compressed)
                 if kind == "end":
                     _check_trailer(path, file, content, file_hash.digest())
                     return
@@ -183,6 +213,22 @@ def read_backup(path: Path, keyring: Keyring = NO_ENCRYPTION) -> Iterator[tuple[
         raise DataDirectoryError(f"{path}: no such file") from error
     except MissingKey as error:
         raise error.at(path) from None
+
+
+def is_intact(path: Path, keyring: Keyring) -> bool:
+    """Read a whole backup and return whether it is undamaged. Without its key, only checksums tell."""
+    try:
+        try:
+            for _ in read_backup(path, keyring):
+                continue
+        except MissingKey:
+            with path.open("rb") as file:
+                file.seek(len(MAGIC))
+                while file.peek(1):
+                    _read_checked(path, file)
+    except DataDirectoryError:
+        return False
+    return True
 
 
 def backup_key_id(path: Path) -> str:
@@ -205,9 +251,9 @@ def _frame_context(preceding: hashlib.blake2b) -> bytes:
 
 def _read_key_id(path: Path, file: BinaryIO) -> str:
     magic = file.read(len(MAGIC))
-    if magic == MAGIC:
+    if magic in (MAGIC, UNCOMPRESSED_MAGIC):
         return ""
-    if magic != ENCRYPTED_MAGIC:
+    if magic not in (ENCRYPTED_MAGIC, UNCOMPRESSED_ENCRYPTED_MAGIC):
         raise DataDirectoryError(f"{path} is not a raftalloc backup, or its format is unsupported")
     key_id = sealing_key_id(file.read(_FRAME_HEADER.size + OVERHEAD_BYTES)[_FRAME_HEADER.size :])
     if not key_id:
@@ -215,9 +261,8 @@ def _read_key_id(path: Path, file: BinaryIO) -> str:
     return key_id
 
 
-def _read_frame(
-    path: Path, file: BinaryIO, keyring: Keyring, context: bytes
-) -> tuple[bytes, str, Any]:
+def _read_checked(path: Path, file: BinaryIO) -> tuple[bytes, bytes]:
+    """Return the next frame's header and stored payload, whose checksum is valid."""
     offset = file.tell()
     header = file.read(_FRAME_HEADER.size)
     if len(header) < _FRAME_HEADER.size:
@@ -226,9 +271,29 @@ def _read_frame(
     data = file.read(size) if size <= FRAME_BYTES_MAX else b""
     if len(data) != size or value(data) != crc:
         raise _corruption_error(path, offset, "checksum mismatch")
+    return header, data
+
+
+def _decompress(data: bytes) -> bytes:
+    """Decompress one whole stream of bounded size. Raises `ValueError` or `zlib.error`."""
+    stream = zlib.decompressobj()
+    payload = stream.decompress(data, PAYLOAD_BYTES_MAX + 1)
+    if len(payload) > PAYLOAD_BYTES_MAX:
+        raise ValueError(f"a frame expands to more than {PAYLOAD_BYTES_MAX >> 20} MiB")
+    if not stream.eof or stream.unused_data:
+        raise ValueError("a frame is not one whole compressed stream")
+    return payload
+
+
+def _read_frame(
+    path: Path, file: BinaryIO, keyring: Keyring, context: bytes, is_compressed: bool
+) -> tuple[bytes, str, Any]:
+    offset = file.tell()
+    header, data = _read_checked(path, file)
     try:
-        kind, content = msgpack.unpackb(keyring.open(data, context))
-    except (ValueError, TypeError, DataDirectoryError) as error:
+        payload = keyring.open(data, context)
+        kind, content = msgpack.unpackb(_decompress(payload) if is_compressed else payload)
+    except (ValueError, TypeError, zlib.error, DataDirectoryError) as error:
         raise _corruption_error(path, offset, str(error)) from error
     if not _has_valid_content(kind, content):
         raise _corruption_error(path, offset, f"invalid {kind!s:.20} frame")

@@ -1,8 +1,6 @@
 """Low disk space refuses new work, and nothing else, until space returns."""
 
 import asyncio
-import os
-import shutil
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -24,26 +22,10 @@ from tests.integrations.export.scenarios import (
 )
 from tests.server.support.cluster import cluster_config, running_cluster
 from tests.server.support.workers import forked_workers  # noqa: F401 - autouse
+from tools.support.volumes import MIB, leave_free
 from tools.support.waiting import WAIT_TIMEOUT_S
 
-MIB = 1 << 20
 REQUEST = allocator_pb2.AllocateRequest(agent_id="etl_1", resources={"cpu": 1000})
-
-
-@pytest.fixture
-def volume(tmp_path):
-    """A real file system of 128 MiB."""
-    (path := tmp_path / "volume").mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", "size=128m", "none", path]
-    if subprocess.run(mount, check=False, capture_output=True).returncode:
-        pytest.skip("mounting a file system needs root")
-    yield path
-    subprocess.run(["umount", "--lazy", path], check=True)
-
-
-def leave_free(volume, free_bytes):
-    with (volume / "filler").open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(volume).free - free_bytes)
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ import io
 import json
 import struct
 import tempfile
+import zlib
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -144,7 +145,8 @@ def _backup_frames():
 @_wrapping
 def build_backup(data):
     def frame(payload):
-        packed = msgpack.packb(payload)
+        # Bytes stand for themselves, so that mutations also reach the decompressor.
+        packed = payload if isinstance(payload, bytes) else zlib.compress(msgpack.packb(payload))
         return struct.pack(">II", len(packed), crc32c(packed)) + packed
 
     content = backups.MAGIC + b"".join(map(frame, msgpack.unpackb(data)))
@@ -156,7 +158,14 @@ def backup_file(data):
     restore._verify_backup(_write("backup", data), NO_ENCRYPTION)
 
 
-@target(DataDirectoryError, seeds=lambda: [msgpack.packb(_backup_frames())])
+def _backup_frame_seeds():
+    head, *frames = _backup_frames()
+    compressed_head = zlib.compress(msgpack.packb(head))
+    base = ["base", [1, bytes(32), b"state"]]
+    return [msgpack.packb([head, *frames]), msgpack.packb([compressed_head, base, *frames])]
+
+
+@target(DataDirectoryError, seeds=_backup_frame_seeds)
 def backup_frames(data):
     backup_file(build_backup(data))
 

@@ -140,14 +140,14 @@ proxy:
 backup:
   enabled: true
   schedule: "0 */6 * * *"
-  # The number of backups to keep.
+  # The number of backups to keep. Fewer are kept if the volume is too small.
   keep: 8
   # A Job that takes longer fails, so that the next one can run.
   activeDeadlineSeconds: 7200
   # An existing PersistentVolumeClaim to use instead of a new one.
   existingClaim: ""
   storage:
-    size: 50Gi
+    size: ""  # Default: the size of the existing claim, or 150Gi for a new one.
     className: ""
 
 # The certificate, role, backup and upgrade check Jobs.

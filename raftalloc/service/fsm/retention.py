@@ -194,7 +194,9 @@ class Retention:
         if not size_cutoff and not await self._is_overdue(base, now_ms):
             return base + 1
         can_wait = not size_cutoff or self.store_bytes <= OVERSIZE_MAX * self._bytes_max
-        self._requested_base = await last_index_before(self._store, cutoff)
+        # An open request stands, or a busy store would never catch up with its moving cutoff.
+        if not base < self._requested_base < cutoff:
+            self._requested_base = await last_index_before(self._store, cutoff)
         if can_wait and self.request_base(self._requested_base):
             return base + 1
         return cutoff

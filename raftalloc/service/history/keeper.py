@@ -184,8 +184,11 @@ class HistoryKeeper:
         offered = await self._transfer.list_snapshots(peer)
         # Of the states before the oldest block, only the last can be its base.
         lowest, _ = await history.bounds()
-        base = max((index for index in offered if index < lowest), default=0)
-        for index in choose_missing(own, [index for index in offered if index >= base]):
+        usable = [index for index in offered if index >= lowest]
+        earlier = [index for index in offered if index < lowest]
+        if earlier and min(own) >= lowest:
+            usable.append(max(earlier))
+        for index in choose_missing(own, usable):
             whole = await _download(partial(self._transfer.read_part, peer, index))
             if whole.log_index == index and await self._connect(whole):
                 await self._save(whole)

@@ -198,3 +198,16 @@ def test_the_chart_has_the_version_of_the_package_and_documents_its_values():
     guide = (project / "docs/guides/helm.md").read_text()
     values = yaml.safe_load((CHART / "values.yaml").read_text())
     assert [key for key in values if f"`{key}" not in guide] == []
+
+
+@pytest.mark.parametrize(
+    ("arguments", "size"),
+    [
+        ((), "150Gi"),
+        (("--is-upgrade",), "50Gi"),
+        (("--is-upgrade", "--set", "backup.storage.size=1Ti"), "1Ti"),
+    ],
+)
+def test_only_a_new_installation_gets_the_larger_backup_claim(arguments, size):
+    (claim,) = (item for item in render(*arguments) if item["kind"] == "PersistentVolumeClaim")
+    assert claim["spec"]["resources"]["requests"]["storage"] == size

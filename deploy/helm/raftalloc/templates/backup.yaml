@@ -41,11 +41,32 @@ template:
         command:
           - sh
           - -ec
-          # Old backups are deleted only after a new one is complete, and partial files after a day.
+          # Old backups are deleted after a new one is complete, or earlier if it would not fit.
+          # Partial files are deleted after a day.
           - |
             find . -maxdepth 1 -name '{{ $name }}.*Z.backup?*' -mtime +0 -delete
-            raftalloc backup "{{ $name }}.$(date -u +%Y%m%dT%H%M%SZ).backup" --timeout 10m
+            raftalloc backup "{{ $name }}.$(date -u +%Y%m%dT%H%M%SZ).backup" --timeout 10m --prune '{{ $name }}.*Z.backup'
             ls -r {{ $name }}.*Z.backup | tail -n +{{ add1 .Values.backup.keep }} | xargs -r rm -v
+{{- end -}}
+
+{{/*
+The size of the backup claim. An existing claim keeps its size, since many volumes cannot grow. An
+upgrade that cannot look into the cluster assumes the default of charts before 0.4.0.
+*/}}
+{{- define "raftalloc.backupSize" -}}
+{{- $name := include "raftalloc.name" . -}}
+{{- if .Values.backup.storage.size -}}
+  {{- .Values.backup.storage.size -}}
+{{- else -}}
+  {{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (print $name "-backups") -}}
+  {{- if $claim -}}
+    {{- $claim.spec.resources.requests.storage -}}
+  {{- else if and .Release.IsUpgrade (not (lookup "apps/v1" "StatefulSet" .Release.Namespace $name)) -}}
+    50Gi
+  {{- else -}}
+    150Gi
+  {{- end -}}
+{{- end -}}
 {{- end -}}
 
 {{- if .Values.backup.enabled }}
@@ -59,7 +80,8 @@ metadata:
   annotations:
     helm.sh/resource-policy: keep
 spec:
-  {{- include "raftalloc.claim" .Values.backup.storage | nindent 2 }}
+  {{- $size := include "raftalloc.backupSize" . }}
+  {{- include "raftalloc.claim" (dict "size" $size "className" .Values.backup.storage.className) | nindent 2 }}
 {{- end }}
 ---
 apiVersion: batch/v1

@@ -21,6 +21,7 @@ from raftalloc.security.keyring import NO_ENCRYPTION
 from raftalloc.server.offline_backup import BackupResult, back_up_directory
 from raftalloc.server.restore import RestoreResult, rehearse
 from raftalloc.server.restore import restore as make
+from raftalloc.storage.backup_pruning import BackupPruner
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -47,29 +48,48 @@ def backup(
             help="Back up this stopped replica's data directory instead of a running cluster.",
         ),
     ] = None,
+    prune: Annotated[
+        str,
+        typer.Option(
+            "--prune",
+            metavar="PATTERN",
+            help="If space is short, delete the oldest backups beside FILE whose names match, "
+            "such as '*.backup'. The newest intact one always stays.",
+        ),
+    ] = "",
 ) -> None:
-    """Back up the state, events and usage rollups of a cluster to a file.
+    """Back up the state, events and usage rollups of a cluster to a compressed file.
 
     The backup is encrypted with the first of the given keys, which need not be the
     cluster's own. An encrypted cluster requires keys or --unencrypted.
     With --data-dir, the keys must include the directory's own.
     """
+    if "/" in prune:
+        raise InvalidRequest("prune", "must not name a directory", "use a pattern like '*.backup'")
     keyring = NO_ENCRYPTION if unencrypted else keys.load()
+    pruned: list[str] = []
 
     async def back_up(client: Client) -> BackupResult:
         if not (keyring.is_enabled or unencrypted):
             await _require_unencrypted_cluster(client)
         return await back_up_cluster(client, file, keyring)
 
-    if data_dir is None:
-        made = connection.call(back_up)
-    else:
-        made = back_up_directory(data_dir, file, keys.load() if unencrypted else keyring, keyring)
+    def write() -> BackupResult:
+        if data_dir is None:
+            return connection.call(back_up)
+        return back_up_directory(data_dir, file, keys.load() if unencrypted else keyring, keyring)
+
+    def report_deletion(path: Path) -> None:
+        pruned.append(str(path))
+        output.print_line(f"deleted {path} to make room", error=True)
+
+    made = BackupPruner(file, prune, keyring, report_deletion).write_with_room(write)
     _print_warnings(made.warnings)
     record: dict[str, output.JsonValue] = {
         "file": str(file),
         **dataclasses.asdict(made),
         "key_id": keyring.active_id,
+        "pruned": pruned,
         "bytes": file.stat().st_size,
     }
     if connection.as_json:
