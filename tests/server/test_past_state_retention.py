@@ -16,7 +16,7 @@ from raftalloc.security import key_files
 from raftalloc.security.keyring import NO_ENCRYPTION
 from raftalloc.server import restore_events
 from raftalloc.service.fsm import scrubber
-from tests.integrations.export.scenarios import ShiftedClock, allocate, register, replica
+from tests.integrations.export.scenarios import ShiftedClock, allocate, register, replica, set_quota
 from tests.server.support.cluster import running_cluster
 from tests.server.support.damage import flip_byte
 from tests.server.support.restore import restore_embedded
@@ -142,6 +142,10 @@ def test_replica_that_installs_a_snapshot_gets_the_past_states(run, tmp_path, fr
         async with cluster_at(0) as client:
             await register(client)
         async with cluster_at(LATER_HOURS) as client:
+            # Cluster time steps forward once the replicas have compared their clocks.
+            while (await client.admin.status()).clock_ms < ShiftedClock(LATER_HOURS - 1).wall_ms():
+                await set_quota(client, "tick")
+                await asyncio.sleep(0.1)
             allocations, before = await grant_with_snapshots(client, snapshot_everywhere)
             for endpoint in client.endpoints:
                 await wait_for_status(

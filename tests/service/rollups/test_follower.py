@@ -76,6 +76,7 @@ def test_reports_and_history_outlive_the_events(aged, run):
 
 def test_an_upgrade_builds_the_rollups_from_the_events_that_are_left(aged, run):
     shutil.rmtree(aged / "rollups")
+    shutil.rmtree(min(aged.glob("events/snapshots/*")))  # Earlier releases kept no base.
 
     async def scenario() -> None:
         for _ in range(2):  # The second start reads the result of the first.
