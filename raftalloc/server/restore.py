@@ -306,7 +306,7 @@ def _verify_backup(path: Path, keyring: Keyring) -> _VerifiedBackup:
         elif kind == "state":
             parts.append(content)
             if head is None or sum(map(len, parts)) > head.state_bytes:
-                raise DataDirectoryError(f"{path}: the snapshot is too long; use another backup")
+                break  # It is refused below. Compressed parts could otherwise fill the memory.
         elif kind == "blocks":
             for index, data in content:
                 chain = _verify_chain(path, chain, index, data)

@@ -45,20 +45,26 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import types_pb2
     from raftalloc.core.model.commands import Command
     from raftalloc.core.model.records import Outcome
+    from raftalloc.errors import Overloaded
     from raftalloc.server.convert.batch_request import ParsedBatch
     from raftalloc.server.rpc import Call
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.proposer import ProposalResult, Proposer
-    from raftalloc.service.leader.space_guard import SpaceGuard
 
 
 class Writer:
     """Submits commands and records their log index in the call's trailing metadata."""
 
     def __init__(
-        self, proposer: Proposer, engine: Engine, space: SpaceGuard, *, embedded: bool = False
+        self,
+        proposer: Proposer,
+        engine: Engine,
+        *,
+        embedded: bool = False,
+        space_refusal: Callable[[], Overloaded | None] = lambda: None,
     ) -> None:
-        self._space = space
+        """Create a writer. `space_refusal` returns the error for new work while disk space is low."""
+        self._space_refusal = space_refusal
         self._proposer = proposer
         self._engine = engine
         self._embedded = embedded
@@ -109,7 +115,7 @@ class Writer:
 
     def fail_refused_rows(self, batch: ParsedBatch) -> ParsedBatch:
         """While disk space is low, fail the new work in a mixed batch, so that the rest proceeds."""
-        refusal = self._space.refusal()
+        refusal = self._space_refusal()
         if refusal is None:
             return batch
         if len({issubclass(kind, NEW_WORK) for kind in command_types(batch.envelopes)}) < 2:
@@ -151,7 +157,7 @@ class Writer:
                 await self.require_rules(max(map(required_rules, commands), default=0))
         if not self._engine.state.rules.acknowledged_outcomes:
             envelopes = _without_acknowledgements(envelopes)
-        refusal = self._space.refusal()
+        refusal = self._space_refusal()
         if refusal is not None and self._has_new_work(envelopes):
             raise refusal
         result = await self._proposer.submit(

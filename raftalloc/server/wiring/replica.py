@@ -378,7 +378,12 @@ def _build_servicers(
 ) -> Mapping[str, object]:
     """Create a servicer for each API service, keyed by service name."""
     engine = components.engine
-    writer = Writer(components.proposer, engine, components.space, embedded=not config.replicas)
+    writer = Writer(
+        components.proposer,
+        engine,
+        embedded=not config.replicas,
+        space_refusal=components.space.refusal,
+    )
     rollups = RollupReads(follower=components.rollups, engine=engine, clock=components.clock)
     owners = OwnerCache(engine=engine, store=components.store)
     notices = NoticesServicer(
