@@ -472,7 +472,9 @@ def _scan(db: Rdict, start: bytes, prefix: bytes) -> Iterator[tuple[bytes, bytes
     while cursor.valid() and cursor.key().startswith(prefix):
         yield cursor.key(), cursor.value()
         cursor.next()
-    _check_iterator(cursor)
+    damage = _find_damage(cursor)
+    del cursor
+    _raise_if_damaged(damage)
 
 
 def _scan_reverse(db: Rdict, start: bytes, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -482,13 +484,21 @@ def _scan_reverse(db: Rdict, start: bytes, prefix: bytes) -> Iterator[tuple[byte
     while cursor.valid() and cursor.key().startswith(prefix):
         yield cursor.key(), cursor.value()
         cursor.prev()
-    _check_iterator(cursor)
+    damage = _find_damage(cursor)
+    del cursor
+    _raise_if_damaged(damage)
 
 
-def _check_iterator(cursor: RdictIter) -> None:
-    """Raise `DataDirectoryError` on corruption, which otherwise looks like the end of data."""
+def _find_damage(cursor: RdictIter) -> str:
+    """Return an iterator's corruption error, which otherwise looks like the end of data, or ""."""
     try:
         cursor.status()
-    except Exception as error:
-        # rocksdict raises plain `Exception`.
-        raise DataDirectoryError(f"the event store is damaged: {error}") from error
+    except Exception as error:  # noqa: BLE001 - rocksdict raises plain `Exception`
+        return str(error)
+    return ""
+
+
+def _raise_if_damaged(damage: str) -> None:
+    """Raise `DataDirectoryError`. Drop the iterator first: in a traceback it keeps the store locked."""
+    if damage:
+        raise DataDirectoryError(f"the event store is damaged: {damage}")
