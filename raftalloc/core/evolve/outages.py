@@ -22,7 +22,7 @@ from raftalloc.core.model.operations import (
 from raftalloc.core.model.restores import RESTORE_PRINCIPAL
 from raftalloc.core.quota import spending
 from raftalloc.core.state.deadlines import RateTimerType, TimerType
-from raftalloc.core.state.quotas.budgets import Waiver
+from raftalloc.core.state.quotas.accounts import Waiver
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Health, Tally, join_subject
 

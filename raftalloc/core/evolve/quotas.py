@@ -39,9 +39,9 @@ def apply_quota_set(state: State, event: QuotaSet) -> None:
     quotas = state.quotas
     parent = quotas.row(event.parent) if event.name != ROOT else -1
     row = quotas.row(event.name)
-    ancestors = list(quotas.chain(row))[1:]
-    before = quotas.specs.get(row, NO_QUOTA_SPEC)
-    sources = [quotas.parents[row]] if row in quotas.nominal_shares else []
+    old_ancestors = list(quotas.chain(row))[1:]
+    old_spec = quotas.specs.get(row, NO_QUOTA_SPEC)
+    sources = _nominal_sources(state, row)
     if row < 0:
         row = quotas.add(event.name, parent, implicit=event.implicit)
         quotas.mark_used(event.name, state.now_ms)
@@ -64,19 +64,30 @@ def apply_quota_set(state: State, event: QuotaSet) -> None:
         update_nominal_shares(state, [row, *sources])
     sync_budgets(state, row)
     if not event.implicit:
-        spending.recount(state, _retallied_rows(state, row, ancestors, before))
+        spending.recount(state, _rows_to_recount(state, row, old_ancestors, old_spec))
     if quotas.agent_usage.active != had_agent_limits:
         on_agent_limits_toggled(state)
     invalidation.on_quota_changed(state, row, affects_others=had_specs or bool(quotas.specs))
 
 
-def _retallied_rows(state: State, row: int, ancestors: list[int], before: QuotaSpec) -> list[int]:
+def _nominal_sources(state: State, row: int) -> list[int]:
+    """Return a quota's parent if the quota takes its nominal share from it, and otherwise nothing."""
+    return [state.quotas.parents[row]] if row in state.quotas.nominal_shares else []
+
+
+def _rows_to_recount(
+    state: State, row: int, old_ancestors: list[int], old_spec: QuotaSpec
+) -> list[int]:
     """Return a changed quota if its budgets differ, and the ancestors that it left or joined."""
-    after = state.quotas.specs.get(row, NO_QUOTA_SPEC)
-    joined = list(state.quotas.chain(row))[1:]
-    is_same = (before.budgets, before.workflow_budgets) == (after.budgets, after.workflow_budgets)
-    moved = [each for each in ancestors + joined if (each in ancestors) != (each in joined)]
-    return ([] if is_same else [row]) + (moved if state.quotas.allocations[row] else [])
+    rows = []
+    spec = state.quotas.specs.get(row, NO_QUOTA_SPEC)
+    if spec.budgets != old_spec.budgets or spec.workflow_budgets != old_spec.workflow_budgets:
+        rows.append(row)
+    if state.quotas.allocations[row]:
+        ancestors = list(state.quotas.chain(row))[1:]
+        rows += [left for left in old_ancestors if left not in ancestors]
+        rows += [joined for joined in ancestors if joined not in old_ancestors]
+    return rows
 
 
 def apply_adjustment_event(state: State, event: QuotaAdjusted | AdjustmentEnded) -> None:
@@ -102,10 +113,9 @@ def update_effective_values(state: State, row: int) -> None:
     quotas = state.quotas
     columns = state.kinds.columns
     configured = quotas.configured_values(row)
-    limits, nominal, borrowing = (
-        columns(tuple(adjustment.effective_amounts(state, row, target).items()))
-        for target in (LIMIT, NOMINAL, BORROWING)
-    )
+    limits = _effective_columns(state, row, LIMIT)
+    nominal = _effective_columns(state, row, NOMINAL)
+    borrowing = _effective_columns(state, row, BORROWING)
     weight = adjustment.effective_amounts(state, row, WEIGHT)[WEIGHT_KEY]
     quotas.adjustments.save_configured(row, configured)
     quotas.set_limits(row, limits)
@@ -114,16 +124,20 @@ def update_effective_values(state: State, row: int) -> None:
         quotas.set_lending(row, nominal, borrowing, columns)
 
 
+def _effective_columns(state: State, row: int, target: int) -> dict[int, int]:
+    """Return one setting of a quota after adjustments, by kind column."""
+    return state.kinds.columns(tuple(adjustment.effective_amounts(state, row, target).items()))
+
+
 def update_nominal_shares(state: State, rows: Iterable[int]) -> None:
-    """Divide again the nominal quotas that these rows give or take shares of."""
+    """Recompute how nominal quota is divided between these quotas and their parents or children."""
     quotas = state.quotas
     columns = state.kinds.columns
     for row, amounts in divide_nominal(quotas, rows).items():
         nominal = columns(tuple(amounts.items()))
         if any(quotas.lending.nominal.item(row, kind) != nominal[kind] for kind in nominal):
             work.spend(100)
-            borrowing = adjustment.effective_amounts(state, row, BORROWING)
-            quotas.set_lending(row, nominal, columns(tuple(borrowing.items())), columns)
+            quotas.set_lending(row, nominal, _effective_columns(state, row, BORROWING), columns)
 
 
 def apply_overrun_or_burst(state: State, event: QuotaOverrun | QuotaBurst) -> None:
@@ -147,7 +161,7 @@ def apply_quota_deleted(state: State, event: QuotaDeleted) -> None:
     quotas = state.quotas
     had_agent_limits = quotas.agent_usage.active
     row = quotas.row(event.name)
-    sources = [quotas.parents[row]] if row in quotas.nominal_shares else []
+    sources = _nominal_sources(state, row)
     quotas.remove(row)
     update_nominal_shares(state, sources)
     invalidation.on_tree_changed(state)
@@ -213,8 +227,9 @@ def charge_agent(state: State, row: int, sign: int) -> None:
         booking = reservation.event
         state.quotas.agent_usage.change(booking.agent_id, booking.agent_type, quota, deltas)
         agent_id, agent_type = _agent_names(state, row)
-        may_differ = state.rules.tenant_names and agent_type != booking.agent_type
-        if sign > 0 and (agent_id != booking.agent_id or may_differ):
+        # The same agent ID under another type can be another tenant's agent.
+        may_be_other_tenant = state.rules.tenant_names and agent_type != booking.agent_type
+        if sign > 0 and (agent_id != booking.agent_id or may_be_other_tenant):
             invalidation.on_agent_charge_transferred(state)
 
 

@@ -9,7 +9,7 @@ from raftalloc.core.evolve import invalidation
 from raftalloc.core.model.billing import CallsBilled
 from raftalloc.core.model.pricing import PriceTable
 from raftalloc.core.quota import spending
-from raftalloc.core.state.quotas.budgets import Account
+from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.root import State
 
 

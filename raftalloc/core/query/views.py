@@ -37,7 +37,7 @@ from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import exact_sum
 from raftalloc.core.state.fleet.node_load import FULL_UTILIZATION
 from raftalloc.core.state.queue import pending as state_queue
-from raftalloc.core.state.quotas.budgets import Account
+from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.quotas.delegations import Delegation
 from raftalloc.core.state.quotas.shares import to_millionths
 from raftalloc.core.state.quotas.tree import NO_LIMIT

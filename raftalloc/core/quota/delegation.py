@@ -12,7 +12,7 @@ from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.model.saved_request import decode_saved_request
 from raftalloc.core.quota import commitments, spending
-from raftalloc.core.state.quotas.budgets import Account
+from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.quotas.delegations import DELEGATIONS_MAX, RETURNED, Delegation
 from raftalloc.core.state.root import State
 

@@ -19,7 +19,7 @@ from raftalloc.core.model.pricing import SCALED_PER_PICO, price_class
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import NO_WORKFLOW, SECOND_MS
 from raftalloc.core.model.throttle import REQUESTS
-from raftalloc.core.state.quotas.budgets import Account
+from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.quotas.tenancy import allocation_tenant, in_tenant, tenant_of
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.meters import Payer, Tariff, Weights

@@ -34,9 +34,11 @@ class Access:
     Attributes:
         version: Log index of the last change, or 0.
         bindings: By principal. A principal keeps its entry, even if empty, so that losing its last
-            binding does not give it the default role.
+            binding does not give it the default role. See `find_forgettable` for the exception.
         default_role: Empty until it is set; the configuration file decides until then.
         tokens: By digest. Expired tokens remain until the next one is issued.
+        revoked: By certificate serial number.
+        node_owners: The principal that claimed each node.
         protected_time: The recently ended reservation windows of principals with strict bindings.
     """
 
@@ -50,7 +52,8 @@ class Access:
         self.limits: dict[str, PrincipalLimitsSet] = {}
         self.node_owners: dict[str, str] = {}
         self.protected_time: dict[str, list[Window]] = {}
-        self._lenient = 0, 0
+        self._lenient_count = 0
+        self._counted_version = 0
 
     def permissions(self, role: str) -> tuple[str, ...]:
         """Return a role's permissions, or nothing if there is no such role."""
@@ -58,7 +61,7 @@ class Access:
         return custom.permissions if custom else BUILT_IN_ROLES.get(role, ())
 
     def all_bindings(self) -> list[RoleBound]:
-        return [binding for held in self.bindings.values() for binding in held]
+        return [binding for bindings in self.bindings.values() for binding in bindings]
 
     def node_owner(self, node_id: str) -> str:
         """Return the principal that has claimed a node, unless it has lost all of its bindings."""
@@ -83,21 +86,22 @@ class Access:
 
     def count_lenient(self) -> int:
         """Count the lenient bindings, once per change."""
-        if self._lenient[0] != self.version:
-            self._lenient = (
-                self.version,
-                sum(map(self._is_lenient, work.counted(self.all_bindings(), 2))),
-            )
-        return self._lenient[1]
+        if self._counted_version != self.version:
+            self._lenient_count = sum(map(self._is_lenient, work.counted(self.all_bindings(), 2)))
+            self._counted_version = self.version
+        return self._lenient_count
 
     def _is_lenient(self, binding: RoleBound) -> bool:
         """Return whether a binding allows something that it would not if it were strict."""
-        held = () if binding.strict else self.permissions(binding.role)
-        pairs = (RESERVE, NON_PREEMPTIBLE), (REGISTER_NODES, MANAGE_NODES)
-        return any(basic in held and full not in held for basic, full in pairs)
+        if binding.strict:
+            return False
+        granted = self.permissions(binding.role)
+        widens_reserving = RESERVE in granted and NON_PREEMPTIBLE not in granted
+        widens_registering = REGISTER_NODES in granted and MANAGE_NODES not in granted
+        return widens_reserving or widens_registering
 
     def find_token(self, token_id: int) -> TokenIssued | None:
-        return next((each for each in self.tokens.values() if each.token_id == token_id), None)
+        return next((token for token in self.tokens.values() if token.token_id == token_id), None)
 
     def principal_limits(self, principal: str) -> PrincipalLimitsSet:
         return self.limits.get(principal, _NO_LIMITS)

@@ -18,6 +18,8 @@ from raftalloc.core.model.records import EndedRecord
 
 TOMBSTONES_MAX: Final = 16_384
 _LAYOUT: Final = Layout(EndedRecord)
+_ID, _REASON, _AT_MS, _REPLACEMENT = range(4)
+"""The rows of the ring, in the order of the fields of `EndedRecord`."""
 
 
 class Tombstones:
@@ -36,9 +38,11 @@ class Tombstones:
         return min(self._count, TOMBSTONES_MAX)
 
     def add(self, record: EndedRecord) -> None:
+        """Add one tombstone."""
         self.add_ended(*_LAYOUT.row(record))
 
     def add_ended(self, ended_id: int, reason: str, at_ms: int, replacement: int) -> None:
+        """Add one tombstone from its fields, without the cost of building a record."""
         self._ring[:, self._count % TOMBSTONES_MAX] = (
             ended_id,
             self.intern_reason(reason),
@@ -49,18 +53,21 @@ class Tombstones:
 
     def add_batch(self, ids: Column, reasons: Column, at_ms: int) -> None:
         """Add IDs that ended at the same time without replacements, with one reason ID each."""
-        while len(ids):
+        while len(ids):  # Each segment ends at the end of the ring, at the latest.
             first = self._count % TOMBSTONES_MAX
             segment = self._ring[:, first : first + len(ids)]
             count = segment.shape[1]
-            segment[0], segment[1], segment[2], segment[3] = ids[:count], reasons[:count], at_ms, 0
+            segment[_ID] = ids[:count]
+            segment[_REASON] = reasons[:count]
+            segment[_AT_MS] = at_ms
+            segment[_REPLACEMENT] = 0
             ids = ids[count:]
             reasons = reasons[count:]
             self._count += count
 
     def get(self, ended_id: int) -> EndedRecord | None:
         """Return an ID's tombstone, or None if it has none."""
-        (positions,) = (self._ring[0, : self._count] == ended_id).nonzero()
+        (positions,) = (self._ring[_ID, : self._count] == ended_id).nonzero()
         if not len(positions):
             return None
         _, reason, at_ms, replacement = self._ring[:, positions.item(0)].tolist()
@@ -69,7 +76,7 @@ class Tombstones:
     def reasons_at(self, at_ms: int) -> list[str]:
         """Return the reasons of the tombstones with this end time, oldest first."""
         _, reasons, times, _ = np.roll(self._ring[:, : len(self)], -self._count, axis=1)
-        return [self._reasons.table[each] for each in reasons[times == at_ms].tolist()]
+        return [self._reasons.table[reason] for reason in reasons[times == at_ms].tolist()]
 
     def columns(self) -> RecordColumns:
         """Return a copy of all tombstones as `EndedRecord` columns, oldest first."""

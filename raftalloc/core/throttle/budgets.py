@@ -30,7 +30,7 @@ from raftalloc.core.model.rejections.codes import RENEWS_AT
 from raftalloc.core.model.throttle import COST_MAX, QUOTA_PREFIX, Throttled
 from raftalloc.core.quota import spending
 from raftalloc.core.quota.delegation import undelegated_balance
-from raftalloc.core.state.quotas.budgets import Account
+from raftalloc.core.state.quotas.accounts import Account
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.meters import Weights
 

@@ -21,7 +21,7 @@ from raftalloc.core.model.periods import DAY, EXHAUSTED, MONTH, ROLLING, WEEK
 from raftalloc.core.model.quota_spec import PREEMPT, Budget
 from raftalloc.core.model.records import GRANTED, QUEUED
 from raftalloc.core.preemption import over_budget
-from raftalloc.core.state.quotas.budgets import Account
+from raftalloc.core.state.quotas.accounts import Account
 from tests.core.oracle.budgets import start_of
 from tests.core.quota.support import CPU_HOUR, HOUR, MINUTE, budgets
 from tests.core.support.commands import allocate, code_of, node

@@ -38,7 +38,9 @@ class Kinds:
     def vector(self, amounts: Mapping[int, int] | Sequence[int]) -> Vector:
         """Convert amounts by column to a sorted vector, dropping zeros."""
         items = amounts.items() if isinstance(amounts, Mapping) else enumerate(amounts)
-        return tuple(sorted((self.names[c], int(a)) for c, a in items if a))
+        return tuple(
+            sorted((self.names[column], int(amount)) for column, amount in items if amount)
+        )
 
     def __len__(self) -> int:
         return len(self.names)

@@ -81,12 +81,12 @@ class AgentUsageTracker:
 
     def effective_limits(self, chain: list[int]) -> Iterator[tuple[int, int, int]]:
         """Yield (quota row, column, limit) for the limits that apply in a leaf-first chain."""
-        seen: dict[int, None] = {}
+        overridden: dict[int, None] = {}  # The kinds for which a nearer quota's limit is final.
         for row in chain:
             for column, limit in self.limits.get(row, {}).items():
-                if column not in seen:
+                if column not in overridden:
                     if row not in self.nested:
-                        seen[column] = None
+                        overridden[column] = None
                     yield row, column, limit
 
     def effective_count_limits(self, chain: list[int]) -> Iterator[tuple[int, int]]:

@@ -1,265 +1,38 @@
-"""Accounting of cumulative resource usage against quota budgets.
+"""The budget accounts of all quotas and workflows, and the timers of their events.
 
-Each account stores the amount spent up to `as_of_ms` and the constant rate since then. Current
-spending and threshold times follow by integer arithmetic, without polling. Allocations in the
-quota's subtree are charged for their whole lifetime; reserved but unallocated capacity is not.
-Accounts use unit-ms (one canonical unit for one millisecond), as the usage ledger does. Events use
-unit-seconds to fit int64.
-
-A rolling budget counts the current step and the previous `ROLLING_STEPS`. This covers every window
-of the budget's length, at the cost of refunding spending one step late.
-
-API calls add lump sums. A workflow has accounts only while it has spent something.
+A quota has one `Account` per budget. With workflow budgets, each workflow in its subtree has accounts
+too, but only while it has spent something in the current period. In this module, an empty `workflow`
+selects the quota's own accounts.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftalloc.core import work
 from raftalloc.core.model.costs import NO_PRICES
 from raftalloc.core.model.events import BudgetReached, BudgetRenewed
 from raftalloc.core.model.periods import (
-    COST,
-    EXHAUSTED,
     LIFETIME,
-    ROLLING,
-    ROLLING_STEPS,
     WORKFLOW_IDLE_MS,
     period_end_ms,
-    step_ms,
 )
-from raftalloc.core.model.pricing import SCALED_PER_PICO, PriceTable
+from raftalloc.core.model.pricing import PriceTable
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.core.model.quota_spec import NO_WORKFLOW, PREEMPT, SECOND_MS, Budget, QuotaSpec
 from raftalloc.core.state.deadlines import Deadlines
+from raftalloc.core.state.quotas.accounts import Account, Waiver
 
 _NUMBER_MAX: Final = (1 << 63) - 1
 WORKFLOWS_MAX: Final = 20_000
 """Workflows per quota, beyond which a new one replaces the one that has been idle the longest."""
-_QUOTA_TIMER, _WORKFLOW_TIMER = range(2)
-
-
-@dataclass(slots=True)
-class Commitments:
-    """Totals over an account's allocations that have a duration. See `quota.commitments`.
-
-    Attributes:
-        short_rate: Canonical units of the allocations that last at most `period_ms`.
-        weighted_ends: Sum of amount * end time over those allocations.
-        long_rate: Canonical units of the longer allocations, which commit whole periods.
-    """
-
-    period_ms: int
-    short_rate: int = 0
-    weighted_ends: int = 0
-    long_rate: int = 0
-
-    def add(self, amount: int, granted_ms: int, ends_ms: int) -> None:
-        """Count an allocation, or remove it if `amount` is negative."""
-        if ends_ms - granted_ms > self.period_ms:
-            self.long_rate += amount
-        else:
-            self.short_rate += amount
-            self.weighted_ends += amount * ends_ms
-
-
-class Waiver(NamedTuple):
-    """A part of an account's rate that is not charged for a time."""
-
-    from_ms: int
-    until_ms: int
-    rate: int
-
-
-@dataclass(slots=True)
-class Account:
-    """Spending against one budget of one quota.
-
-    Attributes:
-        ends_ms: End of the current period or rolling step.
-        spent: Unit-ms spent in this period or step, up to `as_of_ms`.
-        rate: Canonical units in use since `as_of_ms`.
-        reached: Highest threshold already reported, in thousandths.
-        past_steps: Spending in previous rolling steps, oldest first.
-        commitments: Derived; None until first needed.
-        load: The exact sum behind `rate`, for an account that `quota.spending` tallies.
-        calls: The part of `spent` that API calls caused.
-        estimated: The part of `calls` that can still be taken back.
-        calls_since_ms: Time of the first call in this period or step.
-        waivers: Kept for the renewal that follows in the same log entry.
-    """
-
-    budget: Budget
-    column: int
-    ends_ms: int
-    as_of_ms: int
-    spent: int = 0
-    rate: int = 0
-    reached: int = 0
-    past_steps: tuple[int, ...] = ()
-    commitments: Commitments | None = field(default=None, compare=False)
-    load: int = 0
-    calls: int = 0
-    estimated: int = 0
-    calls_since_ms: int = 0
-    waivers: Sequence[Waiver] = ()
-
-    @property
-    def idle(self) -> bool:
-        """Whether there is no spending or usage. Idle accounts emit no renewal events."""
-        return not (self.spent or self.rate or self.load or self.reached or any(self.past_steps))
-
-    @property
-    def must_preempt(self) -> bool:
-        """Whether exhaustion has been reported and active allocations must be preempted."""
-        return self.reached == EXHAUSTED and self.budget.at_zero == PREEMPT
-
-    def spent_at(self, at_ms: int) -> int:
-        """Return the unit-ms spent by a time between `as_of_ms` and the end of the period."""
-        return sum(self.past_steps) + self.spent + self.rate * (at_ms - self.as_of_ms)
-
-    def remaining_at(self, at_ms: int) -> int:
-        """Return the balance in unit-ms, which is negative if overspent."""
-        return self.budget.total_unit_ms - self.spent_at(at_ms)
-
-    def set_rate(self, rate: int, now_ms: int) -> None:
-        """Accrue spending up to `now_ms`, then switch to the new rate."""
-        if self.ends_ms <= now_ms:
-            assert self.idle, "an expired period must be renewed before its rate changes"
-            self.ends_ms = period_end_ms(self.budget.period, self.budget.length_ms, now_ms)
-        self.spent += self.rate * (now_ms - self.as_of_ms)
-        if self.budget.kind == COST:  # Add the fraction that `rate_of` rounded away.
-            self.spent += self.load % SCALED_PER_PICO * (now_ms - self.as_of_ms) // SCALED_PER_PICO
-        self.as_of_ms = now_ms
-        self.rate = rate
-
-    def rate_of(self, load: int) -> int:
-        return load // SCALED_PER_PICO if self.budget.kind == COST else load
-
-    def set_load(self, load: int, now_ms: int) -> None:
-        self.set_rate(self.rate_of(load), now_ms)
-        self.load = load
-
-    def bill(self, amount: int, estimated: int, estimated_ms: int, now_ms: int) -> None:
-        """Add the cost of calls, of which `estimated` is the change in estimates.
-
-        A negative amount corrects estimates made up to `estimated_ms`. Only those that this period
-        paid for are refunded.
-        """
-        self.set_rate(self.rate, now_ms)
-        amount = max(amount, -self.estimated if estimated_ms >= self.calls_since_ms else 0)
-        self.spent += amount
-        self.calls += amount
-        self.estimated = max(0, min(self.estimated + estimated, self.calls))
-        self.calls_since_ms = (self.calls_since_ms or now_ms) if self.calls else 0
-        if amount < 0:
-            self._lower_reached(now_ms)
-
-    def waive(self, waivers: Sequence[Waiver], now_ms: int) -> None:
-        """Leave parts of the time since `as_of_ms` uncharged."""
-        if self.rate:
-            self.waivers = waivers
-            if now_ms < self.ends_ms:
-                self._apply_waivers(now_ms)
-
-    def _apply_waivers(self, now_ms: int) -> None:
-        self.spent = self._accrued(now_ms)
-        self.as_of_ms = now_ms
-        self.waivers = ()
-
-    def _accrued(self, at_ms: int) -> int:
-        """Return the spending in this period or step by `at_ms`, less the waivers."""
-        waived = sum(
-            rate * max(0, min(until_ms, at_ms) - max(from_ms, self.as_of_ms))
-            for from_ms, until_ms, rate in work.counted(self.waivers, 1)
-        )
-        return self.spent + self.rate * (at_ms - self.as_of_ms) - waived
-
-    def _threshold_amount(self, thousandths: int) -> int:
-        """Convert a threshold to unit-ms, rounding up."""
-        return -(-self.budget.total_unit_ms * thousandths // EXHAUSTED)
-
-    def threshold_at(self, at_ms: int) -> int:
-        """Return the highest unreported threshold reached by `at_ms`, or 0."""
-        unreported = (
-            threshold
-            for threshold in (*self.budget.warnings, EXHAUSTED)
-            if threshold > self.reached
-        )
-        spent = self.spent_at(at_ms)
-        return max(
-            (threshold for threshold in unreported if self._threshold_amount(threshold) <= spent),
-            default=0,
-        )
-
-    def due_ms(self) -> int:
-        """Return the time of the next threshold or period end, or 0 if idle."""
-        if self.idle:
-            return 0
-        if self.reached < EXHAUSTED:
-            upcoming = EXHAUSTED
-            for threshold in self.budget.warnings:
-                if self.reached < threshold < upcoming:
-                    upcoming = threshold
-            missing = self._threshold_amount(upcoming) - self.spent - sum(self.past_steps)
-            if missing <= 0:
-                return min(self.as_of_ms, self.ends_ms)
-            if self.rate:
-                return min(self.as_of_ms - (-missing // self.rate), self.ends_ms)
-        return self.ends_ms
-
-    def exhaustion_ms(self, now_ms: int) -> int:
-        """Project when the budget runs out at the current rate; 0 if not in this period."""
-        remaining = self.remaining_at(now_ms)
-        if remaining <= 0:
-            return now_ms
-        at_ms = now_ms - (-remaining // self.rate) if self.rate else 0
-        return at_ms if at_ms < self.ends_ms or self.budget.period == ROLLING else 0
-
-    def renew(self, now_ms: int) -> int:
-        """Close all elapsed periods and return the unit-ms spent in the first."""
-        period = self.budget.period
-        length_ms = self.budget.length_ms
-        closed = self._accrued(self.ends_ms)
-        while self.ends_ms <= now_ms:
-            spent = self._accrued(self.ends_ms) if period == ROLLING else 0
-            self.spent, self.as_of_ms = 0, self.ends_ms
-            if period == ROLLING:
-                self.past_steps = (*self.past_steps, spent)[-ROLLING_STEPS:]
-                # After a long gap, skip the steps that fall outside the window.
-                skipped_steps = (now_ms - self.ends_ms) // step_ms(length_ms) - ROLLING_STEPS - 1
-                self.ends_ms += max(0, skipped_steps) * step_ms(length_ms)
-                self.as_of_ms = self.ends_ms
-            self.ends_ms = period_end_ms(period, length_ms, self.ends_ms)
-        if self.waivers:
-            self._apply_waivers(now_ms)
-        self.calls = self.estimated = self.calls_since_ms = 0
-        self._lower_reached(now_ms)
-        return closed
-
-    def renews_ms(self, now_ms: int) -> int:
-        """Return the end of the current period or step, or 0 while a workflow's allocations run."""
-        if self.ends_ms <= now_ms:  # The account has been idle since its period ended.
-            return period_end_ms(self.budget.period, self.budget.length_ms, now_ms)
-        is_open = self.budget.period == LIFETIME and self.ends_ms > now_ms + WORKFLOW_IDLE_MS
-        return 0 if is_open else self.ends_ms
-
-    def _lower_reached(self, now_ms: int) -> None:
-        spent = self.spent_at(now_ms)
-        reported = (
-            threshold
-            for threshold in (*self.budget.warnings, EXHAUSTED)
-            if threshold <= self.reached
-        )
-        self.reached = max(
-            (threshold for threshold in reported if self._threshold_amount(threshold) <= spent),
-            default=0,
-        )
+_EVICTION_CANDIDATES: Final = 16
+_QUOTA_TIMER: Final = 0
+_WORKFLOW_TIMER: Final = 1
 
 
 class Budgets:
@@ -283,13 +56,15 @@ class Budgets:
         # Derived: quota rows whose budget preemptions need to be re-evaluated.
         self.dirty_rows: dict[int, None] = {}
 
-    def _due_ms(self, _: int, subject: int | str) -> int:
+    def _due_ms(self, _timer_type: int, subject: int | str) -> int:
+        """Return the earliest due time among a timer's accounts, or 0 if all are idle."""
         accounts = self.stored(*timer_owner(subject))
         return min(filter(None, map(Account.due_ms, accounts)), default=0)
 
     def _update_deadline(self, row: int, workflow: str = "") -> None:
-        timer = (_WORKFLOW_TIMER, f"{row} {workflow}") if workflow else (_QUOTA_TIMER, row)
-        self.deadlines.push(self._due_ms(*timer), *timer)
+        timer_type = _WORKFLOW_TIMER if workflow else _QUOTA_TIMER
+        subject = f"{row} {workflow}" if workflow else row  # `timer_owner` reverses this.
+        self.deadlines.push(self._due_ms(timer_type, subject), timer_type, subject)
         self.deadlines.compact()
 
     def stored(self, row: int, workflow: str = "") -> list[Account]:
@@ -339,9 +114,10 @@ class Budgets:
 
     def may_preempt(self, row: int) -> bool:
         """Return whether an allocation in a subtree could be using an exhausted `PREEMPT` budget."""
-        return any(account.must_preempt for account in self.by_row.get(row, ())) or any(
-            budget.at_zero == PREEMPT for budget, _ in self.workflow_budgets.get(row, ())
-        )
+        if any(account.must_preempt for account in self.by_row.get(row, ())):
+            return True
+        # The workflows are too many to check, so assume that one of them is exhausted.
+        return any(budget.at_zero == PREEMPT for budget, _ in self.workflow_budgets.get(row, ()))
 
     def recheck_exhausted(self) -> None:
         """Flag exhausted budgets for re-evaluation, since they may apply to a spared victim."""
@@ -357,23 +133,29 @@ class Budgets:
         self, row: int, spec: QuotaSpec, column: Callable[[str], int], now_ms: int
     ) -> None:
         """Replace a quota's budgets. Spending carries over if kind and period are unchanged."""
-        before = self.by_row.pop(row, [])
+        old_accounts = self.by_row.pop(row, [])
         tracked = self.workflows.pop(row, OrderedDict())
-        previous = self.workflow_budgets.pop(row, [])
+        old_workflow_budgets = self.workflow_budgets.pop(row, [])
         if spec.budgets or spec.workflow_budgets:
-            budgets = [(each, column(each.kind)) for each in spec.budgets]
-            self.by_row[row] = _carry_over(before, budgets, now_ms)
-        if budgets := [(each, column(each.kind)) for each in spec.workflow_budgets]:
+            budgets = [(budget, column(budget.kind)) for budget in spec.budgets]
+            self.by_row[row] = _carry_over(old_accounts, budgets, now_ms)
+        if spec.workflow_budgets:
+            budgets = [(budget, column(budget.kind)) for budget in spec.workflow_budgets]
             self.workflow_budgets[row] = budgets
             self.workflows[row] = tracked
-            for workflow in work.counted(list(tracked) if budgets != previous else (), 20):
-                was_running = any(account.load for account in tracked[workflow])
-                tracked[workflow] = _carry_over(tracked[workflow], budgets, now_ms)
-                if was_running:
-                    _restart_lifetimes(tracked[workflow], now_ms)
-                self._on_changed(row, workflow)
+            if budgets != old_workflow_budgets:
+                self._carry_over_workflows(row, now_ms)
         self._update_deadline(row)
         self.dirty_rows[row] = None
+
+    def _carry_over_workflows(self, row: int, now_ms: int) -> None:
+        tracked = self.workflows[row]
+        for workflow in work.counted(list(tracked), 20):
+            was_running = any(account.load for account in tracked[workflow])
+            tracked[workflow] = _carry_over(tracked[workflow], self.workflow_budgets[row], now_ms)
+            if was_running:
+                _restart_lifetimes(tracked[workflow], now_ms)
+            self._on_changed(row, workflow)
 
     def update_rates(self, row: int, used: Callable[[int, int], int], now_ms: int) -> None:
         """Set a quota's spending rates from `used(row, column)`."""
@@ -381,7 +163,7 @@ class Budgets:
         if accounts is None:
             return
         for account in accounts:
-            if account.column < 0:
+            if account.column < 0:  # Cost and tokens are not resource kinds.
                 continue
             rate = used(row, account.column)
             if account.must_preempt and rate > account.rate:
@@ -393,8 +175,8 @@ class Budgets:
         self, row: int, workflow: str, waivers: Sequence[Sequence[Waiver]], now_ms: int
     ) -> None:
         """Apply a list of waivers to each account of a quota or one of its workflows."""
-        for account, own in zip(self.stored(row, workflow), waivers, strict=True):
-            account.waive(own, now_ms)
+        for account, account_waivers in zip(self.stored(row, workflow), waivers, strict=True):
+            account.waive(account_waivers, now_ms)
         self._update_deadline(row, workflow)
 
     def find(self, row: int, key: tuple[str, int, int], workflow: str = "") -> Account:
@@ -402,6 +184,7 @@ class Budgets:
         return next(account for account in self.stored(row, workflow) if account.budget.key == key)
 
     def apply_event(self, row: int, event: BudgetReached | BudgetRenewed, now_ms: int) -> None:
+        """Record a reported threshold, or begin an account's next period."""
         account = self.find(row, (event.kind, event.period, event.length_ms), event.workflow)
         if isinstance(event, BudgetReached):
             account.reached = event.thousandths
@@ -444,6 +227,7 @@ class Budgets:
         ]
 
     def workflows_to_snapshot(self) -> list[list[object]]:
+        """Serialize the workflows' accounts, least recently charged first."""
         return [
             [row, [_pack_account(account) for account in accounts], workflow]
             for row in sorted(self.workflows)
@@ -454,13 +238,8 @@ class Budgets:
         """Load accounts after `set_budgets`. Raise `ValueError` if malformed."""
         if workflow:
             self.workflows[row][workflow] = self._blank(row)
-        for account, (*numbers, past) in zip(self.stored(row, workflow), accounts, strict=True):
-            assert isinstance(past, list), "rolling steps must be a list"
-            whole = [int(str(number)) for number in numbers]
-            whole, billed = whole[:5], whole[5:] or [0] * 4
-            account.spent, account.as_of_ms, account.rate, account.ends_ms, account.reached = whole
-            account.load, account.calls, account.estimated, account.calls_since_ms = billed
-            account.past_steps = tuple(int(str(step)) for step in past)
+        for account, packed in zip(self.stored(row, workflow), accounts, strict=True):
+            _unpack_account(account, packed)
         self._update_deadline(row, workflow)
         self.dirty_rows[row] = None
 
@@ -476,6 +255,7 @@ def timer_owner(subject: int | str) -> tuple[int, str]:
 def _carry_over(
     before: Sequence[Account], budgets: Sequence[tuple[Budget, int]], now_ms: int
 ) -> list[Account]:
+    """Return an account for each budget, reusing the old one with the same kind and period."""
     by_key = {account.budget.key: account for account in before}
     accounts = []
     for budget, column in budgets:
@@ -489,6 +269,7 @@ def _carry_over(
 
 
 def _restart_lifetimes(accounts: Sequence[Account], now_ms: int) -> None:
+    """Postpone the end of a workflow's lifetime budgets, which last until it has been idle."""
     is_running = any(account.load for account in accounts)
     for account in accounts:
         if account.budget.period == LIFETIME:
@@ -497,7 +278,7 @@ def _restart_lifetimes(accounts: Sequence[Account], now_ms: int) -> None:
 
 def _drop_longest_idle(tracked: OrderedDict[str, list[Account]]) -> bool:
     """Look at a few of the oldest workflows, and forget the first that has no allocations."""
-    for workflow in list(islice(tracked, 16)):
+    for workflow in list(islice(tracked, _EVICTION_CANDIDATES)):
         if not any(account.load for account in tracked[workflow]):
             del tracked[workflow]
             return True
@@ -517,6 +298,16 @@ def _pack_account(account: Account) -> list[object]:
         *(map(str, billed) if any(billed) else ()),
         past,
     ]
+
+
+def _unpack_account(account: Account, packed: Sequence[object]) -> None:
+    *values, past_steps = packed
+    assert isinstance(past_steps, list), "rolling steps must be a list"
+    numbers = [int(str(value)) for value in values]
+    account.spent, account.as_of_ms, account.rate, account.ends_ms, account.reached = numbers[:5]
+    billed = numbers[5:] or [0, 0, 0, 0]  # They are omitted if all are zero.
+    account.load, account.calls, account.estimated, account.calls_since_ms = billed
+    account.past_steps = tuple(int(str(step)) for step in past_steps)
 
 
 def split_unit_ms(unit_ms: int) -> tuple[int, int]:

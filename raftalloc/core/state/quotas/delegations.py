@@ -61,14 +61,15 @@ class Delegations:
     def add(self, event: BudgetDelegated) -> Delegation:
         """Create a delegation with its full balance."""
         delegation = Delegation(event, {kind: amount * SECOND_MS for kind, amount in event.amounts})
-        self.by_id[event.delegation_id] = self.by_token[event.digest] = delegation
+        self.by_id[event.delegation_id] = delegation
+        self.by_token[event.digest] = delegation
         self.by_quota.setdefault(event.quota, {})[event.delegation_id] = None
         return delegation
 
     def find_open(self, token: str) -> Delegation | None:
         """Return the delegation for a token digest, or None if unknown or closed."""
-        found = self.by_token.get(token)
-        return None if found is None or found.closed else found
+        delegation = self.by_token.get(token)
+        return None if delegation is None or delegation.closed else delegation
 
     def credit(self, delegation_id: int, amounts: Mapping[str, int]) -> None:
         """Add signed amounts to a delegation, or to its nearest open ancestor if it is closed.
@@ -78,33 +79,37 @@ class Delegations:
         delegation = self.by_id.get(delegation_id)
         while delegation is not None and delegation.closed:
             delegation = self.by_id.get(delegation.event.parent)
-        for kind, amount in amounts.items() if delegation is not None else ():
-            assert delegation is not None, "the loop runs only if a delegation was found"
+        if delegation is None:
+            return
+        for kind, amount in amounts.items():
             delegation.remaining[kind] += amount
 
     def open_subtree(self, delegation_id: int) -> list[int]:
         """Return the IDs of the open delegations in a subtree, children before parents."""
-        found = {delegation_id: None}
+        subtree = {delegation_id: None}
         for other_id, delegation in self.by_id.items():  # Ascending IDs: parents come first.
-            if delegation.event.parent in found:
-                found[other_id] = None
-        return [other_id for other_id in reversed(found) if not self.by_id[other_id].closed]
+            if delegation.event.parent in subtree:
+                subtree[other_id] = None
+        return [other_id for other_id in reversed(subtree) if not self.by_id[other_id].closed]
 
     def prune(self, delegation_id: int) -> None:
         """Remove a delegation and its ancestors while they are closed, unused and childless."""
         delegation = self.by_id.get(delegation_id)
         while delegation is not None and delegation.closed and not delegation.allocation_count:
-            if any(
-                other.event.parent == delegation.event.delegation_id
-                for other in self.by_id.values()
-            ):
+            if self._has_children(delegation.event.delegation_id):
                 return
-            quota_ids = self.by_quota[delegation.event.quota]
-            del self.by_id[delegation.event.delegation_id], self.by_token[delegation.event.digest]
-            del quota_ids[delegation.event.delegation_id]
-            if not quota_ids:
-                del self.by_quota[delegation.event.quota]
+            self._remove(delegation.event)
             delegation = self.by_id.get(delegation.event.parent)
+
+    def _has_children(self, delegation_id: int) -> bool:
+        return any(other.event.parent == delegation_id for other in self.by_id.values())
+
+    def _remove(self, event: BudgetDelegated) -> None:
+        del self.by_id[event.delegation_id]
+        del self.by_token[event.digest]
+        del self.by_quota[event.quota][event.delegation_id]
+        if not self.by_quota[event.quota]:
+            del self.by_quota[event.quota]
 
     def to_snapshot(self) -> list[list[object]]:
         """Serialize balances and closed flags. Balances may exceed 64 bits, so use strings."""

@@ -20,6 +20,9 @@ Invariant (KEP-79): let T(n) be a node's unused quota, counting children's up to
 limits. Then T(n) >= -borrowing_limit(n), where the root's limit is 0. Any charge within `available`
 preserves this.
 
+Example: under a root with nominal 0, `a` has nominal 10 and lending limit 4, and `b` has no settings.
+Then private(a) = 6 and quota(root) = 4, so `b` can borrow 4. Once it has, `a` has 6 available.
+
 Arrays are (rows, kinds) int64. Each change updates one chain (a node and its ancestors, leaf first)
 in O(depth). They are maintained only while some node has lending settings.
 """
@@ -161,8 +164,9 @@ class Lending:
         get_load: Callable[[int], int],
         booked: Callable[[int], int] | None,
     ) -> Headroom:
+        """Evaluate the module's formula for `available`, from the root down to `chain[0]`."""
         headroom = self._root_headroom(chain[-1], kind, get_load, booked)
-        for row in chain[-2::-1]:
+        for row in reversed(chain[:-1]):
             private = int(self.private[row, kind])
             load = get_load(row)
             borrowing = int(self.borrowing[row, kind])
@@ -196,7 +200,10 @@ class Lending:
         """Return the idle quota of `chain[0]` that is unavailable because others borrow it."""
         row = chain[0]
         idle = int(self.quota[row, kind] - self.load[row, kind])
-        return max(0, idle - max(0, self.available(chain, kind).amount)) if idle > 0 else 0
+        if idle <= 0:
+            return 0
+        available = max(0, self.available(chain, kind).amount)
+        return max(0, idle - available)
 
     # Mutations.
 
@@ -240,6 +247,7 @@ class Lending:
         self._propagate(chain, sign * quota, sign * load)
 
     def clear_row(self, row: int) -> None:
+        """Reset the row of a deleted quota."""
         for name, fill in _FILLS:
             getattr(self, name)[row] = fill
 
@@ -256,6 +264,7 @@ class Lending:
         return self.quota[row] - self.private[row], load
 
     def _propagate(self, chain: Iterable[int], quota: Rows, load: Rows) -> None:
+        """Apply a change in a child's contribution to its ancestors, nearest first."""
         for row in chain:
             if not quota.any() and not load.any():
                 return

@@ -1,12 +1,15 @@
 """The parents that each quota name has had, so that history stays with the tenant of its time.
 
 Forgetting a change can hide old history from a tenant, but never shows it to another.
+
+Example: `risk` is created under `red` by entry 5, moved to `blue` by entry 8 and deleted by entry 9.
+Its changes are `(5, "red"), (8, "blue"), (9, DELETED)`, so its events in entries 6 and 7 are `red`'s.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftalloc.core import work
 
@@ -17,19 +20,27 @@ DELETED_MAX: Final = 16_384
 DELETED: Final = ""
 
 
+class Change(NamedTuple):
+    """The parent that a quota got in a log entry. Entry 0 stands for the time before any record."""
+
+    entry: int
+    parent: str
+
+
 class Lineage:
-    """`(log index, new parent)` pairs by quota name, with the name last changed at the end.
+    """The changes of each quota name, oldest first. The name that changed last is at the end.
 
     A name without an entry has not changed since rules version 3 began, or was deleted long ago.
     """
 
     def __init__(self) -> None:
-        self.changes: dict[str, tuple[tuple[int, str], ...]] = {}
+        self.changes: dict[str, tuple[Change, ...]] = {}
 
     def record(self, name: str, index: int, old_parent: str, parent: str) -> None:
         """Record a creation, move or deletion. The parent of an absent quota is `DELETED`."""
-        earlier = self.changes.pop(name, ((0, old_parent),) if old_parent else ())
-        self.changes[name] = (*earlier, (index, parent))[-CHANGES_MAX:]
+        initial = (Change(0, old_parent),) if old_parent else ()
+        earlier = self.changes.pop(name, initial)
+        self.changes[name] = (*earlier, Change(index, parent))[-CHANGES_MAX:]
 
     def prune(self, kept: Container[str]) -> None:
         """Forget the oldest deleted names, other than `kept`."""
@@ -42,25 +53,32 @@ class Lineage:
         """Return the parent after an entry, `DELETED` if it had none, or None if it is the current one."""
         if name not in self.changes:
             return None
-        return next((parent for at, parent in reversed(self.changes[name]) if at <= index), DELETED)
+        for change in reversed(self.changes[name]):
+            if change.entry <= index:
+                return change.parent
+        return DELETED
 
     def last_parent(self, name: str) -> str:
         """Return the parent from which a quota was deleted, unless it has been configured again."""
         changes = self.changes.get(name)
-        return changes[-2][1] if changes and changes[-1][1] == DELETED else ""
+        if changes and changes[-1].parent == DELETED:
+            return changes[-2].parent
+        return ""
 
     def own_parents(self, name: str) -> tuple[str, ...]:
         """Return the parents since the quota was last created, or none if that is not recorded."""
         parents: list[str] = []
         for index, parent in reversed(self.changes.get(name, ())):
-            if not index:
+            if not index:  # The quota is older than the record.
                 return ()
             if parent != DELETED:
                 parents.append(parent)
-            elif parents:
+            elif parents:  # The changes before this deletion are those of an earlier quota.
                 break
         return tuple(parents)
 
     def restore(self, changes: Mapping[str, Iterable[Any]]) -> None:
+        """Load the changes from a snapshot."""
         for name, pairs in work.counted(changes.items(), 2):
-            self.changes[str(name)] = tuple((int(index), str(parent)) for index, parent in pairs)
+            restored = (Change(int(index), str(parent)) for index, parent in pairs)
+            self.changes[str(name)] = tuple(restored)

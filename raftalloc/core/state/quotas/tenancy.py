@@ -34,15 +34,17 @@ class TenantRecord(Protocol):
 
 def tenants_of(state: State, principal: str) -> list[str]:
     """Return the quotas to which a principal's requests are confined, or none if it is unscoped."""
-    found = []
-    for binding in state.access.bindings.get(principal, ()) if state.rules.tenant_names else ():
+    if not state.rules.tenant_names:
+        return []
+    tenants = []
+    for binding in state.access.bindings.get(principal, ()):
         permissions = state.access.permissions(binding.role)
         if ALLOCATE in permissions or RESERVE in permissions:
             if binding.quota:
-                found.append(binding.quota)
-            elif not binding.pool:
+                tenants.append(binding.quota)
+            elif not binding.pool:  # A cluster-wide binding overrides the scoped ones.
                 return []
-    return found
+    return tenants
 
 
 def tenant_of(state: State, principal: str, agent_type: str) -> str:
@@ -66,10 +68,12 @@ def current_tenant(state: State, record: TenantRecord) -> str:
 def widest(state: State, quotas: Iterable[str], agent_type: str) -> str:
     """Return the highest of `quotas` that contains an agent type, or an empty string."""
     path = state.tenant_names(agent_type)
-    return max(filter(path.__contains__, quotas), key=path.index, default="")
+    containing = [quota for quota in quotas if quota in path]
+    return max(containing, key=path.index, default="")
 
 
 def in_tenant(state: State, tenant: str, agent_type: str) -> bool:
+    """Return whether an agent type lies in a tenant's subtree."""
     if not tenant or tenant == agent_type:
         return True
     quotas = state.quotas
@@ -87,7 +91,9 @@ def path_at(state: State, name: str, index: int) -> list[str]:
     path = [name]
     while path[-1] != ROOT and len(path) <= QUOTA_DEPTH_MAX:
         parent = quotas.lineage.parent_at(path[-1], index)
-        path.append((quotas.parent_name(path[-1]) if parent is None else parent) or DEFAULT)
+        if parent is None:
+            parent = quotas.parent_name(path[-1])
+        path.append(parent or DEFAULT)  # A name without a quota is charged to `default`.
     return path
 
 
@@ -95,7 +101,10 @@ def former_ancestors(state: State, name: str) -> list[str]:
     """Return the quotas above a deleted one just before its deletion, or none if that is unknown."""
     lineage = state.quotas.lineage
     parent = lineage.last_parent(name)
-    return path_at(state, parent, lineage.changes[name][-1][0] - 1) if parent else []
+    if not parent:
+        return []
+    deletion = lineage.changes[name][-1]
+    return path_at(state, parent, deletion.entry - 1)
 
 
 def was_deleted(state: State, name: str) -> bool:
@@ -121,8 +130,9 @@ def tenant_rows(state: State, tenant: str, rows: Column) -> Column:
     types = state.allocations.table.columns["agent_type"][rows]
     numbers, indices = np.unique(types, return_inverse=True)
     names = map(state.strings.text, work.counted(numbers.tolist(), 2))
-    found: Column = rows[np.array([in_tenant(state, tenant, name) for name in names])[indices]]
-    return found
+    is_inside = np.array([in_tenant(state, tenant, name) for name in names])
+    selected: Column = rows[is_inside[indices]]
+    return selected
 
 
 class Agent(NamedTuple):
@@ -132,9 +142,11 @@ class Agent(NamedTuple):
     tenant: str = ""
 
     def owns(self, state: State, agent_id: str, agent_type: str) -> bool:
+        """Return whether work with these names is this agent's."""
         return agent_id == self.agent_id and in_tenant(state, self.tenant, agent_type)
 
     def owns_row(self, state: State, row: int) -> bool:
+        """Return whether an allocation is this agent's."""
         get = state.allocations.get
         text = state.strings.text
         return self.owns(state, text(get(row, "agent")), text(get(row, "agent_type")))
@@ -151,8 +163,10 @@ class Agent(NamedTuple):
             return booked
         names = (state.quotas.names[row] for row in work.counted(booked.quota.tolist(), 2))
         is_own = np.array([in_tenant(state, self.tenant, name) for name in names], np.bool_)
-        return BookingColumns(*(each[is_own] for each in booked))
+        return BookingColumns(*(field[is_own] for field in booked))
 
 
 def agent_of(state: State, record: TenantRecord) -> Agent:
-    return Agent(record.agent_id, record.tenant and current_tenant(state, record))
+    """Return the agent whose per-agent limits a request counts against."""
+    tenant = current_tenant(state, record) if record.tenant else ""
+    return Agent(record.agent_id, tenant)

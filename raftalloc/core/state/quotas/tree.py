@@ -52,7 +52,22 @@ __all__ = [
 
 
 class Quotas:
-    """The quota tree. Lists are indexed by row; an unused row has an empty name."""
+    """The quota tree. Lists and arrays are indexed by row; a free row has an empty name.
+
+    Attributes:
+        last_used_ms: When each implicit quota was created or its work last ended.
+        is_collecting: Whether the latest entry collected implicit quotas; see `quota.collection`.
+        was_collecting: The same for the entry before it.
+        allocations: The number of active allocations in each subtree.
+        child_rows: The children of each quota that has any.
+        used: The amounts allocated in each subtree.
+        held: The amounts that open reservations in each subtree have not yet allocated.
+        specs: The specs that differ from the default. `soft`, `nominal_shares`, `burstable` and
+            `allocations_max` index the quotas whose spec has that setting.
+        overruns: The time at which each exceeded quota begins to preempt.
+        needs_overrun_check: Derived: whether a quota may have become exceeded since the last check.
+        version: The highest version of any change, including deletions.
+    """
 
     def __init__(self) -> None:
         """Create `root` (row 0) and `default` (row 1)."""
@@ -60,14 +75,11 @@ class Quotas:
         self.parents = array("q")
         self.implicit: list[bool] = []
         self.implicit_count = 0
-        # When each implicit quota was created or its work last ended. See `quota.collection`.
         self.last_used_ms = array("q")
-        # Whether the latest entry, and the one before it, collected implicit quotas.
         self.is_collecting = False
         self.was_collecting = False
         self.allocations = array("q")
         self.child_counts: list[int] = []
-        # Child rows by parent row. Leaves have no entry.
         self.child_rows: dict[int, dict[int, None]] = {}
         self.weights: list[int] = []
         self.free_rows: list[int] = []
@@ -87,10 +99,10 @@ class Quotas:
         self.bursts: dict[int, QuotaBurst] = {}
         self.burstable: dict[int, None] = {}
         self.adjustments = Adjustments()
-        # Derived: whether settings have changed since the last check for exceeded quotas.
         self.needs_overrun_check = False
         self.version = 0
         self._rows: dict[str, int] = {}
+        # By (row, kind): the positions of a quota and its ancestors in the flattened arrays.
         self._chain_offsets: dict[tuple[int, int], list[int]] = {}
         self._rebind_views()
         self.add(ROOT, -1, implicit=False)
@@ -136,8 +148,8 @@ class Quotas:
 
     def configured_values(self, row: int) -> ConfiguredValues:
         """Return a quota's limits and weight before adjustments."""
-        found = self.adjustments.configured.get(row)
-        return found or ConfiguredValues(self.effective_limits(row), self.weights[row])
+        unadjusted = self.adjustments.configured.get(row)
+        return unadjusted or ConfiguredValues(self.effective_limits(row), self.weights[row])
 
     def charged(self, row: int, kind: int) -> int:
         """Return used + held for one quota and kind."""
@@ -145,23 +157,21 @@ class Quotas:
 
     def all_charged(self) -> dict[int, dict[int, int]]:
         """Return the nonzero values of used + held, by row and kind."""
-        found: dict[int, dict[int, int]] = {}
+        amounts: dict[int, dict[int, int]] = {}
         charged = self.used + self.held
         for row, kind in np.argwhere(charged).tolist():
-            found.setdefault(row, {})[kind] = charged.item(row, kind)
-        return found
+            amounts.setdefault(row, {})[kind] = charged.item(row, kind)
+        return amounts
 
     def history_reset_ms(self) -> int:
         """Return the time of the next usage history reset, or 0 if none is needed."""
         if not self.history.ends_ms:
             return 0
         root = self._rows[ROOT]
-        is_used = self.used[root].any() or self.held[root].any()
-        return (
-            self.history.ends_ms
-            if is_used or any(self.history.offsets.get(root, {}).values())
-            else 0
-        )
+        if self.used[root].any() or self.held[root].any():
+            return self.history.ends_ms
+        has_history = any(self.history.offsets.get(root, {}).values())
+        return self.history.ends_ms if has_history else 0
 
     def rows_in_order(self) -> list[int]:
         """Return the occupied rows in creation order."""
@@ -244,9 +254,7 @@ class Quotas:
         """Replace a quota's spec. `to_columns` converts a vector to amounts by column."""
         if spec == self.specs.get(row, NO_QUOTA_SPEC):
             return
-        self.specs[row] = spec
-        if spec == NO_QUOTA_SPEC:
-            del self.specs[row]
+        _set_or_remove(self.specs, row, spec, present=spec != NO_QUOTA_SPEC)
         _set_or_remove(self.soft, row, None, present=spec.soft)
         _set_or_remove(self.nominal_shares, row, None, present=spec.nominal_from_parent and row > 0)
         _set_or_remove(self.agent_usage.nested, row, None, present=spec.nested_agent_limits)
@@ -296,7 +304,9 @@ class Quotas:
         row = self.row(name)
         if not burst:
             return self.overruns.get(row, 0)
-        return self.bursts[row].until_ms or self.bursts[row].full_ms if row in self.bursts else 0
+        if row not in self.bursts:
+            return 0
+        return self.bursts[row].until_ms or self.bursts[row].full_ms
 
     def remove(self, row: int) -> None:
         """Remove a quota that has no allocations or children."""
@@ -340,9 +350,8 @@ class Quotas:
         offsets = self._chain_offsets.get((row, kind))
         if offsets is None:
             width = self.used.shape[1]
-            offsets = self._chain_offsets[row, kind] = [
-                ancestor * width + kind for ancestor in self.chain(row)
-            ]
+            offsets = [ancestor * width + kind for ancestor in self.chain(row)]
+            self._chain_offsets[row, kind] = offsets
         if used:
             _add(self._used_cells, offsets, used)
             assert self._used_cells[offsets[0]] >= 0, "negative quota usage"
@@ -398,9 +407,13 @@ class Quotas:
     ) -> None:
         """Load the tree structure from a snapshot. The caller restores limits and usage."""
         count = len(names)
-        self.names, self.parents, self.implicit = list(names), array("q", parents), list(implicit)
-        self.allocations, self.child_counts = array("q", bytes(8 * count)), [0] * count
-        self.free_rows, self.weights = list(free_rows), list(weights)
+        self.names = list(names)
+        self.parents = array("q", parents)
+        self.implicit = list(implicit)
+        self.allocations = array("q", [0]) * count
+        self.child_counts = [0] * count
+        self.free_rows = list(free_rows)
+        self.weights = list(weights)
         self._rows = {names[row]: row for row in order}
         self.implicit_count = sum(implicit)
         self.mark_all_used(0)
@@ -429,6 +442,7 @@ class Quotas:
             del self.child_rows[parent]
 
     def _charge_ancestors(self, parent: int, row: int, sign: int) -> None:
+        """Add a subtree's usage to `parent` and its ancestors (+1), or remove it (-1)."""
         for ancestor in self.chain(parent):
             self.used[ancestor] += sign * self.used[row]
             self.held[ancestor] += sign * self.held[row]

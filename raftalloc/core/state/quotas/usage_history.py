@@ -17,6 +17,9 @@ update. With w(t) = 2^(t / half_life), or w(t) = t under a reset:
 A change costs one addition per ancestor, and subtrees sum exactly. Weights have 64 fractional bits,
 rounded down; with 32 bits, one millisecond of a one-week half-life would be only five units.
 Weights never decrease, so usage is never negative. They are rescaled after 256 doublings.
+
+Example with a half-life of one hour: 8 cores are charged at time 0 (w = 1) and released after an hour
+(w = 2), so offset = 8 * 1 - 8 * 2 = -8. Usage is then 8 / 2 = 4 cores, and an hour later 8 / 4 = 2.
 """
 
 from __future__ import annotations
@@ -64,6 +67,7 @@ def power_of_two(numerator: int, denominator: int) -> int:
     doublings, rest = divmod(numerator, denominator)
     bits = (rest << _EXPONENT_BITS) // denominator
     result = FIXED_ONE
+    # Multiply by 2^(1/2), 2^(1/4), ... for each bit that is set in the exponent's binary fraction.
     for bit, root in enumerate(_ROOTS, 1):
         if bits >> (_EXPONENT_BITS - bit) & 1:
             result = result * root // FIXED_ONE
@@ -90,7 +94,11 @@ class UsageHistory:
 
     def __init__(self) -> None:
         self.enabled = False
-        self.half_life_ms = self.reset = self.since_ms = self.now_ms = self.ends_ms = 0
+        self.half_life_ms = 0
+        self.reset = 0
+        self.since_ms = 0
+        self.now_ms = 0
+        self.ends_ms = 0
         self.offsets: dict[int, Amounts] = {}
         self._weights: dict[int, int] = {}
 
@@ -158,11 +166,9 @@ class UsageHistory:
         """
         old_weight = self.weight(self.now_ms) if self.enabled else 0
         used = self._used_by_row(charged) if old_weight else {}
-        self.half_life_ms, self.reset, self.enabled = (
-            half_life_ms,
-            reset,
-            bool(half_life_ms or reset),
-        )
+        self.half_life_ms = half_life_ms
+        self.reset = reset
+        self.enabled = bool(half_life_ms or reset)
         self.set_landmark(self.now_ms if self.enabled else 0)
         self.offsets = {}
         weight = self.weight(self.now_ms) if self.enabled else 0
@@ -170,11 +176,13 @@ class UsageHistory:
             return  # A new period starts with no usage.
         for row, amounts in charged.items():
             self.offsets[row] = {kind: amount * weight for kind, amount in amounts.items()}
-        for row, parts in _direct_amounts(used, parents).items():
-            for kind, part in parts.items():
+        # These offsets mean no historical usage. Subtract each quota's, converted to the new weight.
+        for row, direct_usage in _direct_amounts(used, parents).items():
+            for kind, amount in direct_usage.items():
+                rescaled = amount * weight // old_weight
                 ancestor = row
                 while ancestor >= 0:
-                    _add(self.offsets, ancestor, kind, -(part * weight // old_weight))
+                    _add(self.offsets, ancestor, kind, -rescaled)
                     ancestor = parents[ancestor]
 
     def needs_rescale(self) -> bool:
@@ -202,6 +210,8 @@ def _direct_amounts(table: Mapping[int, Amounts], parents: Sequence[int]) -> dic
     """Convert subtree totals to the amounts charged directly to each quota."""
     result = {row: dict(amounts) for row, amounts in table.items()}
     for row, amounts in table.items():
-        for kind, amount in amounts.items() if parents[row] >= 0 else ():
+        if parents[row] < 0:
+            continue
+        for kind, amount in amounts.items():
             _add(result, parents[row], kind, -amount)
     return result

@@ -1,4 +1,8 @@
-"""Rate limits, holds and provider health.
+"""The state of rate limits, token holds and provider health. `core.throttle` decides on it.
+
+A provider has one `Limit` per scope: the whole provider, a quota, an agent or an allocation. A holder
+is a limiter or permit that draws tokens, which stay held until it reports their use. A circuit is a
+set of calls, selected by quota, agent and model, that errors can stop together.
 
 The records are immutable, so a snapshot shares them instead of copying. A holder's record is its
 latest `RateDrawn` event, which also answers a retry of that draw.
@@ -51,10 +55,12 @@ class Bucket(NamedTuple):
 
     @property
     def scale(self) -> int:
+        """The level that equals one token."""
         return self.period_ms * MILLI
 
     @property
     def tokens(self) -> int:
+        """The whole tokens in the bucket, which are negative while it is in debt."""
         return self.level // (self.period_ms * MILLI)
 
     @property
@@ -75,12 +81,15 @@ class Bucket(NamedTuple):
         scale = period_ms * MILLI
         rest = level - tokens * scale
         if rest < 0:
-            rest = max(rest, min(level, -max(burst, rate // MILLI) * scale))
+            debt_max = max(burst, rate // MILLI) * scale
+            lowest = min(level, -debt_max)  # A debt that is already larger is not forgiven.
+            rest = max(rest, lowest)
         return self.with_level(rest)
 
     def wait_ms(self, tokens: int) -> int:
         """Return the time to refill to `tokens`, ignoring the burst."""
-        return max(0, -((self.level - tokens * self.scale) // max(self.rate, 1)))
+        missing = tokens * self.scale - self.level
+        return max(0, -(-missing // max(self.rate, 1)))  # Round up.
 
 
 class Limit(NamedTuple):
@@ -113,6 +122,7 @@ class Limit(NamedTuple):
         return bool(self.spec.rates) and not self.scope.startswith(TENANT_PREFIX)
 
     def held_in(self, bucket: Bucket) -> int:
+        """Return the tokens of one of this limit's buckets that are held."""
         held = dict(self.held)
         # A request that has been granted may be running already.
         granted = held.get(REQUESTS, 0) if bucket.dimension == SLOTS else 0
@@ -130,25 +140,34 @@ class CallCounts(NamedTuple):
 
     def slide(self, window_ms: int, now_ms: int) -> CallCounts:
         """Forget the outcomes that have left the window."""
-        halves = (now_ms - self.since_ms) // (window_ms // 2)
-        if halves == 1:
-            return CallCounts(self.since_ms + window_ms // 2, 0, 0, self.calls, self.failures)
-        return CallCounts(now_ms) if halves else self
+        half_ms = window_ms // 2
+        elapsed_halves = (now_ms - self.since_ms) // half_ms
+        if elapsed_halves == 0:
+            return self
+        if elapsed_halves == 1:
+            return CallCounts(
+                self.since_ms + half_ms, earlier_calls=self.calls, earlier_failures=self.failures
+            )
+        return CallCounts(now_ms)
 
     def add(self, successes: int, failures: int) -> CallCounts:
         since_ms, calls, failed, *earlier = self
         return CallCounts(since_ms, calls + successes + failures, failed + failures, *earlier)
 
     def is_failing(self, percent: int, minimum_calls: int) -> bool:
+        """Return whether there were enough calls, and at least `percent` of them failed."""
         calls = self.calls + self.earlier_calls
-        return (
-            calls >= minimum_calls
-            and (self.failures + self.earlier_failures) * 100 >= calls * percent
-        )
+        failures = self.failures + self.earlier_failures
+        return calls >= minimum_calls and failures * 100 >= calls * percent
 
 
 class Witness(NamedTuple):
-    """A part of a circuit, when it last reported, and when a caller in it was last succeeding."""
+    """A narrower circuit that recently reported outcomes to a wider one.
+
+    Attributes:
+        seen_ms: The time of its last report.
+        healthy_ms: The last time at which some caller in it was mostly succeeding.
+    """
 
     circuit: Circuit
     seen_ms: int
@@ -156,7 +175,7 @@ class Witness(NamedTuple):
 
 
 class Tally(NamedTuple):
-    """A circuit's recent outcomes, and the last few of its parts that reported any."""
+    """A circuit's recent outcomes, and the last few narrower circuits that contributed to them."""
 
     counts: CallCounts = CallCounts()
     witnesses: tuple[Witness, ...] = ()
@@ -164,14 +183,18 @@ class Tally(NamedTuple):
 
 
 class Health(NamedTuple):
-    """The state of one circuit. Only the whole provider uses AIMD.
+    """The state of one circuit. Only the whole provider adapts its rate, by AIMD.
 
     Attributes:
         counts: While half-open, `counts.calls` counts successful probes.
+        probers: The holders whose calls are probing for recovery.
+        percent: The part of the configured rate in effect after cuts for 429 responses.
+        increase_ms: When `percent` next rises, or 0.
+        episode_until_ms: Until then, further 429 responses do not cut the rate again.
         probe_ms: When the billing block or pause may be probed, or 0 if never.
         remove_ms: When to forget a circuit other than the whole provider.
         opened_by: The caller whose failures alone opened the breaker, if any.
-        stopped_by: The last few parts of the circuit that blocked it or paused it for long.
+        stopped_by: The last few narrower circuits that blocked it or paused it for long.
     """
 
     counts: CallCounts = CallCounts()
@@ -197,6 +220,7 @@ class Health(NamedTuple):
         return bool(self.billing_error) or self.paused_until_ms > now_ms
 
     def is_stopped(self, now_ms: int) -> bool:
+        """Return whether the circuit is halted or its breaker is not closed."""
         return self.breaker != CLOSED or self.is_halted(now_ms)
 
     def is_probe_due(self, now_ms: int) -> bool:
@@ -246,24 +270,27 @@ class Provider:
         return any(self.spec(scope).concurrency for scope in scopes)
 
     def spec(self, scope: str = PROVIDER_SCOPE) -> LimitSpec:
+        """Return a scope's configuration. A tenant's copy that is not stored has the original's."""
         limit = self.limits.get(scope) or self.limits.get(split_tenant(scope)[1])
         return limit.spec if limit else NO_LIMIT_SPEC
 
     def copies(self) -> dict[str, list[str]]:
         """Return the scopes of the tenants' copies, by the scope that they copy."""
-        found: dict[str, list[str]] = {}
+        copies: dict[str, list[str]] = {}
         for scope in work.counted(self.limits, 1):
             if scope.startswith(TENANT_PREFIX):
-                found.setdefault(split_tenant(scope)[1], []).append(scope)
-        return found
+                _, original = split_tenant(scope)
+                copies.setdefault(original, []).append(scope)
+        return copies
 
     def waiters(self, now_ms: int) -> list[RateDrawn]:
-        """Return the holders in line whose last draw got nothing."""
-        claimants = self.claimants.values()
-        polling = (each for each in claimants if each.reason and each.claim_until_ms > now_ms)
+        """Return the queued holders whose last draw got nothing."""
+        records = self.claimants.values()
+        polling = (record for record in records if record.reason and record.claim_until_ms > now_ms)
         return [*polling, *self.sleepers.records.values()]
 
     def put_holder(self, record: RateDrawn) -> None:
+        """Store a holder's latest draw, and index it as sleeping or polling."""
         self.holders[record.holder] = record
         self.sleepers.discard(record.holder)
         if record.sleeps_for:

@@ -1,4 +1,7 @@
-"""The billing state of limiters and permits. A holder's meter is its latest `CallsBilled` event.
+"""The billing state of holders, which are limiters and permits.
+
+A holder's meter is its latest `CallsBilled` event. It has running totals of the usage that the provider
+reported and of the usage that was only estimated, and a report is charged for its difference from them.
 
 A limiter's meter outlives its hold, so that a report that is repeated or corrected after a long
 outage or a long call still counts exactly once.
@@ -62,9 +65,11 @@ class Meters:
         self.tariffs: dict[Payer, list[Tariff]] = {}
 
     def find(self, name: str, holder: str) -> CallsBilled | None:
+        """Return the meter of a current or former holder of the provider `name`."""
         return self.active.get((name, holder)) or self.retired.get((name, holder))
 
     def put(self, meter: CallsBilled) -> None:
+        """Store a holder's latest meter as active."""
         key = meter.name, meter.holder
         self.retired.pop(key, None)
         self.retired_ms.pop(key, None)
@@ -72,6 +77,7 @@ class Meters:
         self.active[key] = meter
 
     def on_holder_gone(self, key: MeterKey, now_ms: int) -> None:
+        """Retire a meter, unless it still has a hold to charge."""
         meter = self.active.get(key)
         if meter is None:
             return
@@ -79,7 +85,7 @@ class Meters:
             self.expired[key] = None
             return
         del self.active[key]
-        if meter.itemized:
+        if meter.itemized:  # Only these holders send running totals, which they may repeat.
             self.retired[key] = meter
             self.retired_ms[key] = now_ms
             if len(self.retired) > RETIRED_MAX:
@@ -121,7 +127,10 @@ def advance_meter(
     now_ms: int,
     sequence: int,
 ) -> CallsBilled:
-    """Build the event that brings a meter to new totals. Only its own estimates can be taken back."""
+    """Build the event that brings a meter to new totals.
+
+    Reported usage only rises. Estimates can fall, but by no more than this meter has charged for them.
+    """
     added = subtract_costs(estimated, meter.estimated_total)
     withdrawn = min_costs(subtract_costs(meter.estimated_total, estimated), meter.revocable)
     increase = subtract_costs(reported, meter.reported_total)

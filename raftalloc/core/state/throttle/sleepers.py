@@ -1,4 +1,9 @@
-"""An index of a provider's sleeping holders, so that no draw has to visit them all."""
+"""An index of a provider's sleeping holders, so that no draw has to visit them all.
+
+A holder is a limiter or permit. When it is throttled, it can sleep until the server wakes it instead
+of polling. Its claim is the tokens that it waits for, which holders behind it in the fair queue must
+leave alone. A claim applies to the holder's first `claim_depth` scopes, narrowest first.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +15,14 @@ from raftalloc.core.model.throttle import DIMENSIONS
 from raftalloc.core.model.throttle_events import RateDrawn
 
 Place = tuple[int, int, str]
-"""Negated rank, tag and holder, which sort in the order of the line."""
+"""A position in the fair queue: (negated rank, virtual time tag, holder). The lowest goes first."""
 Group = tuple[str, tuple[str, ...]]
 """The scope and dimensions waited for. No member of a group can go before its first one."""
 Key = TypeVar("Key")
 
 
 def place_of(record: RateDrawn) -> Place:
+    """Return a holder's position in the fair queue."""
     return -record.rank, record.tag, record.holder
 
 
@@ -27,7 +33,7 @@ def awaited_scope(record: RateDrawn) -> str:
 
 @dataclass(slots=True)
 class _Claims:
-    """The claims on one scope in the order of the line, with a column per dimension."""
+    """The claims on one scope in queue order, with a column per dimension."""
 
     places: list[Place] = field(default_factory=list)
     columns: dict[str, list[int]] = field(default_factory=lambda: {key: [] for key in DIMENSIONS})
@@ -39,6 +45,8 @@ class Sleepers:
     """Derived from the holders' records.
 
     Attributes:
+        records: The latest draw of each sleeping holder.
+        groups: The sorted places of each group's members.
         counts: The number of claims whose widest limit is each scope.
         by_agent: The places of the claims of each agent and rank.
     """
@@ -50,6 +58,7 @@ class Sleepers:
     _claims: dict[str, _Claims] = field(default_factory=dict)
 
     def add(self, record: RateDrawn) -> None:
+        """Index a holder that has gone to sleep."""
         place = place_of(record)
         amounts = dict(record.claim)
         self.records[record.holder] = record
@@ -59,7 +68,9 @@ class Sleepers:
         insort(self.by_agent.setdefault((record.agent, record.rank), []), place)
         self._count(awaited_scope(record), 1)
         for scope in record.scopes[: record.claim_depth]:
-            claims = self._claims[scope] = self._claims.get(scope) or _Claims()
+            if scope not in self._claims:
+                self._claims[scope] = _Claims()
+            claims = self._claims[scope]
             position = bisect_left(claims.places, place)
             claims.places.insert(position, place)
             for dimension, column in claims.columns.items():
@@ -67,6 +78,7 @@ class Sleepers:
                 claims.totals[dimension] += column[position]
 
     def discard(self, holder: str) -> None:
+        """Remove a holder, if it is asleep."""
         record = self.records.pop(holder, None)
         if record is None:
             return
@@ -105,16 +117,21 @@ class Sleepers:
     def count_rivals(self, scopes: tuple[str, ...], holder: str) -> int:
         """Return the number of sleepers that wait for one of `scopes`, other than `holder`."""
         own = self.records.get(holder)
-        is_counted = bool(own and own.claim and awaited_scope(own) in scopes)
-        return sum(self.counts.get(scope, 0) for scope in scopes) - is_counted
+        count = sum(self.counts.get(scope, 0) for scope in scopes)
+        if own and own.claim and awaited_scope(own) in scopes:
+            count -= 1
+        return count
 
     def _count(self, scope: str, change: int) -> None:
-        if count := self.counts.pop(scope, 0) + change:
+        count = self.counts.pop(scope, 0) + change
+        if count:
             self.counts[scope] = count
 
 
 def group_of(record: RateDrawn) -> Group:
-    return awaited_scope(record), tuple(dict(record.sleeps_for)) if record.claim else ()
+    """Return the group of sleepers that wait for the same tokens as this holder."""
+    dimensions = tuple(dict(record.sleeps_for)) if record.claim else ()
+    return awaited_scope(record), dimensions
 
 
 def _remove(lists: dict[Key, list[Place]], key: Key, place: Place) -> None:

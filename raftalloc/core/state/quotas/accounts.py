@@ -1,0 +1,262 @@
+"""The spending against one budget.
+
+Each account stores the amount spent up to `as_of_ms` and the constant rate since then. Current
+spending and threshold times follow by integer arithmetic, without polling. Allocations in the
+quota's subtree are charged for their whole lifetime; reserved but unallocated capacity is not.
+Accounts use unit-ms (one canonical unit for one millisecond), as the usage ledger does. Events use
+unit-seconds to fit int64.
+
+A rolling budget counts the current step and the previous `ROLLING_STEPS`. This covers every window
+of the budget's length, at the cost of refunding spending one step late.
+
+API calls add lump sums.
+
+Example: an account has spent 400 of 1,000 unit-ms at time 0, and its rate is 2. It reaches the 80%
+threshold at 200 ms and is exhausted at 300 ms, unless the rate changes first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from raftalloc.core import work
+from raftalloc.core.model.periods import (
+    COST,
+    EXHAUSTED,
+    LIFETIME,
+    ROLLING,
+    ROLLING_STEPS,
+    WORKFLOW_IDLE_MS,
+    period_end_ms,
+    step_ms,
+)
+from raftalloc.core.model.pricing import SCALED_PER_PICO
+from raftalloc.core.model.quota_spec import PREEMPT, Budget
+
+
+@dataclass(slots=True)
+class Commitments:
+    """Totals over an account's allocations that have a duration. See `quota.commitments`.
+
+    Attributes:
+        short_rate: Canonical units of the allocations that last at most `period_ms`.
+        weighted_ends: Sum of amount * end time over those allocations.
+        long_rate: Canonical units of the longer allocations, which commit whole periods.
+    """
+
+    period_ms: int
+    short_rate: int = 0
+    weighted_ends: int = 0
+    long_rate: int = 0
+
+    def add(self, amount: int, granted_ms: int, ends_ms: int) -> None:
+        """Count an allocation, or remove it if `amount` is negative."""
+        if ends_ms - granted_ms > self.period_ms:
+            self.long_rate += amount
+        else:
+            self.short_rate += amount
+            self.weighted_ends += amount * ends_ms
+
+
+class Waiver(NamedTuple):
+    """A part of an account's rate that is not charged for a time."""
+
+    from_ms: int
+    until_ms: int
+    rate: int
+
+
+@dataclass(slots=True)
+class Account:
+    """Spending against one budget of one quota.
+
+    Attributes:
+        ends_ms: End of the current period or rolling step.
+        spent: Unit-ms spent in this period or step, up to `as_of_ms`.
+        rate: Canonical units in use since `as_of_ms`.
+        reached: Highest threshold already reported, in thousandths.
+        past_steps: Spending in previous rolling steps, oldest first.
+        commitments: Derived; None until first needed.
+        load: The exact sum behind `rate`, for an account that `quota.spending` tallies.
+        calls: The part of `spent` that API calls caused.
+        estimated: The part of `calls` that can still be taken back.
+        calls_since_ms: Time of the first call in this period or step.
+        waivers: Kept for the renewal that follows in the same log entry.
+    """
+
+    budget: Budget
+    column: int
+    ends_ms: int
+    as_of_ms: int
+    spent: int = 0
+    rate: int = 0
+    reached: int = 0
+    past_steps: tuple[int, ...] = ()
+    commitments: Commitments | None = field(default=None, compare=False)
+    load: int = 0
+    calls: int = 0
+    estimated: int = 0
+    calls_since_ms: int = 0
+    waivers: Sequence[Waiver] = ()
+
+    @property
+    def idle(self) -> bool:
+        """Whether there is no spending or usage. Idle accounts emit no renewal events."""
+        return not (self.spent or self.rate or self.load or self.reached or any(self.past_steps))
+
+    @property
+    def must_preempt(self) -> bool:
+        """Whether exhaustion has been reported and active allocations must be preempted."""
+        return self.reached == EXHAUSTED and self.budget.at_zero == PREEMPT
+
+    def spent_at(self, at_ms: int) -> int:
+        """Return the unit-ms spent by a time between `as_of_ms` and the end of the period."""
+        return sum(self.past_steps) + self.spent + self.rate * (at_ms - self.as_of_ms)
+
+    def remaining_at(self, at_ms: int) -> int:
+        """Return the balance in unit-ms, which is negative if overspent."""
+        return self.budget.total_unit_ms - self.spent_at(at_ms)
+
+    def set_rate(self, rate: int, now_ms: int) -> None:
+        """Accrue spending up to `now_ms`, then switch to the new rate."""
+        if self.ends_ms <= now_ms:
+            assert self.idle, "an expired period must be renewed before its rate changes"
+            self.ends_ms = period_end_ms(self.budget.period, self.budget.length_ms, now_ms)
+        self.spent += self.rate * (now_ms - self.as_of_ms)
+        if self.budget.kind == COST:  # Add the fraction that `rate_of` rounded away.
+            self.spent += self.load % SCALED_PER_PICO * (now_ms - self.as_of_ms) // SCALED_PER_PICO
+        self.as_of_ms = now_ms
+        self.rate = rate
+
+    def rate_of(self, load: int) -> int:
+        """Convert a load to a rate. Loads of cost budgets have a finer scale, and are rounded down."""
+        return load // SCALED_PER_PICO if self.budget.kind == COST else load
+
+    def set_load(self, load: int, now_ms: int) -> None:
+        """Accrue spending up to `now_ms`, then switch to the rate of a new load."""
+        self.set_rate(self.rate_of(load), now_ms)
+        self.load = load
+
+    def bill(self, amount: int, estimated: int, estimated_ms: int, now_ms: int) -> None:
+        """Add the cost of calls, of which `estimated` is the change in estimates.
+
+        A negative amount corrects estimates made up to `estimated_ms`. Only those that this period
+        paid for are refunded.
+        """
+        self.set_rate(self.rate, now_ms)
+        refundable = self.estimated if estimated_ms >= self.calls_since_ms else 0
+        amount = max(amount, -refundable)
+        self.spent += amount
+        self.calls += amount
+        self.estimated = max(0, min(self.estimated + estimated, self.calls))
+        if not self.calls:
+            self.calls_since_ms = 0
+        elif not self.calls_since_ms:
+            self.calls_since_ms = now_ms
+        if amount < 0:
+            self._lower_reached(now_ms)
+
+    def waive(self, waivers: Sequence[Waiver], now_ms: int) -> None:
+        """Leave parts of the time since `as_of_ms` uncharged."""
+        if self.rate:
+            self.waivers = waivers
+            if now_ms < self.ends_ms:
+                self._apply_waivers(now_ms)
+
+    def _apply_waivers(self, now_ms: int) -> None:
+        self.spent = self._accrued(now_ms)
+        self.as_of_ms = now_ms
+        self.waivers = ()
+
+    def _accrued(self, at_ms: int) -> int:
+        """Return the spending in this period or step by `at_ms`, less the waivers."""
+        waived = 0
+        for waiver in work.counted(self.waivers, 1):
+            overlap_ms = min(waiver.until_ms, at_ms) - max(waiver.from_ms, self.as_of_ms)
+            waived += waiver.rate * max(0, overlap_ms)
+        return self.spent + self.rate * (at_ms - self.as_of_ms) - waived
+
+    def _threshold_amount(self, thousandths: int) -> int:
+        """Convert a threshold to unit-ms, rounding up."""
+        return _divide_up(self.budget.total_unit_ms * thousandths, EXHAUSTED)
+
+    def threshold_at(self, at_ms: int) -> int:
+        """Return the highest unreported threshold reached by `at_ms`, or 0."""
+        highest = self._highest_threshold(at_ms, EXHAUSTED)
+        return highest if highest > self.reached else 0
+
+    def _highest_threshold(self, at_ms: int, at_most: int) -> int:
+        """Return the highest threshold up to `at_most` that spending reaches by `at_ms`, or 0."""
+        spent = self.spent_at(at_ms)
+        highest = 0
+        for threshold in (*self.budget.warnings, EXHAUSTED):
+            if highest < threshold <= at_most and self._threshold_amount(threshold) <= spent:
+                highest = threshold
+        return highest
+
+    def due_ms(self) -> int:
+        """Return the time of the next threshold or period end, or 0 if idle."""
+        if self.idle:
+            return 0
+        if self.reached < EXHAUSTED:
+            upcoming = EXHAUSTED
+            for threshold in self.budget.warnings:
+                if self.reached < threshold < upcoming:
+                    upcoming = threshold
+            missing = self._threshold_amount(upcoming) - self.spent - sum(self.past_steps)
+            if missing <= 0:
+                return min(self.as_of_ms, self.ends_ms)
+            if self.rate:
+                return min(self.as_of_ms + _divide_up(missing, self.rate), self.ends_ms)
+        return self.ends_ms
+
+    def exhaustion_ms(self, now_ms: int) -> int:
+        """Project when the budget runs out at the current rate; 0 if not in this period."""
+        remaining = self.remaining_at(now_ms)
+        if remaining <= 0:
+            return now_ms
+        if not self.rate:
+            return 0
+        at_ms = now_ms + _divide_up(remaining, self.rate)
+        return at_ms if at_ms < self.ends_ms or self.budget.period == ROLLING else 0
+
+    def renew(self, now_ms: int) -> int:
+        """Close all elapsed periods and return the unit-ms spent in the first."""
+        period = self.budget.period
+        length_ms = self.budget.length_ms
+        closed = self._accrued(self.ends_ms)
+        while self.ends_ms <= now_ms:
+            spent = self._accrued(self.ends_ms) if period == ROLLING else 0
+            self.spent = 0
+            self.as_of_ms = self.ends_ms
+            if period == ROLLING:
+                self.past_steps = (*self.past_steps, spent)[-ROLLING_STEPS:]
+                # After a long gap, skip the steps that fall outside the window.
+                skipped_steps = (now_ms - self.ends_ms) // step_ms(length_ms) - ROLLING_STEPS - 1
+                self.ends_ms += max(0, skipped_steps) * step_ms(length_ms)
+                self.as_of_ms = self.ends_ms
+            self.ends_ms = period_end_ms(period, length_ms, self.ends_ms)
+        if self.waivers:
+            self._apply_waivers(now_ms)
+        self.calls = 0
+        self.estimated = 0
+        self.calls_since_ms = 0
+        self._lower_reached(now_ms)
+        return closed
+
+    def renews_ms(self, now_ms: int) -> int:
+        """Return the end of the current period or step, or 0 while a workflow's allocations run."""
+        if self.ends_ms <= now_ms:  # The account has been idle since its period ended.
+            return period_end_ms(self.budget.period, self.budget.length_ms, now_ms)
+        is_open = self.budget.period == LIFETIME and self.ends_ms > now_ms + WORKFLOW_IDLE_MS
+        return 0 if is_open else self.ends_ms
+
+    def _lower_reached(self, now_ms: int) -> None:
+        """Allow the thresholds that spending has fallen below to be reported again."""
+        self.reached = self._highest_threshold(now_ms, self.reached)
+
+
+def _divide_up(dividend: int, divisor: int) -> int:
+    return -(-dividend // divisor)
