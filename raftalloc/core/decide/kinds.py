@@ -13,14 +13,20 @@ from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.root import State
 
+OPERATOR_HEADROOM = 16
+"""The last kinds, which a scoped caller's quotas cannot take. A kind is never removed."""
+
 
 def define_kinds(
-    state: State, kinds: Iterable[str], field: str
+    state: State, kinds: Iterable[str], field: str, *, is_scoped: bool = False
 ) -> Generator[Event, None, Rejection | None]:
     """Register new resource kinds, or return a rejection if there would be too many."""
     new = [kind for kind in kinds if state.kinds.column(kind) < 0]
-    if len(state.kinds) + len(new) > KINDS_MAX:
-        return Rejection(rejections.LIMIT_REACHED, field, "kinds", (("limit", KINDS_MAX),))
+    limit = KINDS_MAX
+    if is_scoped and state.rules.operator_headroom:
+        limit -= OPERATOR_HEADROOM
+    if new and len(state.kinds) + len(new) > limit:
+        return Rejection(rejections.LIMIT_REACHED, field, "kinds", (("limit", limit),))
     for kind in new:
         yield KindDefined(kind)
     return None

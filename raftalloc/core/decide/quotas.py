@@ -79,7 +79,8 @@ def set_quota(state: State, command: SetQuota) -> Decision:
     if depth > QUOTA_DEPTH_MAX:
         limit = (("limit", QUOTA_DEPTH_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "parent", "levels of quotas", limit)
-    rejection = yield from define_kinds(state, (kind for kind, _ in command.limits), "limits")
+    kinds = [kind for kind, _ in command.limits]
+    rejection = yield from define_kinds(state, kinds, "limits", is_scoped=bool(command.within))
     if rejection is not None:
         return rejection
     weight = command.weight or _current_weight(state, row)
@@ -165,7 +166,8 @@ def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
     )
     if rejection is not None:
         return rejection
-    rejection = yield from define_kinds(state, _referenced_kinds(command), "limits")
+    kinds = _referenced_kinds(command)
+    rejection = yield from define_kinds(state, kinds, "limits", is_scoped=bool(command.within))
     if rejection is not None:
         return rejection
     count = 0

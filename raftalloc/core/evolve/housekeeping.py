@@ -28,7 +28,8 @@ def shrink_tables(state: State, previous_ms: int) -> None:
         state.queue.buckets.sweep_names()
         if state.rules.timed_sweeps:
             state.strings.sweep_periodically()
-            state.meters.drop_old(state.now_ms)
+            # Not the current time: this entry may end an outage, which extends the retention.
+            state.meters.drop_old(previous_ms)
     if _begins_period(state, previous_ms, CACHE_LIFETIME_MS):
         _drop_request_caches(state)
 

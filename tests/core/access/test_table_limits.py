@@ -1,13 +1,14 @@
-"""Former principals and old revocations do not lock out the operator."""
+"""Former principals, old revocations and tenants' resource kinds do not lock out the operator."""
 
 import pytest
 
 from raftalloc.core.model import access
-from raftalloc.core.model.commands import HIGH
+from raftalloc.core.model.commands import HIGH, SetQuota
+from raftalloc.core.model.quantities import KINDS_MAX
 from raftalloc.core.model.records import DONE
-from raftalloc.core.model.rules import RULES_3
+from raftalloc.core.model.rules import RULES_3, RULES_4
 from raftalloc.core.query.table_sizes import nearly_full_tables
-from tests.core.support.commands import code_of, node
+from tests.core.support.commands import code_of, node, quota
 from tests.core.support.harness import Harness
 
 NO_DEFAULT_ROLE = access.SetDefaultRole(access.NO_ROLE)
@@ -52,3 +53,13 @@ def test_revocations_are_limited_only_before_rules_4(monkeypatch):
     revoke = access.RevokeCertificate("1f", "lost")
     assert code_of(Harness(rules=RULES_3).submit(revoke)) == "LIMIT_REACHED"
     assert Harness().submit(revoke).status == DONE
+
+
+@pytest.mark.parametrize("rules", [RULES_3, RULES_4])
+def test_scoped_caller_leaves_the_last_kinds_to_the_operator_from_rules_4(rules):
+    harness = Harness(quota("team"), rules=rules, replicas=None)
+    free = KINDS_MAX - len(harness.state.kinds)
+    limits = tuple((f"disk.d{number:02}", 1) for number in range(free))
+    scoped = harness.submit(SetQuota("a", "team", limits, within=("team",)))
+    assert (scoped.status == DONE) == (rules == RULES_3)
+    assert harness.submit(SetQuota("b", "team", limits)).status == DONE

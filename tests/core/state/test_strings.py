@@ -151,3 +151,17 @@ def test_excess_release_fails_an_assertion():
     pool.release(number)
     with pytest.raises(AssertionError, match="reference count underflow"):
         pool.release(number)
+
+
+def test_periodic_sweeps_shrink_a_small_pool_and_reuse_its_lowest_ids():
+    pool = StringPool()
+    ids = [pool.acquire(f"name{number}") for number in range(100)]
+    kept = ids.pop(9)
+    for string_id in ids:
+        pool.release(string_id)
+    pool.sweep_periodically()
+    texts, *_ = pool.to_snapshot()
+    assert len(texts) == kept + 1
+    assert pool.text(kept) == "name9"
+    assert pool.find("name0") == -1
+    assert pool.acquire("new") == 1

@@ -5,10 +5,12 @@ from dataclasses import replace
 import pytest
 
 from raftalloc.core.model.billing import MeterReading
+from raftalloc.core.model.commands import TakeLead
 from raftalloc.core.model.events import BudgetReached, Granted
 from raftalloc.core.model.records import DONE, QUEUED
 from raftalloc.core.model.throttle import (
     AcquirePermit,
+    DrawRate,
     Feedback,
     LimitSpec,
     SetRateLimit,
@@ -146,3 +148,17 @@ def test_client_without_a_meter_is_bound_by_its_grants():
     assert (calls, code_of(outcome)) == (10, "BUDGET_EXCEEDED")
     assert outcome.rejection.number("renews_at_ms") == DAY
     harness.assert_replays()
+
+
+def test_retired_meter_is_kept_for_a_week_not_counting_outages():
+    harness = Harness(*setup(budgets={"tokens": "99/month"}))
+    reading = MeterReading(itemized=True, reported=cost(1, tokens=7))
+    harness.submit(DrawRate(WHO, "limiter", 1, cost(1), billing=reading))
+    harness.advance(6 * DAY)
+    harness.submit_at(harness.now_ms + 3 * DAY, TakeLead("r1", 3 * DAY))
+    harness.advance(HOUR)
+    assert list(harness.state.meters.retired) == [(NAME, "limiter")]
+    harness.advance(2 * DAY)
+    harness.advance(MINUTE)
+    assert not harness.state.meters.retired
+    assert spent(harness.state, "org") == [7]
