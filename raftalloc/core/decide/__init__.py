@@ -6,4 +6,7 @@ changes replicated state: `core.machine` applies each event before resuming it, 
 
 Start with `allocations`. A variable named `row` is an index into the allocation table, the fleet or
 the quota tree, and -1 means none. A time of 0 means never.
+
+The `state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding
+as released. `work.spend` and `work.counted` let a long computation pause, and affect no decision.
 """

@@ -1,4 +1,8 @@
-"""Change roles, bindings, tokens and revocations. The server checks the caller's permission."""
+"""Change roles, bindings, tokens and revocations. The server checks the caller's permission.
+
+A *binding* gives a principal a role, optionally limited to a quota or a pool. The second and third
+fields of an `Outcome` are the ID created or affected (0 for none) and the number of changes.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +49,7 @@ def _bind(state: State, command: access.Bind) -> Decision:
     if not state.access.permissions(command.role):
         return Rejection(rejections.UNKNOWN_ROLE, "role", command.role)
     is_full = command.principal not in bindings and len(bindings) >= access.PRINCIPALS_MAX
+    # With the rule `operator_headroom`, a former principal is forgotten to make room.
     if is_full and not (state.rules.operator_headroom and state.access.find_forgettable()):
         return _limit_reached("principals", access.PRINCIPALS_MAX)
     target = command.role, command.quota, command.pool
@@ -135,6 +140,7 @@ def _revoke_certificate(state: State, command: access.RevokeCertificate) -> Deci
     revoked = state.access.revoked
     if command.serial in revoked:
         return Outcome(DONE)
+    # With the rule `operator_headroom`, a full table never rejects a revocation.
     if len(revoked) >= access.REVOCATIONS_MAX and not state.rules.operator_headroom:
         return _limit_reached("revoked certificates", access.REVOCATIONS_MAX)
     yield access.CertificateRevoked(command.serial, command.reason)

@@ -2,6 +2,9 @@
 
 A request has `count` members, each of which becomes one allocation. The members of a *gang* start
 together; those of a *job array* start as they fit. A *draw* is a grant from a reservation.
+
+A request that names a reservation draws from it. Any other tries the reservations that are shared
+with its quota, then the fleet, and then those reservations again as a last resort.
 """
 
 from __future__ import annotations
@@ -118,6 +121,7 @@ def allocate(
             return _granted_outcome(state, queued.request_id, started)
     blocker = None if started else _known_blocker(state, queued, demand)
     if blocker is None:
+        # The 0 is the time waited so far.
         started, blocker = yield from start_members(state, queued, demand, started, 0, limit)
     if blocker is not None and has_shared_reservation:
         started = yield from sharing.draw_new(state, queued, started, is_last_resort=True)
@@ -129,19 +133,25 @@ def allocate(
 def _queue_or_reject(
     state: State, command: Allocate, queued: Queued, demand: Demand, blocker: Blocked, started: int
 ) -> Decision:
-    """Decide the members that could not start, and record what blocked them."""
+    """Decide the members that could not start, and record what blocked them.
+
+    The reason given is the first that applies: the request can never fit (`impossible`), it fits but
+    the capacity is kept for a pending request (`kept_for_other`), or something is short now.
+    """
     throttled = check_throttled_alternatives(state, queued)
     shortage = throttled or build_rejection(state, demand, blocker)
-    held = check_held(state, queued, demand)
-    rejection = held or shortage
+    kept_for_other = check_held(state, queued, demand)
+    rejection = kept_for_other or shortage
     if not started:
         impossible = check_satisfiable(state, queued, demand)
         if impossible is not None and sharing.find_suitable(state, queued):
             impossible = None  # A shared reservation can serve it.
         if impossible is not None or not command.wait_ms:
-            cause = attribute(state, demand, impossible or shortage, held)
+            cause = attribute(state, demand, impossible or shortage, kept_for_other)
             return replace(impossible or rejection, blocker=cause)
-    queued = replace(queued, started=started, blocker=attribute(state, demand, shortage, held))
+    queued = replace(
+        queued, started=started, blocker=attribute(state, demand, shortage, kept_for_other)
+    )
     return (yield from _enqueue(state, queued, rejection, may_wait=command.wait_ms > 0))
 
 
@@ -175,7 +185,8 @@ def _known_blocker(state: State, queued: Queued, demand: Demand) -> Blocked | No
     if state.queue.buckets.find(queued) is None:
         return None
     members = queued.count if queued.gang else 1
-    # Recompute the blocker: the bucket's cached one may be stale and is not in snapshots.
+    # The bucket (the pending requests like this one) caches a blocker. Recompute it, since that one
+    # may be stale and is not in snapshots.
     return quota_blocker(state, queued, demand, members) or Blocked(buckets.CAPACITY, members)
 
 
@@ -222,6 +233,7 @@ def _draw(state: State, command: Allocate, queued: Queued) -> Decision:
     rejection = yield from named_draws.start_new(state, queued)
     if rejection is None:
         return _granted_outcome(state, queued.request_id, queued.count)
+    # Only with the rule `flexible_draws` can a request wait for its reservation.
     if not (command.wait_ms and state.rules.flexible_draws):
         return rejection
     if impossible := named_draws.check_waitable(state, queued):

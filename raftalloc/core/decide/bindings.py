@@ -4,6 +4,9 @@ That scheduler has the last word on where its work runs, and `Rebind` records it
 node lacks capacity, allocations of the same workflow that do not run there yet are *displaced*:
 they move to another node, or to the placeholder `UNPLACED`. If that is not enough, a node that
 only this workflow uses is overcommitted. Other clients and reservations never lose capacity.
+
+A *preemptor* is a pending request for which victims have been notified. Its *claim* keeps the capacity
+that they free. With the rule `firm_claims` the claim is *firm*: independent of the queue order.
 """
 
 from __future__ import annotations
@@ -96,7 +99,7 @@ def rebind(state: State, command: Rebind, origin: Origin) -> Decision:
     for preemptor in dict.fromkeys(get(moved, "preemptor") for moved in (row, *displaced)):
         if state.has_firm_claim(preemptor):  # A victim that has moved may no longer help.
             yield from review_claim(state, state.planned_starts.by_id[preemptor].event)
-            yield Sought(preemptor, state.now_ms)
+            yield Sought(preemptor, state.now_ms)  # Makes its next victim search due now.
     return Outcome(DONE, command.allocation_id, 1 + len(displaced))
 
 
@@ -111,6 +114,7 @@ def _node_demand(state: State, row: int) -> Vector:
 
 
 def _check_movable(state: State, row: int, demand: Vector) -> Rejection | None:
+    """Reject unknown kinds, a migration in progress, and a demand that the allocation cannot have."""
     for kind, _ in demand:
         if state.kinds.column(kind) < 0:
             return Rejection(rejections.UNKNOWN_KIND, f"resources.{kind}", kind)
@@ -169,7 +173,7 @@ def _select_displaced(
             devices, shortage = _fit(state, row, demand, node, displaced)
     has_other_users = (
         len(own_rows) < len(rows)
-        or state.fleet.matrix.held[node].any()
+        or state.fleet.matrix.held[node].any()  # Capacity set aside for open reservations.
         or state.reservations.any_upcoming_on(command.node_id)
     )
     if shortage and has_other_users:
@@ -186,8 +190,9 @@ def _fit(
     """
     get = state.allocations.get
     gpu = dict(demand).get(GPU, 0)
-    kept = dict(_node_demand(state, row)) if node == get(row, "node") else {}
-    leaving = [row, *displaced] if kept else displaced
+    # What the allocation already has on this node. It may keep that even if the node is overcommitted.
+    current = dict(_node_demand(state, row)) if node == get(row, "node") else {}
+    leaving = [row, *displaced] if current else displaced
     free, device_free = free_without(state, node, leaving, get(row, "ends_ms"))
     reservation = state.reservations.by_id.get(get(row, "reservation_id"))
     if reservation and reservation.event.node_id == state.fleet.ids[node]:
@@ -197,7 +202,7 @@ def _fit(
         if GPU in reservation.held:
             device_free = free_device_units(state, reservation, reservation.devices)
     devices: Devices = ()
-    if gpu == kept.get(GPU):
+    if gpu == current.get(GPU):
         devices = tuple(
             (device, min(gpu, DEVICE_UNITS)) for device in state.allocations.devices(row)
         )
@@ -206,9 +211,13 @@ def _fit(
         devices = choose_devices(device_free, models, gpu) or ()
     for kind, amount in demand:
         lacks_devices = kind == GPU and not devices
-        left = 0 if lacks_devices else max(0, free.item(state.kinds.column(kind)))
-        if amount > max(left, kept.get(kind, 0)):
-            numbers = (f"asked.{kind}", amount), (f"free_most.{kind}", left), (f"free.{kind}", left)
+        available = 0 if lacks_devices else max(0, free.item(state.kinds.column(kind)))
+        if amount > max(available, current.get(kind, 0)):
+            numbers = (
+                (f"asked.{kind}", amount),
+                (f"free_most.{kind}", available),
+                (f"free.{kind}", available),
+            )
             return devices, Rejection(rejections.NO_CAPACITY, f"resources.{kind}", kind, numbers)
     return devices, None
 

@@ -24,9 +24,9 @@ def report_use(state: State, command: ReportUse, origin: Origin) -> Decision:
     if isinstance(row, Rejection):
         return row
     allocations = state.allocations
-    held = {state.kinds.names[column]: amount for column, amount, _ in allocations.parts(row)}
+    granted = {state.kinds.names[column]: amount for column, amount, _ in allocations.parts(row)}
     for kind, _ in command.used:
-        if kind not in held:
+        if kind not in granted:
             return Rejection(rejections.KIND_NOT_HELD, f"used.{kind}", kind)
     age_ms = max(1, state.now_ms - allocations.get(row, "granted_ms"))
     owner = build_ended_event(state, row, "")  # Not emitted: it only supplies the owner's names.
@@ -38,7 +38,7 @@ def report_use(state: State, command: ReportUse, origin: Origin) -> Decision:
         owner.workflow_id,
         owner.node_id,
         window_ms=min(command.window_ms or age_ms, age_ms),
-        requested=tuple((kind, held[kind]) for kind, _ in command.used),
+        requested=tuple((kind, granted[kind]) for kind, _ in command.used),
         used=command.used,
         peak=tuple((kind, max(amount, peak.get(kind, 0))) for kind, amount in command.used),
     )

@@ -1,4 +1,9 @@
-"""Register and remove nodes and providers, and change their state."""
+"""Register and remove nodes and providers, and change their state.
+
+A node that stops reporting is *lost*. A ready node then changes to the state `LOST`. A cordoned or
+draining one keeps its state, and with the rule `lost_node_tracking` its loss is recorded in
+`fleet.lost_ms`. A *managed* node is one that the autoscaler ordered for an elastic pool.
+"""
 
 from __future__ import annotations
 
@@ -182,7 +187,9 @@ def change_node_state(
         moved = yield from start_drain(state, row, deadline_ms)
         return Outcome(DONE, count=moved)
     if isinstance(command, Drain) and row in state.fleet.drains:
-        yield DrainTried(command.node_id)
+        yield DrainTried(
+            command.node_id
+        )  # Without a retry time, this stops an earlier drain's moves.
     return Outcome(DONE)
 
 
@@ -208,6 +215,7 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
     yield NodeStateChanged(command.node_id, DRAINING)
     for allocation_id in ids:
         yield build_ended_event(state, state.allocations.row(allocation_id), NODE_REMOVED)
+    # A reservation that cannot move stays at risk with this rule, and ends as broken without it.
     if state.rules.guaranteed_reservations:
         yield from check_supplier(state, command.node_id, NODE_REMOVED)
     else:

@@ -20,7 +20,12 @@ from raftalloc.core.state.root import State
 
 
 def take_lead(state: State, command: TakeLead) -> Decision:
-    """Record a new leader, and the cause of any gap in cluster time before it."""
+    """Record a new leader, and the cause of any gap in cluster time before it.
+
+    The cause is `LOST` for the time that a restore lost, `STEP` for a clock step, and otherwise empty.
+    Only the rule `outage_accounting` records the first, and stops history from expiring (suspends
+    retention) after an implausibly long gap.
+    """
     is_after_restore = (
         command.replica_id == RESTORE_PRINCIPAL or state.operations.awaits_first_leader
     )

@@ -16,7 +16,10 @@ from raftalloc.core.state.root import State
 
 
 def set_queue(state: State, command: SetQueue) -> Decision:
-    """Update the queue settings. Repeating an update emits no event."""
+    """Update the queue settings. Repeating an update emits no event.
+
+    An `initial` command applies only while the queue has never been configured.
+    """
     queue = state.queue
     if command.initial and queue.configured:
         return Outcome(DONE)

@@ -3,6 +3,10 @@
 A batch validates the resulting tree before its first event: versions match, parents exist, there
 are no cycles, size and depth are bounded, and deleted quotas are unused. Quotas are then set from
 the root down, so every intermediate tree is connected. Unchanged quotas emit no event.
+
+A quota's `allowance` is its spec: the settings beyond limits and weight, such as its *nominal* share,
+which others can borrow, and its *adjustments*, the rules that change its values automatically. An
+*implicit* quota is one that was created by its first use.
 """
 
 from __future__ import annotations
@@ -50,7 +54,8 @@ class _ProposedTree:
 def change_quotas(state: State, command: QuotaCommand) -> Decision:
     """Decide a quota command."""
     if command.within:
-        # The leader has reviewed a scoped change, so a problem here means that the tree changed since.
+        # The caller is limited to the subtrees in `within`. The leader has already reviewed the
+        # change, so a problem here means that the tree changed since.
         command = review.with_divided_rights(state, command)
         if review.find_problem(state, command):
             return Rejection(rejections.QUOTA_CHANGED, "within")
@@ -85,6 +90,7 @@ def set_quota(state: State, command: SetQuota) -> Decision:
         return rejection
     weight = command.weight or _current_weight(state, row)
     spec = quotas.specs.get(row, NO_QUOTA_SPEC)
+    # A quota that has a version gets a new one under any rules.
     version = state.index if row in quotas.versions else _change_version(state)
     yield QuotaSet(
         command.name,
@@ -98,7 +104,7 @@ def set_quota(state: State, command: SetQuota) -> Decision:
 
 
 def _change_version(state: State) -> int:
-    """Return the version by which concurrent updates detect a change, or 0 under rules 1."""
+    """Return the version by which concurrent updates detect a change, or 0 without `change_history`."""
     return state.index if state.rules.change_history else 0
 
 
@@ -292,9 +298,9 @@ def _check_deletions(state: State, command: ApplyQuotas, tree: _ProposedTree) ->
 def _charged_directly(state: State, row: int) -> int:
     """Count the allocations and reservations of a quota, excluding its descendants."""
     quotas = state.quotas
-    child_counts = [quotas.allocations[other] for other in quotas.child_rows.get(row, ())]
+    child_allocations = [quotas.allocations[other] for other in quotas.child_rows.get(row, ())]
     reservations = _count_reservations(state, quotas.names[row])
-    return quotas.allocations[row] - sum(child_counts) + reservations
+    return quotas.allocations[row] - sum(child_allocations) + reservations
 
 
 def _check_bounds(state: State, command: ApplyQuotas, tree: _ProposedTree) -> Rejection | None:

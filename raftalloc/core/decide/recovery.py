@@ -1,4 +1,7 @@
-"""Enter and leave recovery mode, and reject the commands that it suspends."""
+"""Enter and leave recovery mode, and reject the commands that it suspends.
+
+In recovery mode scheduling is *paused*: timers do not fire, and nothing is granted.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +63,7 @@ def resume(state: State) -> Decision:
 def update_records(state: State) -> Generator[Event, None, None]:
     """Run the part of `settle` that is needed during a pause. It starts and ends no allocation."""
     yield from over_budget.emit_due_events(state)  # A release must be charged to the right period.
+    # Abort the migrations whose replacement has ended.
     for allocation_id in sorted(state.allocations.orphaned_migrations):
         yield build_stayed_event(state, allocation_id)
 

@@ -46,7 +46,7 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
     if command.extension_ms and ends_ms:
         new_ends_ms = ends_ms + command.extension_ms
         rejection = _check_extension(state, row, ends_ms, new_ends_ms)
-        if rejection is None and state.is_uncharged(row):
+        if rejection is None and state.is_uncharged(row):  # It is a migration's replacement.
             rejection = yield from _extend_original(state, row, new_ends_ms)
         if rejection is not None:
             return rejection
@@ -123,6 +123,7 @@ def _check_extension_budgets(state: State, row: int, extension_ms: int) -> Itera
     """Yield the budgets that the extra time alone would overrun."""
     allocations = state.allocations
     parts = tuple((kind, amount) for kind, amount, _ in allocations.parts(row))
+    # Charge the extra time as if it began now: only its length matters.
     until_ms = state.now_ms + extension_ms
     token = get_budget_token(state, row)
     duration_ms = allocations.get(row, "ends_ms") - allocations.get(row, "granted_ms")
@@ -150,6 +151,7 @@ def _check_extension_limits(state: State, row: int, new_ends_ms: int) -> Rejecti
         for kind, amount, _ in state.allocations.parts(row):
             if state.quotas.limit[quota, kind] == NO_LIMIT or quota in state.quotas.soft:
                 continue
+            # The most of this quota that upcoming reservations need at once before the new end.
             peak = booked_peak(state, quota, kind, state.now_ms, new_ends_ms)
             if peak and state.quotas.free(quota, kind) < peak:
                 used = state.quotas.charged(quota, kind) + peak

@@ -1,8 +1,9 @@
 """Open and close idempotency sessions.
 
 Clients that crash or predate `CloseSession` leave their sessions behind until they expire. So that
-these cannot lock anyone out, opening a session in a full table evicts another. That is safe: calls on
-an evicted session are rejected and never applied, and its client opens a new one.
+these cannot lock anyone out, opening a session in a full table evicts another (with the rule
+`session_eviction`; without it, the new one is rejected). That is safe: calls on an evicted session
+are rejected and never applied, and its client opens a new one.
 """
 
 from __future__ import annotations

@@ -39,5 +39,11 @@ Pools and external schedulers:
     packing        the size that an elastic pool needs
     external       allocations whose node another scheduler chooses
 
+A *planned start* is a future start for which a pending request has capacity kept. A *claim* is one that
+relies on the capacity of preemption victims. An end time of 0 means no end.
+
+The `state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding
+as released. `work.spend` and `work.counted` let a long computation pause, and affect no decision.
+
 Placement never changes replicated state. The common path is a few NumPy passes over the fleet.
 """

@@ -2,8 +2,8 @@
 
 A reservation is *at risk* while one of its resources has no supplier. A *wait* is a migration or
 reservation that competes for freed capacity. Both are retried when a suitable row frees something.
-The fast path cannot do that, so it leaves releases on `watched_rows` to the slow path. The masks
-may therefore include too many rows, but never too few.
+The fast path (`core.fastpath`) cannot do that, so it leaves releases on `watched_rows` to the ordinary
+handlers. The masks may therefore include too many rows, but never too few.
 """
 
 from __future__ import annotations
@@ -71,6 +71,7 @@ def watched_rows(state: State) -> Mask:
             watched |= np.all([fleet.constraint_mask(constraints), *node_masks], axis=0)
         for column, amount in provider_parts.items():
             watched |= capacity[:, column] >= amount
+    # Add the suppliers on which waits hold capacity, and the nodes that migrations are leaving.
     node_ids = list(waits.by_supplier)
     node_ids += [wait.node_id for wait in waits.by_id.values()]
     watched[[row for row in map(fleet.row, node_ids) if row >= 0]] = True

@@ -36,7 +36,8 @@ _ALL_KINDS: Final = np.ones(KINDS_MAX, np.bool_)
 def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: int) -> int | None:
     """Return the best node that may last until `end_ms`, -1 if none can, or None if unsupported.
 
-    The search ignores planned starts, and reservations that the spare capacity table lacks.
+    The search ignores planned starts. It sees reservations only through the spare capacity table (see
+    `timeline`), which may lack some rows. So the caller must verify the node.
     """
     if not (demand.is_best_fit and best_node.is_compiled):
         return None
@@ -44,7 +45,8 @@ def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: 
     spare = NO_SPARE
     if capacity.planned_starts is not None and state.reservations.any_upcoming():
         if capacity.free is not fleet.matrix.free or state.planned_starts.claims:
-            return None  # The table does not count tentative members or victims.
+            # The table describes the live state, not a modified copy or what a preemptor's victims free.
+            return None
         spare = spare_table(state).arrays
     number = filter_number(state, demand)
     if number < 0:

@@ -29,6 +29,7 @@ from raftalloc.core.state.root import State
 def ensure_unplaced_node(state: State) -> Iterator[Event]:
     """Yield the events that register the placeholder node, if it does not exist."""
     if state.fleet.row(UNPLACED) < 0:
+        # A static node (not a provider), without capacity, devices or attributes.
         yield NodeRegistered(UNPLACED, False, (), (), (), True, taints=((UNPLACED, ""),))
         yield NodeStateChanged(UNPLACED, CORDONED)
 
@@ -41,7 +42,7 @@ def remove_unplaced_node(state: State) -> Iterator[Event]:
 
 
 def in_workflow(state: State, rows: Column, principal: int, workflow: int) -> Mask:
-    """Select the allocations of an interned principal and workflow, except for draws."""
+    """Select the allocations of a principal and workflow (as string IDs), except those from reservations."""
     columns = state.allocations.table.columns
     mask: Mask = (columns["principal"][rows] == principal) & (columns["workflow"][rows] == workflow)
     mask &= columns["reservation_id"][rows] == 0
@@ -57,6 +58,7 @@ def free_without(
     """
     fleet = state.fleet
     allocations = state.allocations
+    # Free capacity is lowest either now (time 0) or at the start of a reservation.
     points = [(0, fleet.matrix.free[node], fleet.device_free[node])]
     if state.reservations.any_upcoming_on(fleet.ids[node]):
         for start_ms, free_then, devices_then in capacity_profile(state, node):

@@ -1,9 +1,10 @@
 """Find the nodes on which a member fits now, and count the members that an empty fleet could hold.
 
 A filter is a name and a mask over fleet rows. A node is *eligible* if it passes the filters that do
-not depend on usage: state, pool, constraints and taints. It is *feasible* if it also passes those
-that do: capacity, devices, topology and throttling. Placement needs only the combined mask, and
-explanations use the names. Future reservations are checked separately, in `lookahead`.
+not depend on usage: state, pool, dedicated (the node's pool admits the member's quota), constraints
+and taints. It is *feasible* if it also passes those that do: capacity, devices, topology and
+throttling. Placement needs only the combined mask, and explanations use the names.
+Future reservations are checked separately, in `lookahead`.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ def max_members_when_empty(state: State, demand: Demand) -> int:
         providers = usable_providers(state, demand, column)
         counts.append(sum(capacity.item(row, column) // amount for row in providers))
     if demand.unplaced_parts:
-        counts.append(COUNT_MAX)
+        counts.append(COUNT_MAX)  # An external scheduler picks the nodes, so they set no bound.
     if demand.node_parts:
         rows = np.flatnonzero(matching_nodes(state, demand))
         members = members_when_empty(state, demand, rows)

@@ -1,9 +1,9 @@
 """Measure free GPU capacity that the typical workload cannot use.
 
 This follows Weng et al., "Beware of Fragmentation" (FGD), USENIX ATC'23, section 3. The typical
-workload is the most frequent demands among live allocations. If a demand needs no GPU or does not
-fit a node, all the node's free GPU capacity is fragmented. Otherwise only devices with too little
-free are. A node's fragmentation is the frequency-weighted mean over the demands.
+workload is the most frequent demands among live allocations (`typical_shapes`). If a demand needs no
+GPU or does not fit a node, all the node's free GPU capacity is fragmented. Otherwise only devices
+with too little free are. A node's fragmentation is the frequency-weighted mean over the demands.
 
 For example, a node's two devices have 300 and 1000 units free. Half of the workload needs 500
 units, and the other half no GPU. The first half cannot use 300 units and the second cannot use
@@ -12,8 +12,19 @@ units, and the other half no GPU. The first half cannot use 300 units and the se
 Values are thousandths of a device times 2^20, since frequencies are 20-bit fractions. A node with
 64 devices stays below 2^36.
 
-Results are cached per row until the row or the workload changes, so a repeated demand recomputes
-only changed rows. A cold decision takes about 50 NumPy operations over the nodes.
+Terms:
+
+- A *shape* is one demand of the typical workload, and its *size* is the units that it needs per device.
+- A device's *level* is its free units.
+
+`FragmentationModel.measure` is the formula. The scorers call `fragmentation_delta`, which is a node's
+fragmentation after placing a member minus that before. The rest of the module avoids recomputing it:
+
+    model.current                before, by row            until the row or the workload changes
+    model.cache                  after, by demand and row  likewise
+    capacity.fragmentation_memo  delta, within one gang    until the row gets another member
+
+The first two describe the live state, so rows that a tentative placement has changed bypass them.
 """
 
 from __future__ import annotations
@@ -92,6 +103,8 @@ class FragmentationModel:
         self.columns = self._compile(state)
         units = [shape.units for shape in self._shapes]
         # Shapes of one size (units per device) can use the same devices, so they are counted once.
+        # For units [250, 500, 500, 1000], the sizes are [250, 500, 1000], their first shapes
+        # [0, 1, 3], and the shapes' size indexes [0, 1, 1, 2].
         sizes = list(dict.fromkeys(units))
         self._sizes = np.array(sizes, np.int32).reshape(-1, 1)
         self._first_shape_of_size = [units.index(size) for size in sizes]
@@ -106,7 +119,10 @@ class FragmentationModel:
         self.cache: dict[object, _DemandCache] = {}
 
     def _compile(self, state: State) -> list[int]:
-        """Sort the GPU demands by units per device and return the other columns they use."""
+        """Fill `_shapes`, sorted by size, and return the other kind columns that they use.
+
+        Demands without a GPU count only toward `_total_frequency`.
+        """
         shapes = state.demand_mix.shapes
         total = sum(shape.count for shape in shapes)
         column_indexes: dict[int, int] = {}
@@ -131,7 +147,12 @@ class FragmentationModel:
         """Return each row's fragmentation: free GPU capacity less the usable part.
 
         `free` is `(len(self.columns), rows)`, `devices` is `(devices, rows)` and the result is
-        `(rows,)`.
+        `(rows,)`. For each row it is
+
+            free units * total frequency - sum over the shapes that fit of (usable units * frequency)
+
+        where a shape's usable units are those on devices with at least its size free. In the
+        module's example, that is 1300 * 1 - 1000 * 0.5 = 800.
         """
         work.spend(100 + devices.size // 8)
         devices = np.maximum(devices, 0)
@@ -211,7 +232,7 @@ def fragmentation_delta(
         return _compute_delta(state, capacity, demand, rows)
     # While a gang is placed, a row changes only when it receives a member.
     key = (demand.node_parts, demand.gpu, demand.models)
-    if key not in memo:
+    if key not in memo:  # Three values per row, unpacked below. -1 is never computed.
         memo[key] = np.full((3, len(placed)), -1, np.int64)
     delta, level, placed_when_computed = memo[key]
     stale = rows[placed_when_computed[rows] != placed[rows]]
@@ -343,20 +364,21 @@ def _measure_after_fraction(
 
     All rows are evaluated in one pass, and equally free devices are tried once.
     """
-    # There is one trial for each row and distinct level that is high enough.
+    # There is one trial for each row and distinct level that is high enough. For 400 units, a node
+    # with levels 300, 600, 600 and 1000 has two: one device at 600, and the one at 1000.
     fits = models & (devices >= gpu)
     levels = np.sort(np.where(fits, devices, -1), axis=0)
     is_tried = levels >= 0
     is_tried[1:] &= levels[1:] != levels[:-1]
-    indexes, rows = is_tried.nonzero()
-    trial_levels = levels[indexes, rows]
-    trial_devices = devices.take(rows, axis=1)
+    sorted_positions, trial_rows = is_tried.nonzero()
+    trial_levels = levels[sorted_positions, trial_rows]
+    trial_devices = devices.take(trial_rows, axis=1)
     chosen_devices = (trial_devices == trial_levels).argmax(axis=0)
-    trial_devices[chosen_devices, np.arange(len(rows))] -= gpu
-    costs = model.measure(free.take(rows, axis=1), trial_devices)
+    trial_devices[chosen_devices, np.arange(len(trial_rows))] -= gpu
+    costs = model.measure(free.take(trial_rows, axis=1), trial_devices)
     # With the level in the low bits, one minimum finds the lowest cost and then the fullest device.
     packed = np.full(levels.shape, np.iinfo(np.int64).max, np.int64)
-    packed[indexes, rows] = (costs << LEVEL_BITS) | trial_levels
+    packed[sorted_positions, trial_rows] = (costs << LEVEL_BITS) | trial_levels
     best = packed.min(axis=0)
     level_mask = (1 << LEVEL_BITS) - 1
     return best >> LEVEL_BITS, best & level_mask

@@ -45,8 +45,8 @@ class FreeCapacity:
         free: `(rows, kinds)` free amounts.
         device_free: `(rows, devices)` free thousandths of each GPU.
         score: `(rows,)` the sum of `free` by `weights`, by which `best_fit` ranks nodes.
-        planned_starts: The starts that a placement must not delay. None means that the arrays
-            already account for reservations and planned starts.
+        planned_starts: The starts that a placement must not delay. None turns off the checks against
+            both these and reservations, usually because the arrays already account for them.
         is_end_imposed: Whether the member's end comes from a reservation and not from the request.
             The member must then also leave capacity for planned starts after that end.
         planned: The amounts tentatively placed, by column.

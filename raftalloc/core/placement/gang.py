@@ -3,6 +3,7 @@
 Layouts apply Ray's placement strategies to topology domains. A domain is the nodes that share an
 attribute value, or a single node if no key is given.
 
+    any            wherever each member fits, regardless of domains
     pack           the tightest domain that fits all members, else the largest ones in turn
     spread         evenly over as many domains as possible (Kueue's KEP-2724)
     strict_pack    exactly one domain

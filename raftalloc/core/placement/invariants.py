@@ -1,4 +1,8 @@
-"""Check the caches that are derived from reservations against freshly computed values."""
+"""Check the caches that are derived from reservations against freshly computed values.
+
+The caches are the rows that could serve a reservation without a supplier (`at_risk`), the most that
+reservations book of each quota at once, and the spare capacity table (`timeline`).
+"""
 
 from __future__ import annotations
 
@@ -35,6 +39,10 @@ def _check_quota_peaks(state: State) -> Iterator[str]:
 
 
 def _check_spare_capacity(state: State) -> Iterator[str]:
+    """Check the table of *points*: a row's free capacity at the start of each of its reservations.
+
+    All rows' points share flat arrays, in which an unused position has the time `FOREVER_MS`.
+    """
     spare = timeline.spare_table(state)
     arrays = spare.arrays
     booked = timeline.booked_rows(state)
@@ -44,7 +52,7 @@ def _check_spare_capacity(state: State) -> Iterator[str]:
         yield "the spare capacity table has points that belong to no row"
     filled = np.flatnonzero(arrays.counts).tolist()
     for row in work.counted(dict.fromkeys([*booked, *filled])):
-        if row in spare.missing:
+        if row in spare.missing:  # Marked as out of date, and recomputed when it is next read.
             continue
         cached = spare.get(row)
         fresh = timeline.build_booked_profile(state, row)

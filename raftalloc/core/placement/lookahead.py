@@ -10,6 +10,10 @@ little for the member.
 
 For example, an idle node has 8 CPUs, and a reservation books 4 of them from 11:00. For a member of
 6 CPUs the horizon is 11:00, so it fits only if it ends by then. A member of 4 CPUs can run forever.
+
+Horizons come from the *spare capacity table* (see `timeline`), which caches each row's free capacity
+at each of its reservation starts. A *claim* is the planned start of a preemptor, which counts on the
+capacity of its victims. *Tentative* members are those placed so far on a copy of the free capacity.
 """
 
 from __future__ import annotations
@@ -61,7 +65,7 @@ def booked_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Col
     is_live = capacity.free is fleet.matrix.free and capacity.device_free is fleet.device_free
     if not is_live or state.planned_starts.claims:
         return _find_horizons(state, capacity, demand)
-    # The search for an imposed end asks repeatedly.
+    # Cache the last result: the search for how long a request can run before a reservation repeats it.
     key = demand, fleet.version, fleet.matrix.version, spare.version
     if spare.last_horizons is not None:
         cached_key, horizons = spare.last_horizons
@@ -217,6 +221,7 @@ def _fits_until(
     for column, amount in demand.node_parts:
         taken = free_now.item(row, column) - capacity.free.item(row, column)
         needs.append((column, state.kinds.names[column], amount, taken))
+    # `active` is the planned starts that need capacity at that point.
     for free_then, _, active, has_ended in _points_to_check(state, capacity, row, end_ms):
         for column, kind, amount, taken in needs:
             remaining = free_then.item(column) - amount

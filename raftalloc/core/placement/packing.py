@@ -41,18 +41,18 @@ class TemplatePacker:
         per_node = self._per_node(demand, members, apart, together)
         if not per_node:
             return 0
-        slots = self._slots(demand, per_node, together)
-        missing = max(members - int(slots.sum()), 0)
+        room_by_node = self._slots(demand, per_node, together)
+        missing = max(members - int(room_by_node.sum()), 0)
         nodes_needed = -(-missing // per_node)  # Rounded up.
         added = min(nodes_needed, self._nodes_max - self.nodes_used)
         if added:
             self.nodes_used += added
-            slots = np.append(slots, np.full(added, per_node))
+            room_by_node = np.append(room_by_node, np.full(added, per_node))
             for column, amount in self._capacity.items():
                 self._free[column] = np.append(self._free[column], np.full(added, amount))
         # Fill the nodes in order until the running total reaches `members`.
-        rows = np.flatnonzero(slots)[:members]
-        running_total = np.minimum(slots[rows].cumsum(), members)
+        rows = np.flatnonzero(room_by_node)[:members]
+        running_total = np.minimum(room_by_node[rows].cumsum(), members)
         taken = np.diff(running_total, prepend=0)
         for column, amount in self._padded_parts(demand):
             self._free[column][rows] -= taken * amount
@@ -65,8 +65,8 @@ class TemplatePacker:
         per_node = self._per_node(demand, members, apart, together)
         if not per_node:
             return 0
-        slots = self._slots(demand, per_node, together)
-        return min(int(slots.sum()), members)
+        room_by_node = self._slots(demand, per_node, together)
+        return min(int(room_by_node.sum()), members)
 
     def largest_load(self) -> Vector:
         """Return the most that any used node holds of each kind."""
@@ -85,10 +85,10 @@ class TemplatePacker:
     def _slots(self, demand: Demand, per_node: int, together: int) -> Column:
         """Return the number of members that each used node could still hold."""
         work.spend(50 + self.nodes_used // 100)
-        slots = np.full(self.nodes_used, per_node, np.int64)
+        room_by_node = np.full(self.nodes_used, per_node, np.int64)
         for column, amount in self._padded_parts(demand):
-            np.minimum(slots, self._free[column] // amount, out=slots)
-        return slots // together * together if together > 1 else slots
+            np.minimum(room_by_node, self._free[column] // amount, out=room_by_node)
+        return room_by_node // together * together if together > 1 else room_by_node
 
     def _padded_parts(self, demand: Demand) -> list[tuple[int, int]]:
         """Return the node parts, with a GPU fraction rounded up to an equal share of a device.

@@ -1,8 +1,8 @@
 """Place one member: choose providers, then filter, score and select a node.
 
 1. `filters` keeps the nodes on which the member fits now.
-2. `choose_node` prefers the fewest violations of soft rules, then fixed nodes over elastic ones,
-   and then the lowest cost from `scorers`.
+2. `choose_node` prefers the fewest violations of soft rules, then (with the rule `adaptive_scaling`)
+   fixed nodes over those that the autoscaler added, and then the lowest cost from `scorers`.
 3. `lookahead` checks that node against reservations and planned starts. If it fails, the node is
    dropped and step 2 repeats.
 
@@ -57,7 +57,8 @@ def place(
         suppliers[column] = row
     if not demand.node_parts:
         return Placement(-1, suppliers, ())
-    # The compiled search needs no masks, and its choice rarely fails the exact check.
+    # The compiled search needs no masks, and its choice rarely fails the exact check. It returns -1
+    # if no node fits, and None if it does not support the demand.
     node = None
     devices = None
     if allowed_nodes is None:

@@ -3,6 +3,7 @@
 `window_capacity` reduces the window to each row's minimum free capacity. Whatever fits in that
 minimum fits at every moment of the window, so `place_reservation` can use the ordinary filters and
 best fit, without looking ahead. `charged_at` and `agent_usage_of` give the matching quota usage.
+A *draw* is an allocation granted from a reservation.
 """
 
 from __future__ import annotations
@@ -180,6 +181,8 @@ def charged_at(
     rows, kinds, amounts, _, _ = allocations.all_parts(gone_rows)
     amounts_of_kind = np.where(kinds == column, amounts, 0)
     np.add.at(freed, allocations.table.columns["quota"][rows], amounts_of_kind)
+    # `booked` has one entry per reservation and resource. `slot` is the kind column, and an open
+    # reservation's start is stored as 0.
     is_open = booked.start_ms == 0
     closed = is_open & (booked.end_ms <= at_ms) & (booked.slot == column)
     np.add.at(freed, booked.quota[closed], booked.amount[closed])

@@ -41,7 +41,7 @@ def place_roles(
                 return [member for number in sorted(placed) for member in placed[number]]
         if not placed:  # The first role fails even alone, so no other order can help.
             break
-        failed_role = order.pop(len(placed))
+        failed_role = order.pop(len(placed))  # Placement stopped at this one.
         order.insert(0, failed_role)
     return None
 
@@ -53,6 +53,8 @@ def blocking_role(state: State, demand: Demand, members: int) -> tuple[Demand, i
     """
     for role, count in demand.roles:
         capacity = FreeCapacity(state)
+        # Blame a role only for what is short now: None turns off the checks against reservations and
+        # planned starts, so the end time (0 for none) does not matter.
         capacity.planned_starts = None
         if place_gang(state, capacity, role, count, count, 0) is None:
             return role, count
@@ -60,12 +62,13 @@ def blocking_role(state: State, demand: Demand, members: int) -> tuple[Demand, i
 
 
 def count_placeable(state: State, capacity: FreeCapacity, demand: Demand) -> int:
-    """Count the members that fit together now."""
+    """Count the members without an end time that fit together now: all, or else as many as fit in role order."""
     if placements := place_roles(state, capacity, demand, 0):
         return len(placements)
     capacity = capacity.copy()
     placed = 0
     for role, count in demand.roles:
+        # Up to `count` members, at least 1, with no end time.
         for placement in place_gang(state, capacity, role, count, 1, 0) or ():
             capacity.take(role, placement)
             placed += 1
@@ -75,7 +78,7 @@ def count_placeable(state: State, capacity: FreeCapacity, demand: Demand) -> int
 def _spare_thousandths(state: State, capacity: FreeCapacity, role: Demand, count: int) -> int:
     """Return how many more members than `count` would fit, in thousandths of `count`."""
     if not role.node_parts:
-        return 0
+        return 0  # Providers are not counted here. Rank the role as if it fitted exactly.
     nodes = np.flatnonzero(feasible_nodes(state, capacity, role))
     fitting = int(members_per_node(state, capacity, role, nodes).sum())
     return (fitting - count) * 1000 // count

@@ -132,14 +132,14 @@ def _spread(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) 
 
 def _balanced(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     utilizations = list(_utilization_after(state, capacity, demand, rows))
-    kinds = reduce(np.add, (has_kind.astype(np.int64) for _, has_kind in utilizations))
+    kind_count = reduce(np.add, (has_kind.astype(np.int64) for _, has_kind in utilizations))
     total = reduce(np.add, (share for share, _ in utilizations))
     # Scale deviations by the number of kinds to stay in integers, then divide by it twice.
     deviations = reduce(
-        np.add, (np.abs(share * kinds - total) * has_kind for share, has_kind in utilizations)
+        np.add, (np.abs(share * kind_count - total) * has_kind for share, has_kind in utilizations)
     )
     # The shift keeps ten bits of the quotient's fraction.
-    cost: Column = (deviations << 10) // (kinds * kinds)
+    cost: Column = (deviations << 10) // (kind_count * kind_count)
     return cost
 
 
@@ -152,7 +152,8 @@ def _fgd(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> 
 
 def _least_waste(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     delta, level = fragmentation_delta(state, capacity, demand, rows)
-    # Convert device thousandths to a fleet share. Shift both factors to stay within int64.
+    # Convert to stranding's unit, a share of the fleet times 2^40. Weights are 2^48 / fleet capacity,
+    # hence the 8. The 20 frequency bits of `delta` are dropped in two steps, to stay within int64.
     weight = int(capacity.weights[state.kinds.column(GPU)]) >> 8
     fragmented = ((delta >> 10) * weight) >> (FREQUENCY_BITS - 10)
     wasted = fragmented + STRANDING_WEIGHT * stranding_delta(state, capacity, demand, rows)

@@ -16,6 +16,11 @@ Projections count only on releases that are certain:
   capacity is free only when the reservation closes.
 - A victim's preemption deadline counts as its end only with `victims=True`, because a preemption
   can still be cancelled.
+
+A *booking* is a reservation's amount of one kind or device on one row; an open one has start 0.
+Projections do not subtract *planned starts*, the capacity kept for others. `time_points` lists them
+for the caller. Each belongs to a pending request or to a *wait*: a migration or reservation that found
+no room. A *claim* is a planned start that counts on the capacity of preemption victims.
 """
 
 from __future__ import annotations

@@ -11,6 +11,10 @@ until 10:00 and from 11:00 to 12:00, so only 12:00 remains.
 
 The sweep ignores single devices and the other quota rules. It can therefore return a start that
 does not fit, and callers must verify a result.
+
+`_blocked_spans` finds the starts that each row's shortages rule out, and `_is_met` counts the rows
+left at each candidate. Both build on `accumulate`, whose `levels` are the running totals of some
+deltas over time, separately for each key.
 """
 
 from __future__ import annotations

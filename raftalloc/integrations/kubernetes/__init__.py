@@ -4,6 +4,10 @@ A pod opts in with a scheduling gate, which hides it from kube-scheduler. The co
 pod's resources from raftalloc. After the grant it *ungates* the pod, and kube-scheduler binds it to a
 node. The allocation then follows the pod, and is released once the pod is gone.
 
+An *agent* is the raftalloc agent ID of one pod or one pod group. A pod with neither the gate nor an
+allocation is *unmanaged*. Before rules version 3 an allocation cannot follow its pod, so the pod is
+*pinned* (`View.pins_pods`): its node affinity requires the granted node.
+
 Start with `scheduling.scheduler`. A package imports only from lower rows:
 
     scheduling   the reconcilers of pods, groups and nodes

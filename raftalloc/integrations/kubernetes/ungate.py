@@ -1,4 +1,8 @@
-"""Hand waiting pods and Jobs back to Kubernetes, once no controller runs."""
+"""Hand waiting pods and Jobs back to Kubernetes, once no controller runs.
+
+Pods and Job templates lose the controller's scheduling gate, and the Jobs that were suspended for
+raftalloc are resumed. `find_waiting` plans the changes, and `apply_changes` makes them.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Validate API requests and convert them to core commands.
 
-Invalid input raises InvalidRequest. Cheap checks run first: counts and bounds, then names, then
-quantities. Checks that depend on cluster state, such as an unknown node or a stale fencing token,
-belong to the core.
+Invalid input raises InvalidRequest. Checks that depend on cluster state, such as an unknown node or a
+stale fencing token, belong to the core.
 """
 
 from __future__ import annotations
@@ -303,14 +302,23 @@ def empty_capacity_error() -> InvalidRequest:
 def parse_registration(
     request: fleet_pb2.RegisterNodeRequest,
 ) -> commands.RegisterNode | commands.MergeNode:
-    """Convert a registration that replaces or merges."""
+    """Convert a registration that replaces all of a node's values, or merges with them.
+
+    A merge changes only the sender's *layers* of values (see `core.model.node_layers`). If a node agent
+    reports 16 CPUs and an operator sets 12, the node has 12, even after the agent's next report.
+
+    - Discovery sends its report in `merge.discovered`, and its last one in `merge.previous`. The
+      request's own values are options that override the report.
+    - An operator's settings are the request's own values, and override both. `merge.replaced` names
+      the maps, such as `attributes`, whose earlier settings to drop, and `merge.unset` single keys.
+    """
     if not request.HasField("merge"):
         return parse_register_node(request)
     merge = request.merge
     _check_merge(merge)
     if request.static and merge.heartbeat:
         raise InvalidRequest("merge.heartbeat", "contradicts static", "set only one of them")
-    # Validate each layer of values as if it were a registration of its own.
+    # Validate each set of values as if it were a registration of its own.
     for values in (request, merge.discovered, merge.previous):
         # A GPU amount without a device list refers to the discovered devices.
         counts_discovered_gpus = values.capacity.get(GPU) and not values.devices
@@ -329,6 +337,7 @@ def parse_registration(
 
 
 def _check_merge(merge: fleet_pb2.NodeMerge) -> None:
+    """Reject fields that do not suit the merge's source, and unknown maps or keys."""
     if merge.source not in node_values.SOURCES:
         raise InvalidRequest("merge.source", "is required", "use SOURCE_OPERATOR, for example")
     is_operator = merge.source == merge.SOURCE_OPERATOR
@@ -438,6 +447,7 @@ def parse_set_queue(request: queue_pb2.SetQueueRequest) -> commands.SetQueue:
 
 def _parse_half_life(request: queue_pb2.SetQueueRequest) -> int:
     """Validate `half_life_ms`, which cannot be combined with a periodic reset."""
+    # Shift the core's period numbers to the API's.
     periods = {_RESET_NONE + period: name for period, name in PERIOD_NAMES.items()}
     _check_enum("reset", request.reset, {_RESET_NONE: "none", **periods})
     if not request.half_life_ms:

@@ -1,7 +1,8 @@
 """The table of simple write RPCs: request type, converter and renderer.
 
 A simple write submits one command, fails if the command is rejected, and builds its response from the outcome and
-the state. Its row in `WRITE_RPCS` serves both the RPC and the what-if step; it needs no servicer method.
+the state. It needs no servicer method: `servicers.writer` makes one from its row in `WRITE_RPCS`. The same row
+converts the request when it is a step of a what-if query, which simulates writes (see `whatif`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Migrate all allocations off a node or provider, and retry those that do not fit elsewhere.
 
 Each attempt goes through the allocations by priority and starts a migration (see `moves`) for those
-that fit. The others may hold capacity as it is freed, and preempt (see `waits`). Attempts repeat
-with backoff until every allocation has a replacement.
+that fit. With the rule `capacity_waits`, the others *compete*: they may hold capacity as it is freed,
+and preempt (see `waits`). Attempts repeat with backoff until every allocation has a replacement.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ LAST_RETRY_MS = 1_000
 def start_drain(state: State, row: int, deadline_ms: int) -> Generator[Event, None, int]:
     """Migrate allocations off a row, schedule any retry, and return the number moved."""
     moved = yield from evacuate(state, row, state.allocations.ids_on_supplier(row), deadline_ms)
-    attempt = _schedule_retry(state, row, deadline_ms, 0, moved)
+    attempt = _schedule_retry(state, row, deadline_ms, 0, moved)  # No backoff so far.
     if attempt.retry_ms or row in state.fleet.drains:
         yield attempt
     return moved
@@ -74,8 +74,8 @@ def _schedule_retry(
 ) -> DrainTried:
     """Schedule the next attempt with backoff.
 
-    It comes earlier if a hold is due for review, and within half the time left to the deadline, so
-    that capacity which appears late is still used.
+    It comes earlier if a hold is due for review. With the rule `late_drain_retries` it also comes
+    within half the time left to the deadline, so that capacity which appears late is still used.
     """
     node_id = state.fleet.ids[row]
     remaining = _count_unmoved(state, row)
@@ -140,6 +140,7 @@ def evacuate(
             continue
 
         queued, placement = result
+        # It fits, but a higher priority may want the same capacity. If so, move at a later attempt.
         if is_competing and (hold := drain_waits.give_way(row, placement)):
             yield hold
             continue
@@ -171,19 +172,21 @@ def _allowed_nodes(
 
 
 def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
-    """Select the nodes to which a drain can move a member without breaking its strict layout."""
+    """Select the nodes to which a drain can move a member without breaking its strict layout.
+
+    A *domain* is the nodes that share a value of the gang's topology key, such as one rack.
+    """
     terms = load_saved_request(state, row).terms
     nodes = column(state, "node")
     domains = state.fleet.domains(terms.gang_key)
     work.spend(50 + len(nodes) // 100)
-    # The members of a gang share one saved request, which includes the gang's ID.
+    # The members of a gang share one saved request (the column `wish`), which includes the gang's ID.
     members = np.flatnonzero(column(state, "wish") == state.allocations.get(row, "wish"))
     others = members[members != row]
     if terms.gang_layout == GANG_STRICT_SPREAD:
         used_domains = domains[nodes[others]].tolist()
-        return np.isin(
-            domains, [-1, *used_domains], invert=True
-        )  # -1 marks nodes without a domain.
+        # -1 marks nodes without a domain.
+        return np.isin(domains, [-1, *used_domains], invert=True)
     # Strict packing: join the members that stay, if there are any.
     is_migrating = column(state, "replacement")[others] != 0
     staying = others[(nodes[others] != source_row) & ~is_migrating]
@@ -208,7 +211,7 @@ def _equivalence_key(state: State, row: int) -> Hashable:
         "agent",
         "agent_type",
         "workflow",
-        "wish",
+        "wish",  # The saved request: constraints and placement spec.
         "labels",
         "ends_ms",
         "node",

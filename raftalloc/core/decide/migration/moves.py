@@ -2,12 +2,16 @@
 
 A replacement is granted first, on another node, with the same placement spec and end time and a
 higher fencing token. Both use node capacity, but the original alone is charged to quotas, budgets
-and shared providers until it ends. (Rules version 1 charges both.)
-The holder receives a `Migrating` event, moves its work and releases the original. At the deadline
-the original ends regardless, with reason `MIGRATED`.
+and shared providers until it ends. (Without the rule `migration_charged_once`, both are.)
+The holder receives a `Migrating` event, moves its work and releases the original. If the migration
+has a deadline (0 means none), the original ends then regardless, with reason `MIGRATED`.
 
 The migration is aborted and the original kept if the replacement ends first or its node is lost at
-the deadline. The replacement's lease lasts until one TTL after the deadline.
+the deadline. The replacement's lease lasts at least one TTL past the deadline, but not past its end.
+
+A *draw*, an allocation granted from a reservation, must stay with that reservation. It can migrate
+only when it is *left behind*: the reservation has moved to another node or provider, and the
+replacement follows it there.
 """
 
 from __future__ import annotations
@@ -107,7 +111,8 @@ def undo_migration(
     """Keep an allocation and end its replacement, given by row."""
     stayed = build_stayed_event(state, allocation_id)
     ended = build_ended_event(state, replacement, MIGRATION_UNDONE)
-    # An uncharged replacement must not outlive its link to the original.
+    # `Stayed` unlinks the two. A replacement is uncharged only while that link lasts, so it must
+    # end first. Without the rule `migration_charged_once` it is charged, and keeps the released order.
     if state.is_uncharged(replacement):
         yield ended
         yield stayed
@@ -127,6 +132,7 @@ def place_replacement(
         return _place_draw(
             state, row, replace(queued, reservation_id=reservation_id), allowed_nodes
         )
+    # Providers that can still serve are shared with the original, so they need no more capacity.
     if shared := shared_providers(state, row):
         demand = _without_provider_kinds(demand, shared)
     result = try_relocate(state, queued, demand, allowed_nodes)
@@ -160,7 +166,7 @@ def _place_draw(
         if isinstance(completed, Rejection):
             return completed
         plan = completed
-    placement = plan.placement(state, queued, 0)
+    placement = plan.placement(state, queued, 0)  # The only member.
     placement = replace(placement, suppliers=shared | placement.suppliers)
     if allowed_nodes is not None and placement.node >= 0 and not allowed_nodes[placement.node]:
         allocation_id = str(state.allocations.get(row, "id"))
@@ -174,14 +180,19 @@ def check_migratable(state: State, row: int, to: str) -> Rejection | None:
 
 
 def check_allocation(state: State, row: int) -> Rejection | None:
-    """Reject reserved, preempted, already migrating and strictly placed gang allocations."""
+    """Reject an allocation that may not migrate.
+
+    That is a draw that is not left behind, a preemption victim, either side of a migration, or a
+    member of a gang with a strict layout.
+    """
     allocations = state.allocations
     allocation_id = str(state.allocations.get(row, "id"))
     reservation_id = allocations.get(row, "reservation_id")
     if reservation_id and not is_left_behind(state, row):
         numbers = (("reservation_id", reservation_id),)
         return Rejection(rejections.NOT_MIGRATABLE, "reservation_id", allocation_id, numbers)
-    # An over-quota victim has a deadline but no preemptor.
+    # The victim of an exceeded quota has a deadline but no preemptor. With the rule `minimal_victims`
+    # it is rejected like any other victim; without it, it may migrate.
     if allocations.get(row, "preempt_ms" if state.rules.minimal_victims else "preemptor"):
         return Rejection(rejections.NOT_MIGRATABLE, "preempt_ms", allocation_id)
     for field in ("replacement", "replaces"):
@@ -229,6 +240,9 @@ def start_migration(
     """Grant the replacement, then notify the holder of the original."""
     if placement.end_ms and not queued.reservation_id:
         demand = compile_pending(state, queued)
+        # Placement imposed an end, because a reservation needs the node later. If the reservations
+        # can wait for new nodes of an elastic pool instead, that end is dropped, and `deferred`
+        # holds the events that take them off this node.
         (placement,), deferred = lift_imposed_end(state, queued, demand, [placement])
         yield from deferred
     granted = _build_replacement(state, row, queued, placement, deadline_ms)
@@ -251,17 +265,19 @@ def _build_replacement(
 
     The holder may not start renewing it before then.
     """
-    granted = build_grant(state, queued, placement, 0, 0)
+    granted = build_grant(state, queued, placement, 0, 0)  # Member 0, after no wait.
     expires_ms = granted.expires_ms
     if expires_ms:
         expires_ms = max(expires_ms, deadline_ms + queued.lease_ttl_ms)
         expires_ms = min(expires_ms, granted.ends_ms or expires_ms)
     replaces = state.allocations.get(row, "id")
+    # The replacement inherits two records of the original: `again`, how to queue it again after a
+    # preemption, and `wish`, the saved request with its constraints and placement spec.
     requeue_spec_id = state.allocations.get(row, "again")
     requeue_spec = NO_REQUEUE
     if requeue_spec_id:
         requeue_spec = decode_nested(RequeueSpec, state.strings.text(requeue_spec_id))
-    if state.rules.gang_identity:  # The saved request identifies the member's gang.
+    if state.rules.gang_identity:  # Only the original's saved request has the gang's ID.
         granted = replace(granted, wish=load_saved_request(state, row))
     return replace(granted, expires_ms=expires_ms, replaces=replaces, again=requeue_spec)
 

@@ -38,8 +38,12 @@ WAITS_PER_NODE_MAX: Final = 32
 class DrainWaits:
     """The waits of one attempt to clear a node or provider.
 
-    Call its methods with allocation rows in order of priority. It remembers the shapes that got no
+    Call its methods with allocation rows in order of priority. Allocations with the same priority,
+    quota, saved request and resources have one *shape*. The class remembers the shapes that got no
     hold or no victims, and does not repeat those searches.
+
+    For an allocation that does not fit, call `wait` and then, if it still does not, `preempt`, which
+    also counts the wait. For one that fits, call `give_way`.
     """
 
     def __init__(self, state: State, node_id: str, deadline_ms: int) -> None:
@@ -65,6 +69,7 @@ class DrainWaits:
         request = build_moving_request(self._state, row)
         demand = compile_pending(state, request)
         is_new = self._wait_of(row) is None
+        # The hold need only cover the shortest run that a reservation could impose on it.
         window = state.now_ms, end_time_ms(state, shortest_run(state, request)) or FOREVER_MS
 
         def place_after(ended: Column) -> list[waits.Slot]:
@@ -72,7 +77,7 @@ class DrainWaits:
             capacity = window_capacity(state, *window, ended=ended)
             ahead = waits.plans_ahead(state, request.priority, request.allocation_id)
             waits.subtract_plans(state, capacity, ahead, *window)
-            capacity.planned_starts = None
+            capacity.planned_starts = None  # Already subtracted, so `place` needs no end time.
             placement = place(state, capacity, demand, 0, allowed_nodes)
             return [(request.demand, placement)] if placement else []
 
@@ -113,6 +118,7 @@ class DrainWaits:
         return wait_turns.give_way(self._state, new_wait, [(new_wait.demand, placement)])
 
     def _find_plan(self, request: Replacement, allowed_nodes: Mask | None) -> Plan | None:
+        """Choose victims, unless the request may not preempt or their grace period would end too late."""
         state = self._state
         is_too_late = state.now_ms + state.queue.settings.grace_ms >= self._until_ms
         if is_too_late or request.terms.non_preempting or not modes(state, request):
@@ -121,7 +127,7 @@ class DrainWaits:
             rows = np.flatnonzero(allowed_nodes & state.fleet.is_node).tolist()
             among = Constraint("node_id", IN, tuple(state.fleet.ids_for_rows(rows)))
             request = replace(request, constraints=(*request.constraints, among))
-        plan = find_plan(state, request, 1, eligible_victims(state))
+        plan = find_plan(state, request, 1, eligible_victims(state))  # For one member.
         return plan if plan and plan.victims else None
 
     def _build_wait(self, request: Replacement) -> CapacityAwaited:
@@ -145,6 +151,6 @@ class DrainWaits:
         return (
             allocations.get(row, "priority"),
             allocations.get(row, "agent_type"),
-            allocations.get(row, "wish"),
+            allocations.get(row, "wish"),  # The saved request.
             *allocations.parts(row),
         )

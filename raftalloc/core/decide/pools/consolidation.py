@@ -4,6 +4,8 @@
 - If the pool has `consolidate` set and is not growing, all allocations of a node migrate to fixed
   nodes or to other busy nodes of the pool. A node's allocations move together or not at all, since
   moving only some would disturb work and free no node.
+
+Nothing moves without the rule `adaptive_scaling`, or if the pool is at its minimum size.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ TURN_MS: Final = 60_000
 
 
 def plan_moves(state: State, pool: PoolSet, size: PoolSize) -> Iterator[ReservationMoved | Migrate]:
-    """Yield the moves that are due. Apply allocation_id before asking for the next."""
+    """Yield the moves that are due. Apply each before asking for the next."""
     if not state.rules.adaptive_scaling or size.ready <= pool.min_nodes:
         return
     fleet = state.fleet
@@ -56,6 +58,7 @@ def plan_moves(state: State, pool: PoolSet, size: PoolSize) -> Iterator[Reservat
         return
 
     busy = [row for row in elastic if fleet.allocations[row] and not _has_reservations(state, row)]
+    # A node's score is its free capacity, weighted by kind.
     emptiest_first = sorted(busy, key=lambda row: -fleet.matrix.score.item(row))
     for row in _current_turn(state, emptiest_first):
         targets = _select_targets(state, elastic, row)
@@ -118,6 +121,7 @@ def _plan_migrations(state: State, pool: PoolSet, source: int, targets: Mask) ->
         if placement is None:
             return []
         target = state.fleet.ids[placement.node]
+        # `place` checked that the moves fit together. This repeats the checks of `Migrate` itself.
         if isinstance(place_replacement(state, row, target_mask(state, source, target)), Rejection):
             return []
         capacity.take(demand, placement)

@@ -1,4 +1,8 @@
-"""Define and delete pools, and move nodes between them."""
+"""Define and delete pools, and move nodes between them.
+
+A pool with a `capacity` is *elastic*: that is the size of its node *template*, from which the
+autoscaler adds nodes. Those are the pool's *managed* nodes.
+"""
 
 from __future__ import annotations
 
@@ -87,6 +91,7 @@ def _check_promised_nodes(state: State, old: PoolSet, new: PoolSet) -> Rejection
     edges = [(reservation.event.start_ms, +1) for reservation in waiting]
     edges += [(reservation.until_ms, -1) for reservation in waiting]
     peak_overlap = max(accumulate(change for _, change in sorted(edges)))
+    # The pool needs its present nodes (the maximum less the growth left), and one per overlap.
     nodes = min(old.max_nodes - growth_left(state, old) + peak_overlap, old.max_nodes)
     if new.max_nodes >= nodes and all(
         template_serves(state, new, reservation) for reservation in waiting

@@ -3,6 +3,9 @@
 An eviction migrates them, or preempts those that it can if the move asked for that. It is retried
 every `RETRY_MS` until the node is clear, and ends the remaining ones at its deadline, if it has one.
 Unlike a drain, it leaves the node open to the work of the new pool.
+
+A `PoolEviction` event with `retry_ms=0` ends the eviction. An allocation's `wish` column is its saved
+request, which the members of a gang share.
 """
 
 from __future__ import annotations
@@ -50,7 +53,9 @@ def _is_misplaced(state: State, row: int, supplier: int) -> bool:
     fleet = state.fleet
     if not state.may_use(text(get(row, "agent_type")), supplier):
         return True
-    if get(row, "reservation_id"):  # A draw follows its reservation.
+    if get(
+        row, "reservation_id"
+    ):  # Granted from a reservation: misplaced once that has moved away.
         booking = state.reservations.by_id[get(row, "reservation_id")].event
         return is_left_behind(state, row) and fleet.ids[supplier] not in booking.suppliers
     if not fleet.is_node[supplier]:
@@ -106,6 +111,7 @@ def _attempt(state: State, eviction: PoolEviction) -> Events:
     """Notify or spare the victims, and migrate the allocations that are not preempted."""
     supplier = state.fleet.row(eviction.node_id)
     ids = misplaced_ids(state, supplier)
+    # End the waits for capacity of the allocations that no longer have to leave.
     if supplier not in state.fleet.drains:  # Otherwise every allocation still has to leave.
         for wait in list(state.waits.by_id.values()):
             if wait.node_id == eviction.node_id and wait.owner_id not in ids:

@@ -6,7 +6,10 @@ Deletion works the other way around: a node stays `REMOVING` until its removal i
 
 The stages of a node are `ORDERED` -> `ACTIVE` <-> `IDLE` -> `REMOVING` -> `REMOVED`. An order that
 fails and a node that dies go straight to `REMOVING`. `scheduler.pools.sizes` computes how many
-nodes a pool should have.
+nodes a pool should have. An `IDLE` node can be retired once the pool's *cooldown* has passed.
+
+With the rule `adaptive_scaling`, dead nodes that still have allocations and drained nodes are retired
+too.
 """
 
 from __future__ import annotations
@@ -51,6 +54,7 @@ from raftalloc.core.state.root import State
 def scale_pool(state: State, command: ScalePool) -> Decision:
     """Apply `plan_scaling`. The outcome names the first new order and counts them."""
     pool = state.pools.by_name.get(command.name)
+    # Only an elastic pool has a capacity: that of its node template.
     if pool is None or not pool.capacity:
         return Rejection(rejections.UNKNOWN_POOL, "template" if pool else "name", command.name)
     size = compute_pool_sizes(state, [pool.name])[pool.name]
@@ -163,6 +167,7 @@ def _removal_reason(state: State, pool: PoolSet, size: PoolSize, row: int, surpl
     # a gang may be waiting for them together with this node.
     is_work_stuck = size.needed and not size.ordered
     if state.rules.adaptive_scaling:
+        # The node need only be as large as the waiting work, not as the whole template.
         pool = replace(pool, capacity=size.largest_load)
     if is_work_stuck and not matches_template(state, pool, row):
         return MISMATCHED

@@ -1,4 +1,4 @@
-"""Keep every reservation on suppliers that can serve it, from rules version 2.
+"""Keep every reservation on suppliers that can serve it, with the rule `guaranteed_reservations`.
 
 A reservation moves as soon as a supplier fails it, before or during its window. If it fits nowhere
 it is at risk: it keeps its quota and its other suppliers, and is retried on a timer and whenever
@@ -10,6 +10,9 @@ Three kinds of reservation are at risk:
 - One that lost a supplier. The ID of that supplier is empty in its event.
 - One that awaits a node which its elastic pool has yet to add (`AWAITING_NODE`).
 - A *tentative* one, accepted although work without an end time is in its way (`AWAITING_CAPACITY`).
+
+A *supplier* is a node or provider. With the rule `capacity_waits`, a reservation at risk can have a
+*wait*, whose *hold* keeps freed capacity from lower priorities (see `scheduler.capacity_waits.waits`).
 
 `check_supplier` reacts to a change of a node or provider, and `check_reservation` to a timer.
 """
@@ -66,6 +69,7 @@ RETRY_MS_MAX: Final = HOUR_MS
 SIZES_TRIED: Final = 4
 """Maximum distinct node sizes that `_move_to_smaller_node` tries."""
 _NO_SUPPLIER: Final = ""
+"""The ID of a missing supplier. Moving a reservation off it places the resources that lack one."""
 
 Events = Generator[Event, None, None]
 
@@ -189,7 +193,8 @@ def _select_displaced(state: State, node_id: str) -> list[Reservation]:
     profile = for_reservation.profile_after_evictions(state, state.fleet.row(node_id))
     if not for_reservation.is_overbooked(profile):
         return []
-    # One row per time. Kinds count from the left and devices from the right, as `~number`.
+    # One row per time. With two kinds and two GPUs, the columns are kind 0, kind 1, GPU 1, GPU 0.
+    # So a kind's index is its column, and a GPU's is `~number`: -1 for GPU 0, -2 for GPU 1.
     spare = np.hstack([profile.free, profile.device_free[:, ::-1]])
     ranked = sorted(state.reservations.on_supplier(node_id), key=Reservation.rank)
     bookings = []
@@ -329,9 +334,9 @@ def _place(
 def _nodes_within_group(
     state: State, reservation: Reservation, demand: Demand
 ) -> tuple[list[int], Mask]:
-    """Return the rows that belong to other members of a reservation's group, and its eligible nodes.
+    """Return the node rows that a reservation must leave to others, and its eligible nodes.
 
-    Each member needs a node of its own.
+    A reservation of several nodes is a *group* of members, each of which needs a node of its own.
     """
     booking = reservation.event
     taken = []
@@ -346,6 +351,7 @@ def _nodes_within_group(
         if member is not reservation:
             taken.append(state.fleet.row(member.event.node_id))
             wait = state.waits.by_id.get(member.event.reservation_id)
+            # Between members, the hold of the lower ID wins.
             if wait and wait.owner_id < booking.reservation_id:
                 taken += map(state.fleet.row, wait.nodes)
     return [row for row in taken if row >= 0], eligible
@@ -386,6 +392,7 @@ def _update_wait(state: State, reservation: Reservation) -> Events:
     """
     booking = reservation.event
     risk = state.reservations.at_risk.get(booking.reservation_id)
+    # Ascending spans of time. The hold goes where room is expected within the shortest of them.
     horizons_ms = [*waits.HORIZONS_MS]
     if _tentative_supplier(state, reservation):
         horizons_ms.append(FOREVER_MS)
@@ -415,12 +422,14 @@ def _preempt(state: State, reservation: Reservation) -> Events:
         return
     victims = for_reservation.select_victims(state, reservation)
     has_notified = booking.reservation_id in state.allocations.victims
+    # Before the first notice, try to move to free capacity instead.
     if victims and not reservation.open and not has_notified:
         moved = _plan_move(state, reservation, booking.suppliers)
         if moved and (moved.suppliers, moved.devices) != (booking.suppliers, booking.devices):
             yield moved
             victims = for_reservation.select_victims(state, reservation)
     deadline_ms = state.now_ms + state.queue.settings.grace_ms
+    # The notice is due one grace period before the start. This tests whether its timer is firing.
     if reservation.check_ms == state.notice_ms(reservation) and state.now_ms < booking.start_ms:
         deadline_ms = booking.start_ms  # A timer that fires late must not delay the window.
     for row in victims:

@@ -3,6 +3,7 @@
 `scheduler.reservations.booking` searches for a window and suppliers; this module records the result.
 A reservation of several nodes is a *group*, with one `Reservation` per node. A *template* is a
 recurring, conditional or named reservation, which books ordinary ones (see `templates`).
+A booking plan has one *slot*, the resources and their placement, for each node.
 """
 
 from __future__ import annotations
@@ -81,13 +82,15 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
 def plan_overdue_starts(state: State, command: Reserve) -> list[Promised | Unpromised]:
     """Plan the starts of overdue requests, so that a new reservation cannot overtake them.
 
-    Planning is lazy, so an overdue request may have no plan yet.
+    A pending request is overdue once it has aged past every priority. Planning is lazy, so it may
+    have no plan yet.
     """
     if not overdue_slots(state).any():
         return []
     known = tuple(
         (kind, amount) for kind, amount in command.demand if state.kinds.column(kind) >= 0
     )
+    # Planning takes a request, so this one stands in for the reservation. It is never queued.
     request = Allocate(command.agent_id, command.agent_type, "", command.priority, known)
     return plan_starts_ahead(state, to_queued(state, request, Origin()))
 
@@ -122,6 +125,8 @@ def book(
     """
     yield from ensure_quota(state, command.agent_type)
     first_id = state.next_id
+    # An empty demand books whole nodes. With the rule `adaptive_scaling`, those of an elastic pool
+    # are marked, so that the booking can shrink to the size that the machine really has.
     is_elastic = state.rules.adaptive_scaling and command.pool in node_templates(state).indexes
     for reservation_id, (resources, placement) in enumerate(plan.slots, first_id):
         node_id, suppliers, devices = placement_ids(state, resources, placement)
@@ -186,7 +191,10 @@ def open_reservation(state: State, reservation: Reservation) -> Generator[Event,
 
 
 def relocate_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
-    """Under rules version 1, move a reservation, or end it as `BROKEN` if open or unplaceable."""
+    """Move a reservation, or end it as `BROKEN` if it is open or fits nowhere.
+
+    With the rule `guaranteed_reservations`, `guarantees` is used instead.
+    """
     booking = reservation.event
     placement = None
     if not reservation.open:

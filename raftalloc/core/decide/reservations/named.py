@@ -1,7 +1,8 @@
 """Create and change named reservations.
 
 A name is unique within the quota that is charged, which keeps the names of tenants apart. Every
-named reservation is a template, so its ID stays the same when its bookings are replaced.
+named reservation is a *template*: a stored definition, from which ordinary reservations are booked.
+So its ID stays the same when those bookings are replaced.
 """
 
 from __future__ import annotations

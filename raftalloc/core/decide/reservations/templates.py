@@ -8,7 +8,8 @@ Both are *templates*: they hold no capacity, and book ordinary reservations when
 
 A window that cannot be booked is recorded in `Template.unbooked`, under the start of its occurrence
 or, for a conditional reservation, under 0. It is retried on a timer. The first window that lacks
-only capacity also waits for it (see `scheduler.capacity_waits.waits`).
+only capacity also has a *wait*, which can *hold* capacity for it as that is freed (see
+`scheduler.capacity_waits.waits`).
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ from raftalloc.core.state.root import State
 
 Events = Generator[Event, None, None]
 
+# The fields that a `Reserve` command and the event that stores it have in common.
 _COMMON_FIELDS: Final = tuple(
     field.name for field in fields(Reserve) if hasattr(ReservationDefined, field.name)
 )
@@ -244,6 +246,7 @@ def _give_way(
     if occurrence_ms != template.first_without_capacity():
         return None
     need = _build_wait(state, template)
+    # A plan has one slot per node. A slot lacks suppliers if its pool has yet to add the node.
     is_placed = all(
         len(placement.suppliers) == len(resources) for resources, placement in plan.slots
     )
@@ -270,7 +273,10 @@ def _update_wait(state: State, template: Template) -> Events:
 
 
 def _set_timer(state: State, template: Template, latest_ms: int = 0) -> Events:
-    """Schedule the next check. An unbooked occurrence is also tried at its start and at its end."""
+    """Schedule the next check. An unbooked occurrence is also tried at its start and at its end.
+
+    The check comes no later than `latest_ms`, unless that is 0.
+    """
     event = template.event
     now_ms = state.now_ms
     times = [event.expires_ms, latest_ms]

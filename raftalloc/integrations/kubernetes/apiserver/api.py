@@ -195,6 +195,7 @@ class Api:
         except exceptions.ApiError as error:
             causes = error.status.details.causes if error.status.details else None
             is_invalid = error.response.status_code == HTTPStatus.UNPROCESSABLE_ENTITY
+            # The message of a 422 already lists its causes.
             details = [] if is_invalid else [cause.message for cause in causes or ()]
             message = " ".join(filter(None, [error.status.message, *details]))
             raise ApiError(error.response.status_code, message) from None

@@ -23,7 +23,8 @@ _IDS_MAX: Final = 10_000
 class AllocationCache:
     """The allocations and pending requests that this principal has in the cluster's workflow.
 
-    Events are not interpreted. Each only names an ID, whose current value is then read.
+    Events are not interpreted. Each only names an ID, whose current value is then read. `add` and
+    `forget` apply the controller's own calls at once, ahead of their events.
     """
 
     def __init__(self, client: Client, cluster: str) -> None:
@@ -40,6 +41,7 @@ class AllocationCache:
         """The IDs that this controller ended, until no read in flight can still return them."""
         self._listeners: list[Callable[[Allocation], None]] = []
         self._index = 0
+        """The log index up to which the watch has been applied."""
         events = events_pb2.EventFilter(types=_EVENT_TYPES, workflow_id=cluster)
         self.follower = Follower(client, events, self._load, self._apply)
 

@@ -1,7 +1,8 @@
 """Follow the Jobs that are queued through `spec.suspend`, and predict their pods.
 
 A suspended Job has no pods, so its request is built from *expected pods*: copies of its template,
-one for each pod that it would create if it were resumed.
+one for each pod that it would create if it were resumed. `Job.pod` is that template, with the Job's
+name and UID. A *group* is the agent ID under which the pods of one or more Jobs are requested together.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An index of the pods by agent ID. A group member has two: its own and its group's."""
+"""An index of the pods by raftalloc agent ID. A group member has two: its own and its group's."""
 
 from __future__ import annotations
 

@@ -113,7 +113,7 @@ class MetricsServer:
                 self._certificate.trust_clients(proxy.cas)
             except RaftallocError as error:
                 failures += 1
-                if failures.bit_count() == 1:
+                if failures.bit_count() == 1:  # Log only the 1st, 2nd, 4th, 8th, ... failure.
                     _log.warning("cannot read the front proxy's settings", error=str(error))
                 await asyncio.sleep(backoff_seconds(failures))
             else:

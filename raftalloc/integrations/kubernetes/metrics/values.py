@@ -1,7 +1,7 @@
 """The external metrics: their names, labels and values.
 
 A query returns one value, which is 0 for an empty queue. A query that cannot be answered fails, so
-that an HPA reports it and keeps its scale.
+that a HorizontalPodAutoscaler (HPA) reports it and keeps its scale.
 """
 
 from __future__ import annotations

@@ -37,9 +37,10 @@ class Job:
     Attributes:
         pod: Its pod template as a gated member of its group, without a priority.
         membership: The label and annotation that put a pod in that group.
-        is_prepared: Whether the template has them and the gate.
+        is_prepared: Whether the template has a group label and the scheduling gate.
         has_own_group: Whether the group consists of this Job alone.
-        may_wait_gated: Whether it has neither the label nor a deadline, so its pods can wait.
+        may_wait_gated: Whether it has neither the queue label nor a deadline, so its pods can wait
+            behind their scheduling gate without the Job being suspended.
         wanted: The number of pods that it should run now.
         finished: The completions that need no further pod.
         retry_seconds: The Job controller's longest delay before it replaces a failed pod.

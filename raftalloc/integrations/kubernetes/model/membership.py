@@ -29,9 +29,8 @@ def read_term(uid: str, spec: Object) -> dict[str, str]:
     terms = spec.get("affinity", {}).get("nodeAffinity", {}).get(PREFERRED)
     if not terms:
         return {}
-    expressions = terms[-1]["preference"].get(
-        "matchExpressions", ()
-    )  # The record is appended last.
+    # The record is appended last.
+    expressions = terms[-1]["preference"].get("matchExpressions", ())
     record = {
         expression["key"]: "".join(expression.get("values", ())) for expression in expressions
     }

@@ -1,6 +1,8 @@
 """A pod's node selector, required node affinity and tolerations.
 
-Each is evaluated here with the semantics of Kubernetes, and translated for raftalloc.
+Each is evaluated here with the semantics of Kubernetes, and translated for raftalloc. A selector that
+raftalloc's constraints cannot express, such as one with alternatives, becomes a *marker*: the
+controller puts that attribute on the matching nodes, and the request only requires it to exist.
 """
 
 from __future__ import annotations
@@ -176,7 +178,7 @@ def translate_tolerations(
     against the `known` taints of the current nodes.
     """
     if Toleration("", None, "") in tolerations:
-        return [Terms.Toleration()]
+        return [Terms.Toleration()]  # It tolerates everything.
     tolerations = [toleration for toleration in tolerations if toleration.key not in CORDON_TAINTS]
     named = {
         (Taint(toleration.key, "", effect).name, toleration.value)

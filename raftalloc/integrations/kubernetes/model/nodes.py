@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.pods import Gated
 
 ATTRIBUTES_MAX: Final = 63
-"""raftalloc's limit, less one for the cordon's marker."""
+"""raftalloc's limit, less one for `CORDON_ATTRIBUTE`."""
 _MODEL_LABELS: Final = ("nvidia.com/gpu.product", "amd.com/gpu.product-name")
 
 
@@ -102,8 +102,8 @@ def project_node(body: Object) -> Node:
         "not-ready": conditions.get("Ready") != "True"
         or any(taint.key in CORDON_TAINTS for taint in taints),
     }
-    # Kubernetes adds these taints only after a delay.
     cordon_taints = [taint for taint in taints if taint.key in CORDON_TAINTS]
+    # Kubernetes adds these taints only after a delay, so anticipate them.
     if reasons["not-ready"] and not cordon_taints:
         cordon_taints.append(Taint("node.kubernetes.io/not-ready", "", "NoSchedule"))
     if reasons["cordoned"] or reasons["deleting"]:
@@ -138,6 +138,7 @@ def build_registration(
     slices = {name: capacity[resource_kind(name) or ""] // DEVICE_UNITS for name in node.gpu_slices}
     whole = capacity.pop(GPU, 0) // DEVICE_UNITS - sum(slices.values())
     devices = Counter({node.gpu_model: whole, **slices}).elements()
+    # Attributes are added in order of importance, because those beyond the limit are dropped.
     attributes = {naming.CLUSTER_ATTRIBUTE: cluster, naming.NAME_ATTRIBUTE: node.name}
     if node.gpu_resource:
         attributes[naming.GPU_ATTRIBUTE] = node.gpu_resource
@@ -152,6 +153,7 @@ def build_registration(
         capacity=capacity or {POD_SLOTS: 1},  # A node needs some capacity. No pod fits in this.
         devices=list(islice(devices, DEVICES_PER_NODE_MAX)),
         attributes=dict(islice(attributes.items(), ATTRIBUTES_MAX)),
+        # Dropping a hard taint would admit pods that it should repel, so too many become one catch-all.
         taints=hard if len(hard) <= TAINTS_MAX else {f"{naming.DOMAIN}too-many-taints": ""},
         soft_taints=dict(islice(soft.items(), TAINTS_MAX)),
     )

@@ -101,4 +101,5 @@ def rounding_bytes(thousandths: Mapping[str, int]) -> tuple[int, ...]:
     """Return the bytes that `to_amounts` adds to the memory and to the disk."""
     sizes = (thousandths.get(name, 0) for name in ("memory", "ephemeral-storage"))
     # Negating makes the division round up, and the remainder the distance to the next MiB.
+    # A size of 1 MiB less 5 bytes gives 5.
     return tuple(-size // 1000 % MIB for size in sizes)

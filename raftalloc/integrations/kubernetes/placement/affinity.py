@@ -8,6 +8,8 @@ node is *offered* only to as many unbound pods as would fit there together. If i
 3-core pod is offered it. A second such pod is not ungated until the first has bound, and the node is
 then offered to it or excluded, depending on where the first one went.
 
+Before rules version 3 none of this applies: the pod is *pinned* by a required term for the granted node.
+
 Nodes are named by field, because a hostname label need not be the name or be unique.
 """
 
@@ -71,6 +73,7 @@ class AffinityBuilder:
             restrictions, excluded = await self._find_excluded(pod, allocation)
             required = self._exclude(pod, excluded.union(barred), restrictions.closed_pools)
             preferred = self._prefer(pod, allocation, restrictions)
+        # This term matches no node. It records the pod's group and allocation where they cannot be edited.
         if group := naming.parse_agent(pod.group):
             preferred.append(membership.build_term(pod.uid, group.name, allocation.id))
         affinity: Object = {PREFERRED: [*spec.preferred_terms, *preferred]} if preferred else {}
@@ -90,6 +93,7 @@ class AffinityBuilder:
         if node != UNPLACED and (allocation.reservation_id or not ranks_nodes):
             term = _name_term("In", [node])
         else:
+            # Leave the choice to kube-scheduler, but steer it away from nodes kept for others.
             siblings = self._view.allocations.of(allocation.agent_id)
             own_nodes = {node, *(sibling.node_id for sibling in siblings)}
             term = _name_term("NotIn", restrictions.avoided - own_nodes)
@@ -140,6 +144,7 @@ class AffinityBuilder:
             await asyncio.sleep(_RETRY_SECONDS)
         self._offer(pod, list(usable))
         granted_node = (self._view.allocations.get(allocation.id) or allocation).node_id
+        # The granted node is always allowed, unless another pod may have taken its limited capacity.
         is_displaced = (
             not allocation.reservation_id
             and granted_node in limited

@@ -1,4 +1,7 @@
-"""Make allocations follow their pods' nodes and sizes."""
+"""Make allocations follow their pods' nodes and sizes.
+
+`UNPLACED` is a placeholder node: an allocation on it keeps its quota but uses no node's capacity.
+"""
 
 from __future__ import annotations
 

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.pods import Gated, Pod
 
 WAIT_MS: Final = 365 * 86_400_000
+"""A year, since a gated pod waits for as long as it exists."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +33,8 @@ class Demand:
     Attributes:
         roles: The pods in member order. Those of a role ask for their largest amount of every kind,
             and each allocation is resized to its own pod afterwards.
-        key: An idempotency key for a request that cannot be exclusive, or "".
+        key: An idempotency key, or "". Without one, duplicates are prevented by making the request
+            *exclusive*: rejected if its agent already has an allocation or a pending request.
     """
 
     roles: Sequence[Sequence[Pod]]
@@ -84,7 +86,10 @@ class Demand:
 
 
 def build_demand(pods: Sequence[Pod], *, has_roles: bool = False) -> Demand:
-    """Give each shape of pod a role. If there are too many, only the node needs distinguish them."""
+    """Put all pods in one role or, with `has_roles`, give each `shape` its own.
+
+    If that makes too many roles, split only by `node_needs`.
+    """
     if not has_roles:
         return Demand([pods])
     roles = _split(pods, shape)

@@ -12,6 +12,13 @@ Invariant: a pod never passes its quota, and is handed over only for one of thes
 
 For example, a full node runs only an unmanaged low-priority pod. raftalloc sees no victim there, so
 a high-priority request would wait forever. After the handover, kube-scheduler preempts that pod.
+
+*Unmodelled rules* are those that only kube-scheduler evaluates, such as pod affinity and host ports. A
+pod that has them is *constrained*. An option is *hidden* if raftalloc could not grant the same.
+
+`watch` notes a blocked agent (a pod or group). A periodic *sweep* finds a reason, checks the quota,
+stores an `Approval`, and has the request resubmitted with it. Nothing is handed over before rules
+version 3, while pods are pinned to their granted nodes.
 """
 
 from __future__ import annotations
@@ -106,11 +113,14 @@ class Handover:
         self._declined: set[object] = set()
         """The shapes that this sweep has declined, so that equal pods are not reviewed again."""
         self._preempts = False
+        """Whether the queue settings allow preemption of lower priorities."""
         self._reclaims = False
+        """Whether they allow preemption to take back borrowed quota."""
         self._lock = asyncio.Lock()
         self._unapproved_since: dict[str, float] = {}
+        """When each agent was first seen with an unplaced allocation that this instance did not approve."""
         self.approvals: dict[str, Approval] = {}
-        self.queue = WorkQueue("handover", self._sweep)
+        self.queue = WorkQueue("handover", self._sweep)  # Its only key is "".
 
     def watch(self, agent: str, pods: Sequence[Pod]) -> None:
         """Note that a request is pending or was rejected."""

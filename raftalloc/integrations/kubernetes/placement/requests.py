@@ -26,15 +26,18 @@ def build_request(
     model_fields = [request.gpu_models, *(role.gpu_models for role in request.terms.roles)]
     for model_field, pods in zip(model_fields, demand.roles, strict=True):
         model_field.extend(_gpu_models(view, pods[0]))
+    # These terms need rules version 3, from which pods are no longer pinned to the granted node.
     if not view.pins_pods:
+        # Kubernetes has more priorities than raftalloc. This keeps their order within one of raftalloc's.
         request.terms.subpriority = subpriority(max(pod.priority for pod in demand.pods))
-        # With unmodelled rules, victims might be on a node that the pod cannot use. See `handover`.
+        # A rule that raftalloc cannot see, such as pod affinity, might keep the pod off its victims'
+        # node. So leave preemption to kube-scheduler (see `handover`).
         request.terms.non_preempting |= any(map(view.occupancy.is_constrained, demand.pods))
     return request
 
 
 def _gpu_models(view: View, pod: Pod) -> list[str]:
-    """Return the models that keep whole GPUs and slices apart, or [] if any device will do."""
+    """Return the models that keep whole GPUs and slices (as of MIG) apart, or [] if any device will do."""
     if GPU not in pod.resources or pod.gated is None:
         return []
     slices = sorted(filter(is_gpu_slice, pod.requests))

@@ -49,6 +49,7 @@ class VictimReview:
 
     async def should_evict(self, allocation: Allocation) -> bool:
         """Return whether to try a victim's eviction now."""
+        # No other victims can be chosen before rules version 3, or for an exceeded quota or budget.
         if self._view.pins_pods or allocation.preemptor_id <= 0:
             return True
         cached_victims = self._view.allocations.victims(allocation.preemptor_id)

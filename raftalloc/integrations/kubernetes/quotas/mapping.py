@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import quotas_pb2
 
 ALLOCATIONS: Final = "allocations"
-"""Stands for `allocations_max` among the kinds."""
+"""Stands among the kinds for `allocations_max`, the limit that corresponds to the number of pods."""
 Limits = dict[str, int]
 """Canonical units by kind, for the kinds that both systems know."""
 
@@ -95,7 +95,7 @@ def effective_limits(ancestry: Iterable[quotas_pb2.QuotaUsage]) -> Limits:
     """Return the most that a quota and its ancestors can allow, with adjustments and bursts."""
     tightest: Limits = {}
     for quota in ancestry:
-        if quota.allowance.soft:
+        if quota.allowance.soft:  # A soft limit is only reported, not enforced.
             continue
         limits = configured_limits(quota)
         for usage in quota.kinds:

@@ -2,6 +2,8 @@
 
 The namespace's label `raftalloc.io/quota-owner` names the side whose limits count. The other side is
 overwritten. A ResourceQuota that this module published is never read as a source.
+
+Limits are raised by *margins*, for the usage that only the overwritten side counts (see `margins`).
 """
 
 from __future__ import annotations
@@ -139,7 +141,7 @@ class QuotaSync:
             self._record(name, "InvalidQuotaOwner", problem)
             return
         if namespace.owner != RAFTALLOC:
-            await self._publish(name, {})
+            await self._publish(name, {})  # Delete any ResourceQuota that was published earlier.
         if not (namespace.owner and self._tree):
             return  # The next successful poll adds a namespace with an owner again.
         if namespace.owner == KUBERNETES:

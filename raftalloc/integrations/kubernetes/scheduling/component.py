@@ -35,7 +35,11 @@ async def identify_cluster(api: Api) -> str:
 
 
 class Scheduling:
-    """The component for nodes and pods. `bind_timeout` is in seconds."""
+    """The component for nodes and pods.
+
+    `bind_timeout` is the seconds that kube-scheduler has to bind an ungated pod. `headroom` is the total
+    amounts, by kind, that pods may hold while they wait for an autoscaler to add a node.
+    """
 
     def __init__(
         self,
@@ -56,6 +60,7 @@ class Scheduling:
     async def run(self) -> None:
         _log.info("controller started", server=self.view.api.server, cluster=self.view.cluster)
         await self.view.check_rules()
+        # Before rules version 3, each pod's affinity must require the node that raftalloc granted.
         if self.view.pins_pods:
             _log.warning(
                 "pods are pinned to their nodes, which overrides kube-scheduler",

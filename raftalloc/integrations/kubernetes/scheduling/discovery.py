@@ -7,7 +7,7 @@ Labels become attributes. Two cases depend on the pods that wait:
 
 - A selector that raftalloc's constraints cannot express becomes a *marker* attribute on the nodes
   that match it (see `NodeSelector.marker`).
-- A node with more labels than fit is *crowded*. It keeps those that waiting pods select on.
+- A node whose labels fill `ATTRIBUTES_MAX` is *crowded*. It keeps those that waiting pods select on.
 """
 
 from __future__ import annotations
@@ -64,6 +64,7 @@ class NodeDiscovery:
         """For each node, the UIDs of the pods that its last registration subtracted."""
         self._crowded: set[str] = set()
         self._unsettled: set[str] = set()
+        """The nodes of the first list that have not been reconciled yet."""
         self._registered_at: dict[str, int] = {}
         """The log index of each node's last registration, to recognize its event."""
         self.settled = asyncio.Event()
@@ -83,6 +84,7 @@ class NodeDiscovery:
         await run_components([self.queue, self.follower])
 
     async def _load(self) -> int:
+        """Queue every node known to either side, and return the log index from which to watch."""
         index = (await self._fleet.list_nodes(fleet_pb2.ListNodesRequest(page_size=1))).index
         async for node in self._fleet.list_all_nodes():
             if self._is_ours(node):
@@ -91,6 +93,7 @@ class NodeDiscovery:
         return index
 
     async def _apply(self, response: events_pb2.WatchResponse) -> None:
+        """Recheck the nodes that changed in raftalloc, except by this instance's last registration."""
         for event in response.events:
             if event.index != self._registered_at.get(event.node_id):
                 self.queue.add_after(event.node_id, _RECHECK_SECONDS)
@@ -141,6 +144,7 @@ class NodeDiscovery:
         if allocation and pod.owns(allocation):
             if not (self._view.pins_pods or pod.is_deleting):
                 return Counter()  # The allocation follows the pod's node and size.
+            # It does not follow a deleting pod, nor any under older rules. It covers only what it has here.
             if allocation.node_id == pod.node:
                 amounts.subtract(dict(allocation.resources))
         return +amounts  # Only the positive amounts.
@@ -172,6 +176,7 @@ class NodeDiscovery:
         if await self._view.api.get(NODES.path(name=name)) is not None:
             return  # The cache is behind.
         if not self._view.pins_pods:
+            # Removal ends the node's allocations, so first move off those whose pods are elsewhere.
             await vacate(self._view, name)
         await self._fleet.remove_node(fleet_pb2.RemoveNodeRequest(node_id=name, force=True))
         self._forget(name)

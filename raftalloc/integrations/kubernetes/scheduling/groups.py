@@ -1,11 +1,13 @@
 """Reconcile a pod group, and the Jobs that supply its members, with its allocations.
 
 Invariant: a group with no running member starts as a gang, with all its pods ungated together or none.
-Once a member runs, a replacement takes a spare allocation of the group, or else makes its own request.
-If the group stays below its size for too long, it is requeued as a whole.
+Once a member runs, a replacement takes a *spare* allocation of the group (one that no pod owns), or
+else makes its own request as a *single*. If the group stays below its size for too long, it is
+requeued as a whole.
 
-A Job's missing pods are requested as if they existed, so a suspended Job waits like a group of gated
-pods. Once it is resumed, its real pods take those allocations. For a Job with a parallelism of 2:
+A Job's missing pods are requested as *expected* pods, copies of its template (`Job.pod`) that have the
+Job's UID. So a suspended Job waits like a group of gated pods. Once it is resumed, its real pods take
+those allocations. For a Job with a parallelism of 2:
 
     Job suspended, no pods     two expected pods form a gang, which is requested
     gang granted               the Job is resumed, and the two allocations stay spare
@@ -160,7 +162,7 @@ class GroupScheduler:
         """Admit the gang if its allocations are granted. Otherwise keep exactly one request pending."""
         agent = group.agent
         requester = self._requester
-        may_differ = not self._view.pins_pods
+        may_differ = not self._view.pins_pods  # Gangs of unequal members need rules version 3.
         gang = form_gang(group.waiting, self._members.of(agent), group.jobs, may_differ=may_differ)
         if gang.obstacle:
             reason = "InvalidGroup" if gang.is_invalid else "WaitingForGroup"
@@ -189,7 +191,14 @@ class GroupScheduler:
         await self._suspend(group, is_queued=bool(pending))
 
     async def _suspend(self, group: _Group, *, is_queued: bool = False) -> None:
-        """Suspend waiting Jobs, which stops their deadlines and frees their ResourceQuota."""
+        """Suspend waiting Jobs, which stops their deadlines and frees their ResourceQuota.
+
+        A Job is *prepared* if its template has the gate and the group. The delay before suspension is:
+
+            it may wait with gated pods                   `INCOMPLETE_SECONDS`, and only if pods are missing
+            it is unprepared, and its request is pending  none
+            otherwise                                     `SUSPEND_AFTER_SECONDS`
+        """
         waiting_owners = {pod.owner for pod in group.waiting}
         for job in group.jobs:
             # An invalid Job has no expected pods, but its real ones would start without the gate.
@@ -198,7 +207,6 @@ class GroupScheduler:
                 continue
             missing = 0
             if job.may_wait_gated:
-                # An expected pod has its Job's UID.
                 missing = sum(pod.uid == job.pod.uid for pod in group.waiting)
                 if not missing:
                     continue

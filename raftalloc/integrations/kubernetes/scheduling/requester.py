@@ -1,4 +1,9 @@
-"""Submit, use and release the allocations of pods, for the pod and group reconcilers."""
+"""Submit, use and release the allocations of pods, for the pod and group reconcilers.
+
+An *agent* is the raftalloc agent ID of a pod or group. Its usual course is `submit`, then `fits` and
+`ungate_all` after the grant, and `release` once its pods are gone. With an *approval* from `handover`,
+the request asks only for quota: the allocation's node is `UNPLACED`, and kube-scheduler chooses one.
+"""
 
 from __future__ import annotations
 
@@ -151,6 +156,7 @@ class Requester:
     def back_off(self, agent: str) -> int:
         """Delay an agent's next request, and return its number of failed ones."""
         failures = self._backoffs.get(agent, _Backoff()).failures + 1
+        # 0.5 s after the first failure, doubling up to the maximum.
         delay = min(0.25 * (1 << min(failures, 10)), RETRY_MAX_SECONDS)
         self._backoffs[agent] = _Backoff(failures, monotonic() + delay)
         self.queue.add_after(agent, delay)

@@ -9,9 +9,11 @@ reconciled whenever one of its pods or allocations changes:
     ungated pod                    let `supervisor` move, resize or evict
     allocation without a pod       release it
 
+An allocation or pending request that no pod owns is *spare*.
+
 Four rules make this safe after a crash, with stale caches and beside another instance:
 
-1. Requests are exclusive, so an agent never has two.
+1. Requests are exclusive, or else have an idempotency key, so that none is made twice.
 2. A pod is ungated by one conditional write, which also names its allocation.
 3. An allocation is released only if the API server itself confirms that no pod needs it.
 4. Every decision follows from the current pods and allocations, never from a transition.
@@ -149,6 +151,7 @@ class PodScheduler:
         if waiting and requester.handover.may_be_in_progress(agent, spare):
             self._queue.add_after(agent, CATCH_UP_SECONDS)
             return
+        # This agent has at most one pod, so there is at most one pair, with the first spare.
         pairs = [pair for pair in zip(waiting, spare, strict=False) if requester.fits(*pair)]
         has_grant = any(allocation.state == Allocation.STATE_LIVE for allocation in spare)
         if waiting and has_grant and not pairs:

@@ -8,6 +8,9 @@ differ, the allocation follows the pod, and the pod is evicted only if that is i
     The pod is not bound in time           free the node, and keep the quota
     The allocation is preempted, must
     migrate or has ended                   evict the pod, or suspend its Job
+
+An allocation that frees its node moves to the placeholder `UNPLACED`. Before rules version 3 none can
+move, and pods are *pinned* to the granted node. A pinned pod that is not bound in time is discarded.
 """
 
 from __future__ import annotations
@@ -161,6 +164,7 @@ class Supervisor:
 
     async def _follow(self, pod: Pod, allocation: Allocation) -> float | None:
         """Charge a pod's node for what it uses. If that would displace other work, evict the pod."""
+        # An allocation from a reservation cannot be resized by a move. None keeps its amounts.
         leaves_reservation = allocation.reservation_id and pod.node != allocation.node_id
         amounts = None if leaves_reservation else pod.node_resources
         try:
@@ -218,12 +222,14 @@ class Supervisor:
         return None
 
     async def _resize(self, pod: Pod, allocation: Allocation) -> float | None:
-        held = dict(allocation.resources)
+        granted = dict(allocation.resources)
         wanted = pod.resources
-        provided = {kind: amount for kind, amount in held.items() if kind_scope(kind) == PROVIDER}
+        provider_amounts = {
+            kind: amount for kind, amount in granted.items() if kind_scope(kind) == PROVIDER
+        }
         if pod.problem:  # Its annotations are invalid, so keep the provider amounts as they are.
-            wanted = provided | pod.node_resources
-        if wanted == held or allocation.node_id == UNPLACED:
+            wanted = provider_amounts | pod.node_resources
+        if wanted == granted or allocation.node_id == UNPLACED:
             return None
         request = allocator_pb2.ResizeRequest(
             allocation_id=allocation.id,
@@ -235,9 +241,10 @@ class Supervisor:
             await self._view.client.allocator.resize(request)
         except (InvalidRequest, Rejected) as error:
             # Kubernetes has already resized the containers, so charge them despite the rejection.
-            has_resized_containers = held != provided | pod.node_resources
+            has_resized_containers = granted != provider_amounts | pod.node_resources
             if has_resized_containers and not self._view.pins_pods:
                 message = f"The resized pod is charged, although it would not be admitted: {error}"
+                # A constant topic keeps the changing amounts in the message from making new events.
                 self._recorder.record(
                     pod.reference, "Overcommitted", message, warning=True, topic="-"
                 )

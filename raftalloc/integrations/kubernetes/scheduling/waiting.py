@@ -23,7 +23,10 @@ _BLOCKERS_MAX: Final = 4
 
 
 class WaitReporter:
-    """Explains each pending request at doubling intervals, and records an event if the cause is new."""
+    """Explains each pending request at doubling intervals, and records an event if the cause is new.
+
+    It also tells `handover` which agents (pods or groups) are waiting.
+    """
 
     def __init__(self, view: View, recorder: Recorder, handover: Handover) -> None:
         self._view = view

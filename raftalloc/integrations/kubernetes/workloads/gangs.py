@@ -51,7 +51,11 @@ def form_gang(
     *,
     may_differ: bool = True,
 ) -> Gang:
-    """Choose from the `waiting` pods, oldest first, of a group that has no running member."""
+    """Choose from the `waiting` pods, oldest first, of a group that has no running member.
+
+    `members` is all of the group's pods, including those that have succeeded. Unless `may_differ`, the
+    waiting pods must all select the same nodes.
+    """
     if not waiting:
         return Gang()
     if len({pod.group_size for pod in waiting}) > 1:
@@ -76,7 +80,11 @@ def _differ_in_nodes(pods: Sequence[Pod]) -> bool:
 def match(
     pods: Sequence[Pod], spare: Sequence[Allocation], fits: Callable[[Pod, Allocation], bool]
 ) -> list[tuple[Pod, Allocation]]:
-    """Pair pods with allocations in order, first with those of exactly their size."""
+    """Pair pods with the `spare` allocations, which no pod owns. Pods that fit none are left out.
+
+    If all fit one to one in order, as after a gang's grant, that is the result. Otherwise pods first
+    take allocations of exactly their size, and then any that fit.
+    """
     free = sorted(spare, key=lambda allocation: allocation.id)
     pairs = []
     if len(pods) == len(free) and all(map(fits, pods, free)):

@@ -115,7 +115,7 @@ class Requeuer:
         samples = {pod.owner: pod for pod in pods if pod.node}
         for pod in samples.values():
             await pod_actions.evict(api, pod, dry_run=True)
-        # Unbound pods go last: after a failure or a crash, they start the next attempt.
+        # Unbound pods go last: if this fails midway, their bind timeout triggers another requeue.
         for pod in sorted(pods, key=lambda pod: not pod.node):
             if not jobs.owner_of(pod) and await pod_actions.evict(api, pod):
                 self._actions["evicted"] += 1

@@ -17,13 +17,20 @@ if TYPE_CHECKING:
 
 
 async def suspend(api: Api, job: Job, queued_after: float) -> bool:
-    """Suspend a Job. Kubernetes deletes its pods without counting them as failed."""
+    """Suspend a Job. Kubernetes deletes its pods without counting them as failed.
+
+    `queued_after` is the Unix time before which it is not requested again.
+    """
     stamp = datetime.fromtimestamp(int(queued_after), UTC).isoformat()
     return await _patch(api, job, stamp, {"suspend": True})
 
 
 async def resume(api: Api, job: Job) -> bool:
-    """Resume a Job, whose pods will then be gated members of its group."""
+    """Resume a Job, whose pods will then be gated members of its group.
+
+    A Job is *prepared* if its template has the scheduling gate and the group. Otherwise they are added
+    here. If its start time must be cleared first, this call does only that and returns False.
+    """
     spec: Object = {"suspend": False}
     if not job.is_prepared:
         if job.has_start_time:  # The template is immutable until this is cleared.

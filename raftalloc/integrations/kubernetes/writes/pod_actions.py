@@ -1,4 +1,7 @@
-"""The controller's writes to pods. Each has a precondition, so a stale cache cannot do harm."""
+"""The controller's writes to pods. Each has a precondition, so a stale cache cannot do harm.
+
+The *gate* is the scheduling gate that hides a pod from kube-scheduler until it has an allocation.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,9 @@ async def evict(api: Api, pod: Pod, *, dry_run: bool = False) -> bool:
 async def discard(api: Api, pod: Pod, message: str) -> bool:
     """End a pod that is pinned but unbound. Return False if it changed, as it does when bound.
 
-    A pod cannot be gated again. Its owner replaces it, and one without an owner is left as failed.
+    A *pinned* pod was ungated with an affinity that requires its granted node, so it can run nowhere
+    else. A pod cannot be gated again. So it is deleted for its owner to replace or, if it has no
+    owner, marked as failed.
     """
     if pod.owner:
         path = PODS.path(pod.namespace, pod.name)
