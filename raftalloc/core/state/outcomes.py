@@ -118,12 +118,13 @@ class SessionOutcomes:
 
     def _count_leading_up_to(self, floor: int) -> int:
         """Count the outcomes before the first whose sequence is above `floor`."""
+        if self.max_sequence <= floor:
+            return len(self)
         # Most calls evict at most one outcome, and an array would cost more than two reads.
-        for position in range(min(len(self), 2)):
+        for position in range(2):
             if self._row(position)[SEQUENCE] > floor:
                 return position
-        (kept,) = (self._sequences() > floor).nonzero()
-        return kept.item(0) if len(kept) else len(self)
+        return int((self._sequences() > floor).argmax())
 
     def _row(self, position: int) -> tuple[int, ...]:
         return _ROW.unpack_from(self._buffer, position * _ROW.size)
