@@ -2,6 +2,9 @@
 
 A restored replica starts with empty caches and retries every pending request. It must decide like one
 that never stopped, so a stale entry or a missed wake-up makes replicas diverge.
+
+An *entry* is a log entry. An *admission pass* tries to start the pending requests that some change may
+have unblocked. A *plan* is a planned start, which keeps capacity for a pending request.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ class FreedResources:
     """Changes since the last admission pass that may unblock pending requests.
 
     Attributes:
-        everything: Retry all requests.
+        everything: Retry all requests. It starts as true, for a restored replica.
         rows: Fleet rows that gained free capacity.
         quotas: Quota rows that gained headroom.
         granted: An allocation started while requests with spread or affinity rules were pending.
@@ -58,7 +61,7 @@ class FreedResources:
         return self.everything or self.granted or self.plans or bool(self.rows or self.quotas)
 
     def retry_unknown_only(self) -> None:
-        """Request an admission pass over only the buckets that have no recorded blocker."""
+        """Request an admission pass over only the queue buckets that have no recorded blocker."""
         self.clear()
         self.granted = True  # This flag starts a pass without reporting any freed capacity.
 
@@ -74,7 +77,7 @@ class Caches:
 
     Attributes:
         demands: Compiled demands. The key holds every input.
-        member_counts: Members of a demand that an empty fleet could hold.
+        member_counts: How many allocations of a demand an empty fleet could hold.
         node_templates: The machines that elastic pools could order.
         fragmentation: The model of the placement policies that avoid stranded capacity.
         timelines: Projected free capacity by fleet row.
@@ -83,7 +86,7 @@ class Caches:
         released: The key and the last result of freeing some allocations in `placement.timeline`.
         unplannable: Requests that would not fit even after every known end.
         new_plans: Requests that got a plan in this entry.
-        backfill_key: The queue order for which every protected request had a plan.
+        backfill_key: The queue order for which every request that backfill must not delay had a plan.
         weights_version: The fleet version for which the `best_fit` weights were checked.
     """
 

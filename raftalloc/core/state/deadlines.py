@@ -27,18 +27,18 @@ class TimerType(IntEnum):
     RESERVATION_END = 1
     DRAIN = 2
     RESERVATION_START = 3
-    WAIT = 4
-    AGE = 5
+    WAIT = 4  # A pending request is withdrawn.
+    AGE = 5  # A pending request gains a priority class.
     VICTIM_SEARCH = 6
-    LOAD_REPORT = 7
+    LOAD_REPORT = 7  # A node's measured load expires.
     DRAIN_RETRY = 8
-    DELEGATION = 9
-    OVERRUN = 10
-    BURST = 11
-    ADJUSTMENT = 12
+    DELEGATION = 9  # A delegated budget expires.
+    OVERRUN = 10  # An exceeded quota begins to preempt.
+    BURST = 11  # A quota's burst above its limit ends, or has recharged.
+    ADJUSTMENT = 12  # A rule that adjusts a quota automatically is due.
     NODE_THROTTLE = 13
-    RESERVATION_CHECK = 17
-    LOST_NODE = 18
+    RESERVATION_CHECK = 17  # 14 to 16 belong to `RateTimerType`.
+    LOST_NODE = 18  # The allocations on a lost node time out.
     RESERVATION_IDLE = 19
     POOL_EVICTION = 20
 
@@ -71,7 +71,11 @@ PASSIVE_TIMERS = (
     TimerType.ADJUSTMENT,
     TimerType.NODE_THROTTLE,
 )
-"""Timers that do not need the cluster clock to be kept current before they are due."""
+"""Timers that do not need the cluster clock to be kept current before they are due.
+
+Cluster time advances only with log entries. The other timers are *clock-sensitive*: they can make an
+idle leader log the time regularly (see `machine.needs_clock_ticks`).
+"""
 
 Timer = tuple[int, int, int | str]
 """(time in ms, timer type, subject). The subject is a numeric ID or a name."""

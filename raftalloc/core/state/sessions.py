@@ -6,8 +6,8 @@ A command identifies itself in one of two ways:
   session has expired or been closed. Each session has a floor, which only rises. Outcomes above it
   are kept, and sequence numbers up to it are never applied.
 - An idempotency key, which the server hashes to 16 bytes. An expired key leaves a tombstone for
-  `TOMBSTONE_MS`. From rules version 2, it is stored as `principal/hash`, so that each principal has
-  its own keys.
+  `TOMBSTONE_MS`. With the rule `private_keys`, it is stored as `principal/hash`, so that each
+  principal has its own keys. Without it, all principals share the bare hashes.
 
 In both cases, a retry whose outcome is gone gets `KEY_EXPIRED` rather than a second grant.
 
@@ -38,7 +38,7 @@ GAP_MS_MIN = 1_000
 SESSIONS_MAX = 16_384
 KEYS_MAX = 262_144
 """Maximum keys of one principal, including tombstones. New keys are then rejected, because evicting
-one could cause a double grant. Before rules version 4, this is the maximum for all principals.
+one could cause a double grant. Without the rule `fair_key_limit`, all principals share this maximum.
 """
 OPEN_SESSION_SUFFIX = ":open"
 """Marks the stored key of an `OpenSession`. It leaves no tombstone, because a late retry only opens a

@@ -11,7 +11,11 @@ A draw is billed in three steps:
 2. `FundedCalls` cuts the request down to what the budgets can pay for.
 3. `FundedCalls.hold` adds what the rate limits then granted to the budget hold.
 
-So spending plus budget holds covers the estimate of every admitted call.
+So spending plus budget holds covers the estimate of every admitted call. A permit uses
+`FundedCalls.admit` in step 3, and `settle_permit` when its call ends. The *payer* is the model, agent,
+quota and workflow that a call is billed to.
+
+Without the rule `billed_calls`, there are no meters, and budgets do not restrict calls.
 """
 
 from __future__ import annotations
@@ -67,7 +71,8 @@ def read_meter(
     reading = command.billing
     if meter is None or command.sequence <= meter.sequence:
         return
-    if isinstance(route, Rejection) and renewed.fresh:  # There will be no holder to keep a hold.
+    # A rejected draw by an unknown holder leaves no record, so what it would keep is charged instead.
+    if isinstance(route, Rejection) and renewed.fresh:
         reported = reading.reported
         estimated = add_costs(reading.estimated, reading.keep)
         held: Vector = ()
@@ -168,7 +173,7 @@ class FundedCalls:
             granted = cost_to_bill(record.granted)
         payer = self._payer
         # Estimates that one payer was charged for must not be refunded to another.
-        is_same = _payer_of(meter) == _payer_of(payer)
+        is_same_payer = _payer_of(meter) == _payer_of(payer)
         yield replace(
             payer,
             holder=record.holder,
@@ -180,7 +185,7 @@ class FundedCalls:
             margin=self._margin,
             reported_total=meter.reported_total,
             estimated_total=meter.estimated_total,
-            revocable=meter.revocable if is_same else (),
+            revocable=meter.revocable if is_same_payer else (),
             estimated_ms=meter.estimated_ms,
         )
 

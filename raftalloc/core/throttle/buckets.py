@@ -1,9 +1,12 @@
 """Compute a limit's token buckets at a given time.
 
-Refill is lazy, so an idle limit writes nothing. A bucket's rate and burst are not fixed: they
-depend on the configuration, the fallback set-aside, an AIMD cut and the allocations. So each read
-builds the buckets afresh, and gives each its stored level plus the refill since then. There are
-three kinds:
+A bucket's *level* is its balance, which refills at its *rate* up to its *burst*. One token is
+`Bucket.scale` units of level, chosen so that the level gains exactly `rate` per millisecond.
+
+Refill is lazy, so an idle limit writes nothing. A bucket's rate and burst are not fixed: they depend on
+the configuration, the *set-aside* that is leased to clients for outages (`fallback`), an *AIMD cut* after
+429 responses (`health`) and the allocations. So each read builds the buckets afresh, and gives each its
+stored level plus the refill since then. There are three kinds:
 
     configured  the operator's rates for a provider, quota or agent
     allocation  the request rate granted to one allocation
@@ -13,6 +16,10 @@ Changing a configuration never adds tokens to an existing bucket. For example, a
 minute has 20 tokens left when it is raised to 1,000. It still has 20, but refills ten times as
 fast. A removed bucket is *retired*: it is kept until it is full, so that restoring it gains
 nothing.
+
+Granted tokens stay in the level as a *hold* until their use is charged. The exception is a hold's
+*prepaid* part, which the client asked to have charged on admission. A concurrency limit is a bucket of
+the dimension `SLOTS`, in which each running call is held.
 """
 
 from __future__ import annotations
@@ -175,6 +182,7 @@ def lower_levels(limit: Limit, remaining: Vector, age_ms: int) -> Limit:
     left = dict(remaining)
 
     def lower(bucket: Bucket) -> Bucket:
+        # The provider's figure is not applied to buckets with longer periods, such as daily ones.
         if bucket.period_ms > MINUTE_MS or bucket.dimension not in left:
             return bucket
         # Held tokens are part of the level but not available, so they come on top.
@@ -186,7 +194,7 @@ def lower_levels(limit: Limit, remaining: Vector, age_ms: int) -> Limit:
 
 
 def earliest_ms(limits: Iterable[Limit], cost: Vector) -> int:
-    """Return the wait for `cost` if all holds were refunded and the full rate were restored."""
+    """Return the shortest possible wait for `cost`: with all holds refunded, and at the full rate."""
     amounts = dict(cost)
     longest = 0
     for limit in limits:
@@ -220,7 +228,8 @@ def refill_ms(limits: Iterable[Limit]) -> int:
     """Return the shortest time in which a bucket refills its burst, up to a minute."""
     shortest_ms = MINUTE_MS
     for limit in limits:
-        # Rounding can leave a derived burst just short of the provider's span, so a token is added.
+        # An allocation or unreserved bucket has its burst rounded down, so it would seem to refill
+        # sooner than the provider's. One more token makes up for that.
         extra_tokens = 0 if limit.spec.rates else 1
         for bucket in limit.buckets:
             if bucket.burst and bucket.dimension != SLOTS:
@@ -286,7 +295,7 @@ def _allocation_buckets(state: State, provider: Provider, allocation_id: int) ->
         for rate in provider.spec().rates
         if rate.dimension == REQUESTS
     ]
-    # A bucket of one cannot refill while its token is held, which only very low rates can afford.
+    # A burst of one cannot refill while its token is held, so use two from 10 requests a minute up.
     smallest = 2 if granted >= 10 * MILLI else 1
     span_ms = min(spans_ms, default=1_000)
     burst = max(smallest, granted * span_ms // (MINUTE_MS * MILLI))

@@ -1,9 +1,13 @@
 """Decide how much of a draw or permit the caller's budgets can pay for.
 
-Every hard budget that the calls spend is checked, and the strictest decides:
+A *budget hold* is the estimated bill of calls that were granted but not yet billed. A `meter` says who
+pays for a holder's calls, and `weights` convert a bill's tokens and requests to a budget's unit.
+
+Every *hard* budget that the calls spend is checked; those of soft quotas never reject. The strictest
+decides:
 
 - If the first call's estimate exceeds the balance, it is rejected.
-- If it exceeds only what the budget holds of other calls leave, it waits: those may be released.
+- If it fits the balance, but not beside other calls' budget holds, it waits: those may be released.
 - Further calls get at most a quarter of what then remains, so the last of a budget goes call by
   call.
 
@@ -45,7 +49,7 @@ class Funding(NamedTuple):
 
     Attributes:
         calls: The calls that they can pay for beyond the first.
-        margin: See `CallsBilled`.
+        margin: The tokens by which calls may exceed their estimates before the next draw.
         blocked: Set if the first call must wait for other calls' budget holds.
     """
 
@@ -64,7 +68,10 @@ def is_budgeted(state: State, meter: CallsBilled) -> bool:
 def fund(
     state: State, meter: CallsBilled, need: Vector, extra: Vector = (), calls: int = 0
 ) -> Funding | Rejection:
-    """Check the estimate `need`, and `calls` further calls whose estimates sum to `extra`."""
+    """Check the estimate `need`, and `calls` further calls whose estimates sum to `extra`.
+
+    `need` is empty for a limiter that draws in advance. That is never rejected, but may get no calls.
+    """
     if rejection := _check_zero_limit(state, meter):
         return rejection if need else Funding(0)
     funded = calls
@@ -86,17 +93,17 @@ def fund(
         balance = undelegated_balance(state, quota, account, workflow)
         if need and needed > balance:
             return _exceeded(state, quota, workflow, account, needed, balance)
-        free = balance - spending.held_for_calls(state, quota, workflow, kind) - needed
-        if need and free < 0:
+        unheld = balance - spending.held_for_calls(state, quota, workflow, kind) - needed
+        if need and unheld < 0:
             scope = QUOTA_PREFIX + state.quotas.names[quota]
             blocked = blocked or Throttled(BUDGET_HELD, HELD_POLL_MS, scope, kind)
-        share = max(0, free) // AHEAD_SHARE
+        allowance = max(0, unheld) // AHEAD_SHARE  # What the further calls may spend.
         extra_spending = max(1, spending.weigh(weights, extra))
-        funded = min(funded, calls * share // extra_spending)
-        # Calls may exceed their estimates by as many tokens as the share buys at the highest price.
+        funded = min(funded, calls * allowance // extra_spending)
+        # Calls may exceed their estimates by as many tokens as the allowance buys at the highest price.
         highest_weight = max(_token_weights(weights)) if INPUT in weights else 0
         if highest_weight:
-            margin = min(margin, share // highest_weight)
+            margin = min(margin, allowance // highest_weight)
     return Funding(funded, margin, blocked)
 
 

@@ -7,6 +7,9 @@ A call must pass every limit on its route. From narrowest to widest, those that 
 3. the limits of its quota and of each quota above
 4. the rate that allocations leave unreserved, if it has no allocation
 5. the provider's limit
+
+A *scope* is the key of one of these within its provider, such as `agent:worker_1` or `quota:risk`. Agent
+IDs are private to a tenant, so each tenant gets its own *copy* of an agent's limit.
 """
 
 from __future__ import annotations
@@ -49,7 +52,11 @@ class Route:
 
 
 def provider_name(state: State, caller: Caller, holder: str = "") -> str:
-    """Return the caller's provider, or an empty string if its allocation does not determine one."""
+    """Return the caller's provider, or an empty string if its allocation does not determine one.
+
+    A caller under an allocation may give no name, or only a resource kind. The provider is then the
+    single one on which the allocation has such a rate.
+    """
     if not caller.allocation_id or caller.name not in ("", *PLAIN_KINDS):
         return caller.name
     grants = list_grants(state, caller.allocation_id)

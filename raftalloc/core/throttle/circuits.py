@@ -8,6 +8,10 @@ others.
 
 A limit with `own_account` stands for a separate account with the provider. Circuits wider than that
 account do not stop its callers.
+
+A *stop* is a billing block, a pause or a tripped breaker, and a circuit's `Health` records them. Blocks
+and pauses apply from all of a caller's circuits, but breakers only from those on `Membership.path` and
+from the whole provider. A *probe* is a trial call that is let through a stop.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ class Membership:
 
     @property
     def account_scope(self) -> str:
-        """The scope of the caller's account: its first limit with `own_account`, or else its widest."""
+        """The scope of the caller's account: its narrowest limit with `own_account`, or else its widest."""
         widest = throttle.PROVIDER_SCOPE
         for scope in self.route.scopes:
             spec = self.provider.spec(scope)
@@ -58,8 +62,10 @@ class Membership:
     @property
     def account(self) -> Circuit:
         """The circuit of all calls on the caller's account."""
+        # An agent's limit, or a tenant's copy of one, covers this caller alone.
         if self.account_scope.startswith((throttle.AGENT_PREFIX, throttle.TENANT_PREFIX)):
             return self.own._replace(model="")
+        # The provider's scope is empty, which gives the circuit of the whole provider.
         return Circuit(self.account_scope.removeprefix(throttle.QUOTA_PREFIX))
 
     @property
@@ -78,7 +84,7 @@ class Membership:
         quotas = quota_chain(self.state, own.quota)
         if not is_separate:
             quotas.append("")  # Any quota.
-        elif self.account.quota in quotas:
+        elif self.account.quota in quotas:  # Leave out the quotas above the separate account.
             quotas = quotas[: quotas.index(self.account.quota) + 1]
         callers = [(own.quota, own.agent)]
         callers += [(quota, "") for quota in quotas]

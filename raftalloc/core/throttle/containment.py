@@ -1,5 +1,9 @@
 """Apply a caller's feedback to the circuits at fault, under the rule `contained_errors`.
 
+A *circuit* is a set of calls, selected by quota, agent and model (see `circuits`). A caller's *account*
+is the circuit of all calls on its account with the provider, often the whole provider. Its *team* is
+its quota, or `DEFAULT` if no operator has configured that.
+
 Feedback can *stop* a circuit in three ways:
 
     block    after a billing error, until a probe succeeds or an operator resumes it
@@ -9,11 +13,17 @@ Feedback can *stop* a circuit in three ways:
 A block, or a pause of over `PROBE_MS`, is a *long* stop. It lets a single call through from time to
 time, as a *probe*.
 
-One caller's report can stop a wider circuit for long only once. The stop records a *suspect*: the
-next narrower circuit that contains the caller. If that suspect reports the error again, the stop is
-confined to it. For example, an agent reports a billing error, and the whole provider is blocked.
-Another agent's probe succeeds and lifts the block. When the first agent reports the error again, it
-alone is blocked.
+So that one faulty caller cannot keep stopping the others, a long stop records a *suspect*: the next
+narrower circuit that contains the caller. If that suspect reports the error again, the stop is confined
+to it. For example, agent `a` of the team `risk` keeps getting billing errors:
+
+    report by `a`  blocks              suspect  the block is lifted by
+    first          the whole provider  `risk`   another team's successful probe
+    second         `risk`              `a`      a teammate's successful probe
+    third          `a` alone           none
+
+A breaker that a single caller's failures opened records that caller as `opened_by`. When another caller
+succeeds, the breaker closes, and the first caller's own opens instead.
 """
 
 from __future__ import annotations
@@ -55,6 +65,7 @@ class Report(NamedTuple):
     """One caller's feedback.
 
     Attributes:
+        member: The circuits that the caller belongs to.
         probe: The state of its probe, such as `PROBE_SUCCEEDED`.
         probed: The circuits that its probe was testing, if that has ended.
     """
@@ -111,8 +122,9 @@ def _block(report: Report) -> Iterator[HealthEvent]:
                 circuit = Circuit(quota=scope.removeprefix(throttle.QUOTA_PREFIX))
                 break
     circuit, suspect = _confine(report, circuit, circuit.model)
-    is_new = circuit in report.probed or not provider.health_of(circuit).billing_error
-    if is_new and _can_record(provider, circuit):
+    # A failed probe renews the block. Other errors during a block add nothing.
+    must_record = circuit in report.probed or not provider.health_of(circuit).billing_error
+    if must_record and _can_record(provider, circuit):
         error = report.feedback.billing_error
         probe_ms = report.now_ms + PROBE_MS
         yield ProviderBlocked(provider.name, error, report.principal, *circuit, probe_ms, suspect)
@@ -124,7 +136,7 @@ def _pause(report: Report) -> Iterator[HealthEvent]:
     circuit = _scoped_circuit(report)
     now_ms = report.now_ms
     until_ms = now_ms + health.pause_ms(report.feedback)
-    probe_ms = 0
+    probe_ms = 0  # Stays 0 for a short pause, and for a long one that already has a probe time.
     suspect: tuple[str, ...] = ()
     if until_ms > now_ms + PROBE_MS:
         circuit, suspect = _confine(report, circuit, report.member.own.model)
@@ -138,7 +150,10 @@ def _pause(report: Report) -> Iterator[HealthEvent]:
 
 
 def _scoped_circuit(report: Report) -> Circuit:
-    """Return the circuit that the feedback asks to stop."""
+    """Return the circuit that the feedback asks to stop.
+
+    That is the caller's account, its quota, its model on that account, or else the caller itself.
+    """
     own = report.member.own
     scope = report.feedback.scope
     if scope == throttle.STOPS_LIMIT:
@@ -151,9 +166,10 @@ def _scoped_circuit(report: Report) -> Circuit:
 
 
 def _confine(report: Report, circuit: Circuit, model: str) -> tuple[Circuit, tuple[str, ...]]:
-    """Narrow a long stop for as long as the next narrower circuit has caused one before.
+    """Return the circuit for a long stop, and the suspect to record, or () if none is narrower.
 
-    Return the circuit to stop, and the suspect to record, if anything is narrower still.
+    Start at `circuit`, and step down to the next narrower one while that is a repeat: it has stopped
+    the current one before, or the caller was probing it. `model` is the model to narrow to, if any.
     """
     member = report.member
     # These contain the caller, widest first: its model, its team and its agent.
@@ -166,6 +182,7 @@ def _confine(report: Report, circuit: Circuit, model: str) -> tuple[Circuit, tup
             continue
         earlier_suspects = report.provider.health_of(circuit).stopped_by
         is_repeat = suspect in earlier_suspects or suspect in report.probed
+        # A call that began before the current stop is part of the same incident, not a repeat.
         if not is_repeat or _is_in_force(report, circuit):
             return circuit, tuple(suspect)
         circuit = suspect
@@ -173,14 +190,17 @@ def _confine(report: Report, circuit: Circuit, model: str) -> tuple[Circuit, tup
 
 
 def _is_in_force(report: Report, circuit: Circuit) -> bool:
-    """Return whether a long stop is in force, and the report is from a call that began before it."""
+    """Return whether a long stop is in force, and the report is from a call that began before it.
+
+    Only probes are admitted during a stop, so any other call is taken to have begun earlier.
+    """
     circuit_health = report.provider.health_of(circuit)
     has_long_stop = circuit_health.probe_ms > 0 and circuit_health.is_halted(report.now_ms)
     return has_long_stop and circuit not in report.probed
 
 
 def _update_breakers(report: Report) -> Iterator[HealthEvent]:
-    """Apply outcomes to the caller's tripped breakers, count them, and open a breaker if one is due."""
+    """Apply outcomes to the caller's open or half-open breakers, count them, and open one that is due."""
     member = report.member
     provider = report.provider
     successes = report.feedback.successes
@@ -204,6 +224,7 @@ def _update_breakers(report: Report) -> Iterator[HealthEvent]:
     yield CallsReported(provider.name, successes, failures, *member.own, member.team)
     if not tripped and (failing := tallies.find_failing(member, report.now_ms)):
         circuit, is_alone = failing
+        # This becomes the breaker's `opened_by`.
         suspect = tuple(member.own) if is_alone and circuit != member.own else ()
         yield from _open(report, circuit, "FAILURES", suspect)
 
@@ -211,7 +232,11 @@ def _update_breakers(report: Report) -> Iterator[HealthEvent]:
 def _review_tripped(
     report: Report, tripped: list[tuple[Circuit, Health]], *, has_failures: bool
 ) -> Iterator[HealthEvent]:
-    """Apply a report to open and half-open breakers. One that a single caller opened moves to it."""
+    """Apply a report to open and half-open breakers.
+
+    A failed probe reopens the breaker, or only the caller's own if that caller alone had opened it.
+    A success while the breaker is open clears everyone but the caller that alone opened it, if any.
+    """
     own = report.member.own
     provider = report.provider
     for circuit, circuit_health in tripped:

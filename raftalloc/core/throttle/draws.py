@@ -1,12 +1,13 @@
 """Decide draws by limiters, and the one-call permits that are built on the same token holds.
 
-A grant does not lower a bucket's level. It adds to the holder's *token hold*, and only the part of
-the level that no one holds can be drawn. The client spends its hold locally. Each draw then has
-three steps:
+A token bucket's *level* is its balance, and a grant does not lower it. The grant adds to the holder's
+*token hold*, and only the part of the level that no one holds can be drawn. The client spends its hold
+locally. Each draw then has three steps:
 
 1. Settle: charge the use that the client reports, which lowers the level.
 2. Renew: keep the part of the hold that the client still needs, and release the rest.
-3. Extend: grant between `need` and `want` more, if health, budgets and the fair queue allow it.
+3. Extend: grant more, at least `need` and at most `want`, if the provider's health, the budgets and
+   the fair queue allow it.
 
 So every admitted call is either charged or covered by a hold, and a hold that expires is charged in
 full.
@@ -15,7 +16,12 @@ For example, a bucket has 10 tokens, and a holder draws 6. The level stays at 10
 drawn. Its next draw reports 4 as used and keeps nothing. The level is then 6, and all 6 can be
 drawn.
 
-A holder's state is its latest `RateDrawn` event, called its *record*.
+A holder's state is its latest `RateDrawn` event, called its *record*. A holder that gets nothing and
+waits either *polls*, by drawing again soon, or *sleeps* until the leader wakes it. Its `tag` is its
+position in `fair_queue`, and its `claim` is the tokens that those behind it must leave. A *probe* is a
+trial call to a provider that has been stopped after errors.
+
+A permit is a holder with sequence number 0. `acquire` admits its call, and `settle` reports the cost.
 """
 
 from __future__ import annotations
@@ -122,7 +128,7 @@ def _answer_retry(
 def _may_lease_fallback(
     member: Membership, limits: Sequence[Limit], record: RateDrawn, command: DrawRate, now_ms: int
 ) -> bool:
-    """Return whether a holder may have a share of the fallback rate."""
+    """Return whether a holder may have a share of the rate set aside for outages; see `fallback`."""
     if command.caller.allocation_id or not fallback.can_lease(limits, record):
         return False
     if billing.is_budgeted(member.state, member.route):
@@ -138,6 +144,7 @@ def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -
     if rejection := _check_holder(provider, command.permit_id, principal):
         return rejection
     previous = provider.holders.get(command.permit_id)
+    # A permit is used once. Asking for the same cost again before it is settled is a retry.
     if previous and (previous.granted or previous.settled):
         is_retry = previous.granted == cost
         return Outcome(DONE) if is_retry else Rejection(rejections.KEY_REUSED, "permit_id")
@@ -309,6 +316,7 @@ def _renew(
 ) -> RateDrawn:
     """Build the record of a draw that settles and renews, but grants nothing."""
     previous = provider.holders.get(command.holder)
+    # The client reports its cumulative use, and is charged for the increase over `baseline`.
     # An unknown holder's earlier use was charged when its hold expired.
     baseline = previous.used_total if previous else command.used_total
     held = min_costs(previous.held, command.keep) if previous else ()
@@ -359,7 +367,10 @@ def _extend(
     funded: billing.FundedCalls,
     command: DrawRate | AcquirePermit,
 ) -> RateDrawn:
-    """Add a grant to a record, or the reason for none."""
+    """Add a grant to a record, or the reason for none.
+
+    The provider's health is checked first, then the budgets (`funded`), and last the fair queue.
+    """
     route = member.route
     now_ms = limits[0].updated_ms  # The limits have just been refilled.
     probing = bool(member.awaiting_probe(now_ms))
@@ -369,14 +380,14 @@ def _extend(
     want = funded.want
     paused_ms = blocked.retry_after_ms if blocked and blocked.reason == throttle.PAUSED else 0
     may_sleep = command.sleep and command.wait and bool(need)
-    if blocked or not want:
+    if blocked or not want:  # Skip the queue. Of these waits, only a pause can be slept through.
         turn = Turn(tag, throttled=blocked, sleeps=may_sleep and paused_ms > SLEEP_MS_MIN)
     else:
         in_tenant = tenant_filter(member.state, record.principal, route.agent_type)
         queue = FairQueue(route, limits, record.holder, now_ms, tag, in_tenant=in_tenant)
         largest_grant = need if probing else want  # A probe is a single call.
         turn = queue.take(need, largest_grant, wait=command.wait, may_sleep=may_sleep)
-    soonest_ms = 0
+    soonest_ms = 0  # The shortest possible wait, as a duration.
     if turn.throttled and (may_sleep or command.timeout_ms):
         soonest_ms = max(paused_ms, earliest_ms(limits, need))
         if 0 < command.timeout_ms < soonest_ms:  # It would time out, so it takes no place.

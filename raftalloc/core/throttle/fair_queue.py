@@ -6,7 +6,11 @@ provider's *clock* is the tag that a newcomer gets.
 
 A waiter leaves a *claim* on some tokens, and a caller gets only those that are neither held nor
 claimed by anyone ahead of it. A waiter's tag stands still, so it reaches the front, where the
-refill accumulates for it however large its call is.
+refill accumulates for it however large its call is. A waiter either *polls*, by drawing again, or
+*sleeps* until the leader wakes it.
+
+A draw names two amounts: `need`, without which its next call cannot go, and `want`, the most that it
+can use. The *service* of a grant, by which the tag advances, is the time that it takes to refill.
 
 For example, a bucket that gains 10 tokens a second is empty, and a caller waits for 8. Half a
 second later it has 5, but a newcomer of the same rank gets none of them. At 0.8 s the waiter gets
@@ -83,7 +87,11 @@ class _Supply(NamedTuple):
 
 
 class FairQueue:
-    """One holder's view of the queue for its limits. Its *rivals* wait for one of those limits."""
+    """One holder's view of the queue for its limits. Its *rivals* wait for one of those limits.
+
+    The constructor finds the holder's position, and what those ahead of it leave of each bucket. `take`
+    then decides, without changing any state. The *sharers* are the holder and all of its rivals.
+    """
 
     def __init__(
         self,
@@ -118,7 +126,7 @@ class FairQueue:
 
     def take(self, need: Vector, want: Vector, *, wait: bool, may_sleep: bool = False) -> Turn:
         """Grant between `need` and `want`, or explain why not and, with `wait`, leave a claim."""
-        # A holder that draws ahead needs nothing, but is granted at least one of each dimension.
+        # A holder that draws in advance of its calls has no `need`. It asks for one of each dimension.
         least = need or tuple((dimension, 1) for dimension, _ in want)
         amounts = dict(least)
         shortages: list[tuple[_Supply, int]] = []
@@ -224,6 +232,7 @@ class FairQueue:
                 for scope in rival.scopes[: rival.claim_depth]:
                     for dimension, amount in rival.claim:
                         claimed[scope, dimension] = claimed.get((scope, dimension), 0) + amount
+        # Sleepers are sorted by (negated rank, tag, holder).
         if tie_breaker is None:
             place = (-self._route.rank, self._tag + 1, "")  # Behind every sleeper with this tag.
         else:
@@ -272,7 +281,7 @@ def refund_tag(limits: Sequence[Limit], previous: RateDrawn, renewed: RateDrawn)
 
 
 def _service_time(limits: Sequence[Limit], cost: Vector) -> int:
-    """Return the microseconds that the widest limit takes to refill the dominant dimension."""
+    """Return the microseconds that the widest limit takes to refill `cost`, in its slowest bucket."""
     amounts = dict(cost)
     times = []
     for bucket in limits[-1].buckets:
@@ -285,6 +294,8 @@ def _fit(need: Vector, want: Vector, caps: Iterable[tuple[str, int]]) -> Vector:
     """Return `need` plus the largest fraction of `want - need` that stays within every cap.
 
     One fraction for all dimensions keeps a holder from hoarding requests that it has no tokens for.
+    For example, `need` is 1 request and 100 tokens, and `want` is 5 and 500. A cap of 350 tokens allows
+    250/400 of the extra. That is 2.5 requests, rounded down to 2, so the result is 3 and 300.
     """
     base = dict(need)
     extra = dict(subtract_costs(want, need))

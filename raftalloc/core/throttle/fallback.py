@@ -29,7 +29,10 @@ _NOTHING: Final = SetAside(0, 0)
 
 
 def share(spec: LimitSpec) -> tuple[Rate, ...]:
-    """Return one client's buckets. The period is stretched to keep the amount whole."""
+    """Return one client's buckets. The period is stretched to keep the amount whole.
+
+    In the module's example, 25 per minute is returned as 10,000 per 400 minutes.
+    """
     if not spec.fallback_percent:
         return ()
     percent = spec.fallback_percent

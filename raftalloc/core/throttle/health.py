@@ -1,6 +1,8 @@
 """React to a provider's responses: circuit breaker, pause, billing block and AIMD.
 
-`check` tells whether a call may go. `containment` decides which circuit an error stops.
+A *circuit* is a set of calls that are stopped together: by a *pause* after a 429, by a *block* after a
+billing error, or by its breaker. `check` tells whether a call may go. `containment` decides which circuit
+an error stops. Without the rule `contained_errors`, `report` and `report_probe` take its place.
 
 A breaker opens when too many calls fail. After `open_ms` it is half-open, and admits a few calls as
 *probes*. It closes once enough of them have succeeded, and opens again if one fails.
@@ -62,7 +64,10 @@ def check(member: Membership, holder: str, now_ms: int, *, may_probe: bool) -> T
 
 
 def _check_circuit(health: Health, holder: str, probes: int, now_ms: int) -> Throttled | None:
-    """Return why one circuit stops a call. `probes` is the breaker's number, or 0 if it may not probe."""
+    """Return why one circuit stops a call, if it does.
+
+    `probes` is the number of successes that close a half-open breaker, or 0 if this call may not probe.
+    """
     if not health.is_stopped(now_ms):
         return None
     other_probes = sum(other != holder for other in health.probers)
@@ -79,6 +84,7 @@ def _check_circuit(health: Health, holder: str, probes: int, now_ms: int) -> Thr
         return Throttled(throttle.BREAKER_OPEN, max(1, health.open_until_ms - now_ms, paused_ms))
     if paused_ms > 0 and not is_probe:
         return Throttled(throttle.PAUSED, paused_ms)
+    # While half-open, `counts.calls` is the probes that have succeeded. Admit no more than are needed.
     if health.breaker == HALF_OPEN and health.counts.calls + other_probes >= probes:
         return Throttled(throttle.BREAKER_OPEN, PROBE_POLL_MS)
     return None
@@ -120,7 +126,7 @@ def count_probe_success(
 ) -> Iterator[HealthEvent]:
     """Count a successful probe of a half-open breaker, and close it after enough of them."""
     if provider.health_of(circuit).breaker == HALF_OPEN:
-        yield CallsReported(provider.name, 1, 0, *circuit)
+        yield CallsReported(provider.name, 1, 0, *circuit)  # One success, no failure.
         if provider.health_of(circuit).counts.calls >= provider.spec().breaker.probes:
             yield BreakerChanged(provider.name, CLOSED, "PROBES_SUCCEEDED", 0, *circuit)
 

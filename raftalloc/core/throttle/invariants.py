@@ -1,4 +1,7 @@
-"""Check the throttling state against itself: totals, indexes and timers."""
+"""Check the throttling state against itself: totals, indexes and timers.
+
+`state.throttle.limits` describes the fields that are compared here.
+"""
 
 from __future__ import annotations
 

@@ -25,6 +25,7 @@ def set_limit(state: State, command: SetRateLimit) -> Decision:
     name = command.name
     scope = command.scope
     quota = scope.removeprefix(QUOTA_PREFIX)
+    # A scope without rates has no limit, though a deleted one may still have state.
     is_new = not state.throttle.provider(name).spec(scope).rates
     if is_new and scope.startswith(QUOTA_PREFIX) and state.quotas.row(quota) < 0:
         return Rejection(rejections.UNKNOWN_QUOTA, "limit.quota", quota)

@@ -1,8 +1,10 @@
 """Accept the feedback in draws and settlements, from the callers that a limit covers.
 
-Under the rule `contained_errors`, this identifies the caller and the circuits that it was probing,
-and passes a `Report` to `containment`. Before that rule, all feedback applies to the whole
-provider.
+*Feedback* is what a client saw of the provider: successes, failures, 429s and billing errors. A *circuit*
+is a set of calls that errors can stop together, and a *probe* is a trial call through such a stop.
+
+With the rule `contained_errors`, this identifies the caller and the circuits that it was probing,
+and passes a `Report` to `containment`. Without it, all feedback applies to the whole provider.
 """
 
 from __future__ import annotations
@@ -65,6 +67,7 @@ def report_settlement(
     probe = _probe_result(feedback)
     if not state.rules.contained_errors:
         yield from health.report(provider, feedback, principal, now_ms)
+        # An expired permit is no longer listed as a prober, but its success still counts.
         if not permit and probe == throttle.PROBE_SUCCEEDED:
             yield from health.count_probe_success(provider)
         else:
@@ -81,7 +84,8 @@ def report_settlement(
     if isinstance(route, Rejection):
         return
     member = Membership(state, route, principal)
-    # If every probe outlasts its permit, only late results can end a stop.
+    # The result of an expired permit counts as a probe of whatever awaits one. Otherwise a stop would
+    # never end if every probe outlasted its permit.
     probed = _probed_by(member, command.permit_id) if permit else member.awaiting_probe(now_ms)
     if probed:
         feedback = replace(feedback, successes=0, failures=0)  # The outcome counts as the probe's.

@@ -3,6 +3,9 @@
 The leader rehearses the decision without applying its events. If it would only throttle the holder
 again for the same wait, the answer is returned directly. A grant, a charge or a renewal always goes
 to the log.
+
+Only clients that can *sleep*, that is, wait for the leader to wake them, get such answers. A holder's
+*record* is its latest `RateDrawn` event.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ A holder with a long wait *sleeps* instead of polling: it keeps its place in the
 leader wakes it. The leader never grants on its behalf. It only asks `sleep_ms` whether a draw would
 change anything: a grant, a rejection, a different claim or a timeout. Waking a holder too early
 costs only a draw.
+
+A sleeper's `record` is its latest draw. Its *claim* is the tokens that those behind it must leave, on
+its first `claim_depth` limits. A holder that went to sleep during a pause has no claim.
 """
 
 from __future__ import annotations
@@ -56,8 +59,9 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
 def _sleeps_through(provider: Provider, record: RateDrawn, blocked: Throttled) -> bool:
     """Return whether a holder can stay asleep while its calls are stopped.
 
-    Only a pause can be slept through. A sleeper keeps its claim, so this must not keep tokens for long
-    from callers that are not paused.
+    Only a pause can be slept through. A sleeper without a claim stays asleep in the pause that it went
+    to sleep for. One with a claim must not keep tokens for long from callers that are not paused. It
+    stays asleep only if the pause is provider-wide and brief, or stops everyone who shares its limit.
     """
     if blocked.reason != throttle.PAUSED:
         return False

@@ -1,9 +1,12 @@
 """Count outcomes by caller, team and model, and find the widest breaker that they should open.
 
-The circuits form a tree: a caller's own, then its team's for that model, then the model's, then the
-whole provider. Each has a *tally* of recent outcomes. A tally also has *witnesses*: the last few
-circuits just below it that reported, and when a caller in each was last succeeding. So a report
-takes constant work.
+A *circuit* is a set of calls with one breaker, and a caller's *team* is its configured quota, or else
+`DEFAULT`. The circuits form a tree: a caller's own, then its team's for that model, then the model's,
+then the whole provider. Each has a *tally* of recent outcomes. The whole provider's counts only calls
+that name no model, so one model's failures cannot open it.
+
+A tally also has *witnesses*: the last few circuits just below it that reported, each with `healthy_ms`,
+when a caller in it was last mostly succeeding. So a report takes constant work.
 
 A breaker opens only if its tally is failing and none of its witnesses is succeeding. For example,
 one agent fails all its calls, while another agent of the same team succeeds. Only the first agent's
@@ -78,7 +81,11 @@ def serves_other_models(provider: Provider, model: str) -> bool:
 
 
 def find_failing(member: Membership, now_ms: int) -> tuple[Circuit, bool] | None:
-    """Return the breaker to open after a caller's report, and whether no one else failed in it."""
+    """Return the breaker to open after a caller's report, and whether no one else failed in it.
+
+    Walk from the caller's own circuit up to its model's, stopping at the first in which someone is
+    succeeding. Choose the widest that is failing and that `_may_open` allows.
+    """
     provider = member.provider
     policy = member.provider.spec().breaker
     if is_succeeding(provider, member.own, now_ms):
@@ -88,6 +95,7 @@ def find_failing(member: Membership, now_ms: int) -> tuple[Circuit, bool] | None
     for circuit in member.path:
         # Lifting a block removes a provider that has no other state, and its tallies with it.
         tally = provider.tallies.get(circuit, _EMPTY)
+        # Without a model, the last circuit is the whole provider. Its witnesses include other models.
         reporters = sum(witness.circuit.model == circuit.model for witness in tally.witnesses)
         has_others = reporters > 1
         if is_succeeding(provider, circuit, now_ms):
@@ -103,7 +111,12 @@ def find_failing(member: Membership, now_ms: int) -> tuple[Circuit, bool] | None
 
 
 def _may_open(member: Membership, circuit: Circuit, has_others: bool) -> bool:
-    """Keep the failures of one agent of a configured quota, or of one such quota, from spreading."""
+    """Keep the failures of one agent of a configured quota, or of one such quota, from spreading.
+
+    `has_others` says that more than one circuit just below this one has reported. Callers of the
+    default team need no second reporter. Those with their own account with the provider cannot open the
+    breaker of the default team or of a model.
+    """
     shares_account = member.account == WHOLE_PROVIDER
     is_default_team = member.team == DEFAULT
     if circuit.agent:  # The caller's own breaker.

@@ -47,7 +47,11 @@ def fire(state: State, timer_type: int, subject: str) -> ThrottleEvent:
 
 
 def _sweep(state: State, provider: Provider, scope: str) -> RateLimitSwept:
-    """Remove a deleted, derived or copied limit once starting afresh would add no tokens."""
+    """Remove a limit that is not configured once it is full and unused, or else schedule another check.
+
+    Such a limit was deleted, derived from allocations, or copied for a tenant. It would come back with
+    full buckets, so removing it any earlier would add tokens.
+    """
     limit = current_limit(state, provider, scope, state.now_ms)
     buckets = (*limit.buckets, *limit.retired)
     wait_ms = max((bucket.wait_ms(bucket.burst) for bucket in buckets), default=0)

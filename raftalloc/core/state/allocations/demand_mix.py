@@ -1,7 +1,8 @@
 """The most common demands among active allocations.
 
-The `fgd` and `least_waste` policies use this mix to estimate whether leftover capacity is usable.
-It changes only through `WorkloadSet`, so decisions agree across replicas and after a restore.
+The placement policies `fgd` (fragmentation gradient descent) and `least_waste` use this mix to estimate
+whether leftover capacity is usable. It changes only through the event `WorkloadSet`, so decisions agree
+across replicas and after a restore.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ class DemandMix:
 
     Attributes:
         live: Number of active allocations when the mix was sampled.
+        shapes: The most common demands.
         declared: Whether the mix was supplied explicitly, in which case it is never resampled.
         epoch: Incremented by every change, for cache invalidation. Derived.
     """

@@ -5,6 +5,9 @@ one part (resource kind) of an allocation, encoded as `1 + PARTS_MAX * row + pos
 null link, so zeroed arrays are empty. If a supplier provides several parts of an allocation, only
 the first is linked.
 
+For example, the allocations in rows 0 and then 2 take their first part from supplier 5. New parts go
+to the front, so `heads[5]` is `1 + 2 * PARTS_MAX`, `next_links[2, 0]` is 1, and `next_links[0, 0]` is 0.
+
 The fast-path kernel calls `link_part` and `unlink_part`, so they must compile with Numba.
 """
 
@@ -125,7 +128,7 @@ def unlink_part(
 
 
 class NodeCounts(NamedTuple):
-    """Per fleet row: allocations with a label, all allocations, and the row version counted."""
+    """Per fleet row: allocations with a label, all allocations, and `Matrix.row_versions` when counted."""
 
     matching: Column
     total: Column

@@ -9,7 +9,10 @@ Its deadline is the earliest nonzero value of `ends_ms` (duration), `expires_ms`
 Snapshots store the column names, so some terse ones remain:
 
 - `agent`, `workflow`, `agent_type`, `principal` and `labels` are numbers in the `StringPool`. So are
-  `wish`, the saved request, and `again`, the requeue spec.
+  two encoded records: `wish`, the parts of the request that are needed to place the allocation again,
+  and `again`, how to requeue it after a preemption. Each is 0 if there is none.
+- `protected` marks a non-preemptible allocation. `preemptor` is set on a *victim*, an allocation that
+  has been given notice, to the ID of whatever preempts it at `preempt_ms`.
 - `quota` and `node` are rows. `node` is -1 for an allocation that uses only providers.
 - `token` is the fencing token, and `index` the log index of the grant.
 - During a migration, `replacement` is set on the original and `replaces` on the replacement. Each
@@ -97,7 +100,17 @@ _NARROW = (
 
 
 class AllocationTable:
-    """Active allocations, indexed by ID, supplier, deadline, reservation and preemptor."""
+    """Active allocations, indexed by ID, supplier, deadline, reservation and preemptor.
+
+    A grant calls `add`, fills the row, and then calls `link` and `update_deadline`. `remove` undoes all
+    of that. The compiled fast-path kernel writes the arrays directly, between `reserve` and
+    `sync_counts`.
+
+    Attributes:
+        by_reservation: The rows allocated from each reservation. Derived.
+        victims: The rows that each preemptor has given notice. Derived.
+        tombstones: Why recent allocations ended.
+    """
 
     def __init__(self) -> None:
         self.table = Table(_WIDTHS, optional=_APPENDED, narrow=_NARROW)

@@ -5,8 +5,15 @@ kinds; providers supply their kinds cluster-wide. Rows are reused, so placement 
 `serial`, the permanent order of first registration.
 
 GPUs are tracked in (rows, devices) arrays, with 1000 units per device and none for an absent one.
-Row masks that many requests share (constraints, GPU models) are derived caches, updated one row at
-a time.
+
+Row masks that many requests share are derived caches. A registration updates its row in those for
+constraints and GPU models, and drops the others. `eligible_mask` combines a node's state with:
+
+- `constraint_mask`: its attributes match the request.
+- `count_untolerated_taints`: it has no *hard* taint that the request does not tolerate. A *soft*
+  taint only makes a node less preferred.
+- `access_mask`: it is not in a *dedicated* pool, which serves only named quotas, unless the request's
+  quota is admitted to that pool.
 """
 
 from __future__ import annotations
@@ -43,7 +50,8 @@ class Fleet:
 
     Attributes:
         drains: The latest attempt of each drain that will be retried.
-        lost_ms: When each lost row was lost, including cordoned and draining ones. Kept from rules 2.
+        lost_ms: When each lost row was lost, including cordoned and draining ones. Empty without the
+            rule `lost_node_tracking`.
         registered: Each row's latest registration.
         deadlines_ms: Each row's drain deadline, or 0.
         allocations: The number of allocations on each row.
@@ -94,6 +102,7 @@ class Fleet:
         self._members: dict[str, dict[int, None]] = {}
         self._dedicated: dict[str, None] = {}
         self._access_masks: dict[tuple[str, ...], Mask] = {}
+        # The rows with hard taints under False, and those with soft taints under True.
         self._tainted: dict[bool, dict[int, None]] = {False: {}, True: {}}
         self._taint_counts: dict[tuple[bool, tuple[Toleration, ...]], Column] = {}
         self._domains: dict[str, Column] = {}
@@ -476,14 +485,14 @@ class Fleet:
         free[:count] += DEVICE_UNITS
 
     def enable_lenient_matching(self) -> None:
-        """Compare decimal attributes and ignore the case of GPU models, as rules 2 does."""
+        """Compare decimal attributes and ignore the case of GPU models: the rule `lenient_matching`."""
         self._lenient_matching = True
         self._constraint_masks.clear()
         self._model_masks.clear()
         self._clear_eligibility()
 
     def enable_id_matching(self) -> None:
-        """Let constraints match a node's ID, as rules 3 does."""
+        """Let constraints match a node's ID: the rule `node_id_matching`."""
         self._matches_ids = True
         self._constraint_masks.clear()
         self._clear_eligibility()

@@ -1,7 +1,10 @@
 """A cache of node filters: the requirements of a request that do not depend on usage.
 
-A filter gives each node a *tier*. Placement prefers lower tiers, and never uses `CLOSED` nodes.
-Requests with the same requirements share a filter, which the search loops refer to by number.
+A *filter* here gives each node a *tier*. Placement prefers lower tiers, and never uses a node in the
+tier `node_search.CLOSED` (255), which is ineligible or throttled. The filters of `placement.filters` are
+something else: separate, named masks, some of which do depend on usage.
+
+Requests with the same requirements share a filter, which the loops of `node_search` refer to by number.
 `placement.best_fit` fills the cache, and the fleet clears it when a node's eligibility may have changed.
 """
 
@@ -22,8 +25,8 @@ class NodeFilters:
 
     Attributes:
         numbers: Each filter's row in the arrays.
-        tiers: (filters, rows) a node's rank by untolerated soft taints, from 0, or `CLOSED`.
-        tier_counts: (filters,) the number of ranks.
+        tiers: (filters, rows) a node's tier, from 0, or `CLOSED`. See `placement.best_fit`.
+        tier_counts: (filters,) the number of tiers other than `CLOSED`.
         excluded: (filters, rows) bit masks: a node's GPUs of other models, or the kind columns that
             a provider may not supply. Most rows stay zero, and so take no memory.
         epoch: Changes whenever a number may have changed its meaning.

@@ -6,8 +6,8 @@ excess over allocated amounts as used, so a node's load is max(allocated, measur
 plus later grants. A report expires at `until_ms`.
 
 A node whose CPU or memory use exceeds a configured threshold is throttled: it accepts only critical
-work (see `placement.pressure`). Reports and settings only schedule that transition. It fires as a
-timer, so that a new threshold for a large fleet is applied in bounded steps.
+or reserved work (see `placement.pressure`). Reports and settings only schedule that transition. It
+fires as a timer, so that a new threshold for a large fleet is applied in bounded steps.
 """
 
 from __future__ import annotations
@@ -30,15 +30,18 @@ RESUME_PERCENT: Final = 90
 
 
 def resume_level(percent: int) -> int:
-    """Return the utilization, in thousandths, at which a threshold stops throttling a node."""
+    """Return the utilization, in thousandths, at which a threshold stops throttling a node.
+
+    For example, a threshold of 80% gives 720.
+    """
     return percent * FULL_UTILIZATION * RESUME_PERCENT // (100 * 100)
 
 
 def exceeded_thresholds(settings: QueueSet, shares: Mapping[str, int], current: Vector) -> Vector:
     """Return the `(kind, percent)` thresholds that throttle a node with this utilization.
 
-    `current` has those that throttle it now. Only they get hysteresis, so a changed threshold is
-    compared afresh.
+    `shares` is its utilization by kind, in thousandths. `current` has the thresholds that throttle it
+    now. Only they get hysteresis, so a changed threshold is compared afresh. A threshold of 0 is off.
     """
     exceeded = []
     for kind, percent in (("cpu", settings.cpu_threshold), ("memory", settings.memory_threshold)):
@@ -58,7 +61,7 @@ class LoadReports:
     def __init__(self) -> None:
         self.by_row: dict[int, NodeMeasured] = {}
         self._excess: Column = np.zeros((0, 0), np.int64)
-        self._row_counts: dict[int, int] = {}
+        self._row_counts: dict[int, int] = {}  # By column: the rows that have excess load.
 
     @property
     def columns(self) -> list[int]:

@@ -1,7 +1,10 @@
 """Pool definitions, moved nodes and the nodes that the autoscaler manages.
 
 An *elastic* pool has a node template, from which the autoscaler *orders* machines. See
-`decide.pools.scaling` for the stages through which such a node passes.
+`decide.pools.scaling` for the stages through which such a *managed* node passes.
+
+A node is *moved* when an operator assigns it to another pool. An *eviction* then clears it of the work
+that may not run in that pool.
 """
 
 from __future__ import annotations
@@ -28,9 +31,10 @@ class Pools:
 
     Attributes:
         assigned: The pool of each moved node, which overrides the attribute that it registers.
-        evictions: The latest attempt to clear each moved node.
+        evictions: The latest attempt to clear each moved node, by node ID.
         managed: The stage of each ordered node, until its removal is confirmed.
-        machines: With `backoffs`, what each pool has learned from its orders, from rules version 3.
+        machines: With `backoffs`, what each pool has learned from its orders; see `history`. Empty
+            without the rule `adaptive_scaling`.
         ordering: The pools that have open orders. Derived.
         idle: The managed nodes in stage `IDLE`. Derived.
         by_tenant: The dedicated pools that name each quota. Derived.
@@ -101,7 +105,10 @@ class Pools:
         return backoff.retry_ms(pool, self.machine_count(pool.name)) if backoff else 0
 
     def orders_allowed(self, pool: PoolSet, now_ms: int) -> int:
-        """Return the limit that a backoff puts on new orders, or else the pool's maximum."""
+        """Return the limit that a backoff puts on new orders, or else the pool's maximum.
+
+        During a backoff, a pool may only grow back to the size that it had just after the failure.
+        """
         if self.retry_ms(pool) <= now_ms:
             return pool.max_nodes
         return max(self.backoffs[pool.name].stock - self.machine_count(pool.name), 0)
@@ -135,7 +142,7 @@ class Pools:
             self.ordering.pop(node.pool, None)
 
     def mark_used(self, node_ids: Iterable[str]) -> None:
-        """End the cooldown of the idle nodes among these, however briefly they are used."""
+        """Stop the countdown to removal of the idle nodes among these, however briefly they are used."""
         for node_id in node_ids:
             if node_id in self.idle:
                 self.set_stage(replace(self.managed[node_id], stage=ACTIVE, deadline_ms=0))

@@ -1,5 +1,8 @@
 """What an elastic pool has learned from its orders.
 
+The autoscaler *orders* machines for an elastic pool from its node *template*. An order fails if, for
+example, no machine registers within the pool's *startup timeout*.
+
 `Machines` estimates the size of the next machine, since real ones seldom match their template
 exactly. `Backoff` delays new orders after failures, as when the cloud provider is out of stock.
 """
@@ -103,6 +106,9 @@ class Backoff:
         The delay starts at a tenth of the startup timeout, and quadruples with each failure. A pool
         that has shrunk below `stock` waits longer. Otherwise a gang that needs more than the stock
         would keep ordering all but its last machine, and releasing them again.
+
+        With a timeout of 10 minutes, successive delays are 1, 4, 16 and then 30 minutes. For a pool
+        that has shrunk, they are 4, 16, 64 and then 180.
         """
         growth: int = 4 ** min(self.failures - 1, 4)
         delay_ms = pool.startup_ms * growth // 10

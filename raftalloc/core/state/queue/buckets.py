@@ -1,12 +1,19 @@
 """Equivalence classes of pending requests (after Borg, EuroSys 2015, section 3.4).
 
-Requests with the same demand, constraints, quota, priority and so on either all fit or all do not.
-They share a FIFO bucket, and the scheduler tries only its head.
+Requests with the same demand, constraints, quota, priority and so on either all fit or all do not,
+unless their durations matter (see `bucket_key`). They share a FIFO *bucket*, and the scheduler usually
+tries only its *head*, the oldest request. Each bucket has a *slot*: its index in the arrays.
 
 A bucket records whether capacity or a particular quota last blocked it. It is retried only when a
 suitable node or provider, or that quota, frees resources. New and restored buckets are tried once.
 Demands are stored in (slots, kinds) arrays, so one NumPy pass compares a freed node with every
-bucket.
+bucket. A typical slot passes through these statuses:
+
+    EMPTY -> UNKNOWN     a request opens the bucket
+          -> CAPACITY    the scheduler finds no node for its head
+          -> EMPTY       a release selects it in `unblocked_by_node`, and its last request starts
+
+A bucket whose requests name a reservation has the status `DRAW` instead, and waits for that.
 
 All of this is derived from the pending requests.
 """
@@ -32,6 +39,7 @@ EMPTY = 0
 UNKNOWN = 1
 """The bucket has no recorded blocker, so the next admission pass tries it."""
 CAPACITY = 2
+"""The bucket is blocked for lack of room on nodes or providers."""
 QUOTA = 3
 """The bucket is blocked by the quota in `QueueBuckets.quota_row`."""
 DRAW = 4
@@ -41,6 +49,7 @@ _SLOTS_MIN = 64
 _KINDS_MIN = 16
 _NO_CANDIDATE = np.iinfo(np.int64).max
 NO_DURATION = np.iinfo(np.int64).max
+"""The `shortest_ms` of a bucket in which no request has had a duration."""
 _ZEROED_ARRAYS = (
     "priority", "subpriority", "level", "agent_type", "head", "queued_ms", "next_plan_ms",
     "duration_ms", "family", "has_alternatives", "has_topology_rules", "shortest_ms", "has_open_ended",
@@ -147,6 +156,7 @@ class QueueBuckets:
         if bucket is None:
             bucket = self._open(key)
             self._describe(bucket.slot, queued)
+            # An unplaced request gets its node from an external scheduler, so it needs none here.
             self._store_needs(
                 bucket.slot, {} if queued.terms.unplaced else node_needs, provider_needs
             )
@@ -235,7 +245,7 @@ class QueueBuckets:
     # Queries. Masks have shape (slots,).
 
     def all_slots(self) -> SlotMask:
-        """Select the buckets that compete for the fleet."""
+        """Select the buckets that compete for the fleet: all but those that wait for a reservation."""
         return self.occupied() & (self.status != DRAW) if self.draws else self.occupied()
 
     def occupied(self) -> SlotMask:

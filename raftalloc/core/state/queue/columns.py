@@ -13,7 +13,7 @@ class OrderFields(NamedTuple):
     """One array per field, with the requests in no particular order.
 
     Attributes:
-        slot: The slot of the request's bucket.
+        slot: The index of the request's bucket in the arrays of `QueueBuckets`.
         level: Priority classes gained by ageing.
         behind: The preemptor that a requeued victim must not overtake, or 0.
     """
@@ -26,7 +26,7 @@ class OrderFields(NamedTuple):
 
 
 class QueueColumns:
-    """A dense table with O(1) updates. `rows` maps a request ID to its index in the arrays."""
+    """A dense (fields, requests) table with O(1) updates. `rows` maps a request ID to its index."""
 
     def __init__(self) -> None:
         self.rows: dict[int, int] = {}

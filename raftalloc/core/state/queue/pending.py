@@ -3,6 +3,10 @@
 Equivalent requests share a *bucket*, whose oldest request is its *head*. A request gains one
 priority class per ageing interval, up to `OVERDUE`. Freed capacity is then kept for it in a *hold*
 (see `scheduler.order.overdue`).
+
+A hold waits for *open-ended* allocations, which have no end time, but only for `Queue.hold_ms`. If it
+expires, the allocations that were already running at its start count as *long-running*. The next hold
+does not wait for those, and lasts twice as long.
 """
 
 from __future__ import annotations
@@ -85,7 +89,14 @@ class PendingRequest:
 
 
 class Queue:
-    """Pending requests by ID and by bucket. `configured` is true once settings have been set."""
+    """Pending requests, and the derived views of them that the scheduler reads.
+
+    Attributes:
+        requests: The requests by ID, in arrival order.
+        buckets: The groups of equivalent requests. Each has a *slot*: its index in their arrays.
+        columns: The sort keys of every request, as arrays.
+        configured: Whether `settings` have ever been set.
+    """
 
     def __init__(self) -> None:
         self.requests: dict[int, PendingRequest] = {}
@@ -247,7 +258,11 @@ class Queue:
         return self.settings.order in FAIR_TREE_ORDERS
 
     def base_class(self, priority: int) -> int:
-        """Return a request's priority class before ageing. FIFO has a single class."""
+        """Return a request's priority class before ageing.
+
+        Orders that ignore priority put all requests in one class. Under FIFO that is `OVERDUE`, which
+        is served in arrival order. Under fair sharing it is one below, so that requests can still age.
+        """
         if self.settings.order == FIFO:
             return OVERDUE
         return CRITICAL if self.settings.order in (FAIR_SHARE, FAIR_TREE) else priority

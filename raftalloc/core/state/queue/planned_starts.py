@@ -3,10 +3,21 @@
 There are three kinds, all stored as `Promised`:
 
 - A backfill plan. A request later in the queue may use its capacity only if it ends by `start_ms`.
-- A *claim* belongs to a preemptor. No other request may use the capacity that its victims free,
-  even briefly.
-- An *overdue hold* also waits for allocations that have no end time, so it stays in force after
-  `start_ms`.
+- A *claim* (`Promised.held`) belongs to a preemptor. No other request may use the capacity that its
+  victims free, even briefly.
+- An *overdue hold* belongs to a request that has aged past every priority. It also waits for
+  allocations that have no end time, so it stays in force after `start_ms`, until `expires_ms`.
+
+A request has one or more *members*, each of which becomes an allocation. The event lists their
+placements in flat tuples, member after member. For two members that each need CPU, a whole GPU and
+the provider `db`:
+
+                member 0          member 1
+    nodes       "n1",             "n2"
+    suppliers   "n1", "n1", "db", "n2", "n2", "db"    one per kind in `demand`
+    devices     ("0", 1000),      ("3", 1000)         (GPU number, units)
+
+The members' slices have equal lengths, except in a gang with `roles`, whose members' demands differ.
 """
 
 from __future__ import annotations
@@ -123,7 +134,11 @@ class PlannedStarts:
         return plan
 
     def consume(self, granted: Granted) -> tuple[str, ...]:
-        """Remove the member closest to a grant from its request's plan; return its suppliers."""
+        """Remove the member closest to a grant from its request's plan; return its suppliers.
+
+        The members must be identical. This is called only for the claims of arrays that start member
+        by member, since a gang, which may have roles, drops its whole plan at once.
+        """
         plan = self.by_id[granted.request_id]
         event = plan.event
         member = _closest_member(event, granted)
@@ -173,7 +188,7 @@ class PlannedStarts:
 
 
 def _closest_member(event: Promised, granted: Granted) -> int:
-    """Return the planned member with a grant's placement, else one on its node, else the last."""
+    """Return the planned member with a grant's placement, else the last on its node, else the last."""
     kind_count = len(event.demand)
     device_count = len(event.devices) // event.members
     member = -1
@@ -186,6 +201,7 @@ def _closest_member(event: Promised, granted: Granted) -> int:
         if devices != granted.devices:
             continue
         suppliers = event.suppliers[member * kind_count : (member + 1) * kind_count]
+        # The granted GPUs must leave the plan, so a match on them wins even if the providers differ.
         if device_count or suppliers == granted.suppliers:
             return member
 
@@ -216,7 +232,7 @@ def build_planned_start(event: Promised) -> PlannedStart:
     planned_devices = iter(event.devices)
     for demand, count in member_demands(event.demand, event.members, event.roles):
         devices_per_member = len(event.devices) // max(1, count)
-        if event.roles:
+        if event.roles:  # The slices differ in length: one entry for each whole or partial GPU.
             gpu = dict(demand).get(GPU, 0)
             devices_per_member = (gpu + DEVICE_UNITS - 1) // DEVICE_UNITS
         placed_count = count if event.suppliers else 0  # A hold without suppliers keeps only quota.
@@ -227,5 +243,5 @@ def build_planned_start(event: Promised) -> PlannedStart:
             for device, units in islice(planned_devices, devices_per_member):
                 on_node = devices.setdefault(node_id, {})
                 on_node[int(device)] = on_node.get(int(device), 0) + units
-    amounts.pop(UNPLACED, None)
+    amounts.pop(UNPLACED, None)  # The placeholder for "no node yet" has no capacity to keep.
     return PlannedStart(event, amounts, devices)

@@ -1,4 +1,15 @@
-"""The migrations and reservations that wait for capacity. See `scheduler.capacity_waits.waits`."""
+"""The migrations and reservations that wait for capacity. See `scheduler.capacity_waits.waits`.
+
+A *wait* records that its *owner*, an allocation that must move or a reservation, found no room. It
+takes one of three forms:
+
+- Without suppliers, it keeps no capacity yet, and only records what the owner needs.
+- With suppliers, it has a *hold*: capacity freed on them is kept from the requests that do not
+  outrank the wait.
+- With a `claim_id` too, the hold is a *claim*, which no request may use. The migration has preempted
+  victims, whose notices name that ID as their preemptor. It is a new ID, taken by the request that
+  was built for the victim search, whereas `owner_id` is that of the running allocation.
+"""
 
 from __future__ import annotations
 
@@ -43,10 +54,13 @@ class Waits:
                 del self.by_supplier[node_id]
 
     def on_supplier(self, node_id: str) -> list[CapacityAwaited]:
+        """Return the waits that have a hold on a node or provider."""
         return [self.by_id[owner_id] for owner_id in self.by_supplier.get(node_id, ())]
 
 
 def _to_planned_start(wait: CapacityAwaited) -> PlannedStart:
+    """Express a hold as a planned start, so that placement can treat both alike."""
+    # No pending request stands behind it. `request_id` is the preemptor of a claim's victims, or else 0.
     event = Promised(
         request_id=wait.claim_id,
         start_ms=wait.start_ms,

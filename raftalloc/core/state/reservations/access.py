@@ -1,4 +1,9 @@
-"""Decide which reservations a request may name."""
+"""Decide which reservations a request may *draw* from, that is, allocate from.
+
+A request gives an ID or a name. An ID can stand for a booked reservation (`ReservationMade`) or for a
+template that books them (`ReservationDefined`); a `booking` here is either event. Only templates have
+names.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +62,10 @@ def resolve_name(state: State, command: Allocate, principal: str) -> int:
 
 
 def find_booking(state: State, command: Allocate, principal: str) -> tuple[Vector, int] | None:
-    """Return the amounts and window length (0 if endless) of the reservation that a draw may use."""
+    """Return the amounts and window length (0 if endless) of the reservation that a request gives.
+
+    Return None if it does not exist, or if the caller may not draw from it.
+    """
     reservation_id = command.reservation_id or resolve_name(state, command, principal)
     template = state.templates.by_id.get(reservation_id)
     reservation = template or state.reservations.by_id.get(reservation_id)

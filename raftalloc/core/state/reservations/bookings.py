@@ -27,8 +27,9 @@ class Booking(NamedTuple):
     """One resource of a reservation.
 
     Attributes:
-        row: Fleet row, or -1 if no supplier can serve it.
-        slot: A kind column, or `~number` for a GPU device.
+        quota: The row of the quota that it is charged to.
+        row: Fleet row, or -1 if it is *unplaced*: no supplier can serve it.
+        slot: Which resource: a kind column, or `~number` for a GPU, so that GPU 0 is -1.
         start_ms: 0 once the reservation is open.
     """
 
@@ -87,7 +88,16 @@ def accumulate(keys: Column, times: Column, deltas: Column) -> Steps:
 
 
 class Bookings:
-    """The bookings of all upcoming and open reservations."""
+    """The bookings of all upcoming and open reservations.
+
+    Each booking is an *entry*: an index into every array of `columns`. `_entries` lists those of each
+    reservation, and `_unused` the zeroed ones. Three results are cached:
+
+    - `_starts`, for `starts`, until any change.
+    - `_quota_steps`, for `quota_peak`, until any change: a step function and its running maximum, by
+      quota row and kind column.
+    - `_quota_peaks`, for `quota_peaks`, which recomputes only `_changed_quotas` and their ancestors.
+    """
 
     def __init__(self) -> None:
         self._table = np.zeros((len(Booking._fields), 0), np.int64)
@@ -99,7 +109,9 @@ class Bookings:
         self._changed_quotas: dict[int, None] = {}
         self._starts: Column | None = None
         self.awaited_rows: tuple[int, NDArray[np.bool_]] | None = None
-        """For `placement.at_risk`: (fleet version, mask). Dropped when unplaced bookings change."""
+        """The cache of `placement.at_risk`: a fleet version, and a mask of the rows on which a release
+        may help an unplaced booking. Dropped when unplaced bookings change.
+        """
 
     def replace(self, reservation_id: int, bookings: Sequence[Booking]) -> None:
         """Replace a reservation's bookings, in amortized constant time."""
@@ -172,7 +184,9 @@ class Bookings:
             bookings = self._upcoming(column)
             inside = [row for row in np.unique(bookings.quota).tolist() if in_subtree(row, quota)]
             amounts = bookings.amount * np.isin(bookings.quota, inside)
-            if until_ms <= from_ms:  # The end of an allocation whose timer is overdue.
+            # The interval is empty or reversed for an allocation that is past its end, but whose timer
+            # has yet to fire. Bookings that overlap it all span it, so their sum is their peak.
+            if until_ms <= from_ms:
                 overlaps = (bookings.start_ms < until_ms) & (bookings.end_ms > from_ms)
                 return int(amounts[overlaps].sum())
             steps = _to_steps(bookings, bookings.slot, amounts)

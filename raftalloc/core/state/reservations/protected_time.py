@@ -47,7 +47,10 @@ def record_window(history: dict[str, list[Window]], principal: str, window: Wind
 
 
 def _join_closest(windows: list[Window]) -> None:
-    """Join the two neighbors that span the least time, by moving the earlier up to the later."""
+    """Join the two neighbors that span the least time, by moving the earlier up to the later.
+
+    For example, (0, 10) and (30, 35) become (20, 35). `windows` must have `WINDOWS_MAX + 1` entries.
+    """
 
     def span_ms(position: int) -> int:
         start_ms, _ = windows[position]

@@ -1,8 +1,14 @@
 """The capacity that each node or provider will have left when each of its reservations starts.
 
-The table is derived. `placement.timeline` fills in a row when it is first needed; after that, the
-slow path and the kernel both update it in place. Which rows are filled in, and where, can differ
-between replicas, and no decision depends on it.
+The table is derived. `placement.timeline` fills in a fleet row when it is first needed. After that,
+grants and releases update it in place, both in Python and in the compiled `fastpath` kernel. Which
+rows are filled in, and where, can differ between replicas, and no decision depends on it.
+
+A *point* is one row's spare capacity at one start time. For example, row 2 has reservations that start
+at 100 and 300, and row 0, filled in later, has one at 200:
+
+    by point  rows   [2, 2, 0]    times   [100, 300, 200]
+    by row    first  [2, 0, 0]    counts  [1, 0, 2]
 """
 
 from __future__ import annotations
@@ -31,7 +37,7 @@ class SpareArrays(NamedTuple):
         first: (rows,) each row's first point.
         counts: (rows,) each row's number of points; 0 if it has none or is not filled in.
         rows: (points,) fleet rows.
-        times: (points,) start times. An unused point has `FOREVER_MS`, which precedes no end.
+        times: (points,) start times. An unused point has `FOREVER_MS`, so that no allocation overlaps it.
         free: (kinds, points).
         device_free: (points, devices).
     """
@@ -76,7 +82,7 @@ class SpareCapacity:
         self.missing: dict[int, None] = {}
         self.version = 0
         self.last_horizons: tuple[object, Column] | None = None
-        self._in_use = 0
+        self._in_use = 0  # The points in use: `size` less the gaps.
 
     def reset(self, shape: tuple[int, int, int], booked_rows: Iterable[int]) -> None:
         """Start an empty table."""

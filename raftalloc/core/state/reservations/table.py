@@ -2,12 +2,13 @@
 
 A reservation is bound to suppliers and GPUs when it is created. While upcoming it holds nothing,
 but placement rejects grants that would still need that capacity when the window opens. Once open,
-its whole demand is held and only allocations that name the reservation can use it. When the window
-closes, those allocations end and the remainder is freed.
+its whole demand is held. Only requests that name the reservation, or whose quota it is *shared* with,
+can use it. When the window closes, their allocations end and the remainder is freed.
 
 A reservation of several nodes is a *group*: one `Reservation` per node, with consecutive IDs and the
 same window. Any other reservation is a group of one. A *draw* is an allocation from a reservation.
 A reservation is *at risk* while it lacks a supplier (see `decide.reservations.guarantees`).
+A *standing* reservation has no end. A *template* books a group for each of its windows.
 """
 
 from __future__ import annotations
@@ -45,15 +46,17 @@ SERVING_STATES = (READY, CORDONED)
 class Reservation:
     """An upcoming or open reservation.
 
-    A supplier is empty while the reservation is at risk. The amounts below are set once it is open.
+    A supplier ID is "" while the reservation is at risk. The amounts below are set once it is open.
 
     Attributes:
+        index: The log index at which it was made.
         remaining: Undrawn units by kind, in demand order. The quota is charged for these.
         devices: Units held on its node, by GPU number.
-        held: Units held on its suppliers, by kind. This derived value also covers draws that were
-            left behind by a move, so that they can be replaced.
-        unreserved: Units of other kinds that its draws took from the fleet, by row and booking slot.
-            Projections count them as returned when the window closes. Derived.
+        held: Units held on its suppliers, by kind. Derived. It equals `remaining`, except after a
+            move: it then also keeps room for the draws left on the old supplier, so that they can be
+            replaced.
+        unreserved: Units of other kinds that its draws took from the fleet, by fleet row and
+            `Booking.slot`. Projections count them as returned when the window closes. Derived.
         check_ms: When to retry its placement or look for victims, or 0.
     """
 
@@ -214,6 +217,10 @@ class Group:
 class Reservations:
     """Upcoming and open reservations by ID.
 
+    A reservation passes through `add`, `open` and `remove`, and may `move` at any time in between.
+    Each step updates its group, the indexes by supplier, and `bookings`, which has the reserved
+    amounts as arrays.
+
     Attributes:
         at_risk: The reason for each reservation that lacks a supplier.
         idle_since_ms: Since when each open group with an idle timeout has had no draws.
@@ -267,19 +274,19 @@ class Reservations:
         )
         if event.reduced_by:
             reservation.remaining = dict(event.reduce(reservation.remaining.items()))
-            self.groups[reservation.group_id].add(reservation)
+            self.groups[reservation.group_id].add(reservation)  # Drops the cached amounts.
         self._link(reservation)
         if all(event.suppliers):
             self.at_risk.pop(event.reservation_id, None)
 
     def put_at_risk(self, event: ReservationAtRisk) -> None:
         """Unbind a reservation from the supplier that failed."""
-        booking = self.by_id[event.reservation_id].event
+        current = self.by_id[event.reservation_id].event
         suppliers = tuple(
-            "" if supplier == event.node_id else supplier for supplier in booking.suppliers
+            "" if supplier == event.node_id else supplier for supplier in current.suppliers
         )
-        node_id = "" if booking.node_id == event.node_id else booking.node_id
-        devices = booking.devices if node_id else ()
+        node_id = "" if current.node_id == event.node_id else current.node_id
+        devices = current.devices if node_id else ()
         self.move(ReservationMoved(event.reservation_id, node_id, suppliers, devices))
         self.at_risk[event.reservation_id] = event
 
@@ -327,7 +334,7 @@ class Reservations:
         return sorted(groups, key=lambda group: _by_start(group[0]))
 
     def find_group(self, reservation_id: int) -> Group | None:
-        """Return the group that an ID stands for. For a template, that is its first booking."""
+        """Return the group that an ID stands for. For a template, that is its earliest group."""
         if reservation_id in self.by_id:
             return self.groups[self.by_id[reservation_id].group_id]
         # A group keeps its ID even after its first reservation has ended.
@@ -358,7 +365,10 @@ class Reservations:
         return self.bookings.select(entries[np.isin(columns.reservation_id[entries], ids)])
 
     def cutoffs_ms(self, now_ms: int) -> Column:
-        """Return the ends that may be imposed on a request without a duration, earliest first."""
+        """Return the ends that may be imposed on a request without a duration, earliest first.
+
+        They are the reservation starts that are at least `DISTANT_MS` away.
+        """
         starts = self.bookings.starts()
         return starts[starts.searchsorted(now_ms + DISTANT_MS) :]
 

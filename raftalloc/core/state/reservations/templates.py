@@ -21,8 +21,9 @@ class Template:
 
     Attributes:
         check_ms: When to test its condition, retry a booking or expire it; 0 for never.
-        through_ms: Start of the latest occurrence that has come into range.
-        unbooked: The latest rejection code by occurrence start. A conditional one has the key 0.
+        through_ms: Start of the latest occurrence that has come near enough to be booked.
+        unbooked: The windows that could not be booked: the latest rejection code by occurrence start.
+            A conditional reservation's single window has the key 0.
         has_started: Whether the workflow that it waits for has held an allocation.
         is_triggered: Whether its condition has been met.
         schedule: The known starts of a series in ascending order, from rules version 3.
@@ -63,7 +64,12 @@ class WatchedWorkflow:
 
 
 class Templates:
-    """Templates by ID, and the workflows that they wait for by ID and tenant."""
+    """Templates by ID and by name, and the workflows that they wait for.
+
+    A conditional template waits either for a named trigger (`ON_NAME`) or for the workflow whose ID is
+    its `trigger`. `watched` has those workflows by ID and then by tenant, since tenants can use the
+    same ID.
+    """
 
     def __init__(self) -> None:
         self.by_id: dict[int, Template] = {}
