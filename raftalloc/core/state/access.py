@@ -1,4 +1,14 @@
-"""Roles, bindings, bearer tokens, revoked certificates and per-principal limits."""
+"""Roles, bindings, bearer tokens, revoked certificates and per-principal limits.
+
+A *binding* gives a principal a role. Bindings made with the rule `strict_delegation` are *strict*, and
+earlier ones are not. Under a strict binding, two permissions reach less far:
+
+- `RESERVE` covers only a limited part of the time, unless the principal also has `NON_PREEMPTIBLE`.
+  Reserved capacity cannot be preempted, so endless reservations would amount to that permission.
+- `REGISTER_NODES` does not cover other principals' nodes, unless the principal also has `MANAGE_NODES`.
+
+A binding is *lenient* if it is not strict, and its role would be subject to one of these limits.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +48,9 @@ class Access:
         default_role: Empty until it is set; the configuration file decides until then.
         tokens: By digest. Expired tokens remain until the next one is issued.
         revoked: By certificate serial number.
-        node_owners: The principal that claimed each node.
+        node_owners: The principal that owns each node, for the limit on `REGISTER_NODES`.
         protected_time: The recently ended reservation windows of principals with strict bindings.
+            They still count toward the limit on `RESERVE`; see `core.access.protection`.
     """
 
     def __init__(self) -> None:
@@ -52,6 +63,7 @@ class Access:
         self.limits: dict[str, PrincipalLimitsSet] = {}
         self.node_owners: dict[str, str] = {}
         self.protected_time: dict[str, list[Window]] = {}
+        # The cache of `count_lenient`, and the `version` for which it is valid.
         self._lenient_count = 0
         self._counted_version = 0
 
@@ -64,7 +76,7 @@ class Access:
         return [binding for bindings in self.bindings.values() for binding in bindings]
 
     def node_owner(self, node_id: str) -> str:
-        """Return the principal that has claimed a node, unless it has lost all of its bindings."""
+        """Return the principal that owns a node, unless it has lost all of its bindings."""
         owner = self.node_owners.get(node_id, "")
         return "" if self.bindings.get(owner) == () else owner
 
@@ -74,7 +86,10 @@ class Access:
         return countOf(self.bindings.values(), ())
 
     def find_forgettable(self) -> str | None:
-        """Return the oldest principal without bindings whose removal would grant it nothing."""
+        """Return the oldest principal without bindings whose removal would grant it nothing.
+
+        A forgotten principal gets the default role, so there is none unless that is `NO_ROLE`.
+        """
         if self.default_role != NO_ROLE:
             return None
         # A forgotten owner would regain its nodes; see `node_owner`.
@@ -85,7 +100,7 @@ class Access:
         return None
 
     def count_lenient(self) -> int:
-        """Count the lenient bindings, once per change."""
+        """Count the lenient bindings. The cluster status warns of them, so that operators rebind them."""
         if self._counted_version != self.version:
             self._lenient_count = sum(map(self._is_lenient, work.counted(self.all_bindings(), 2)))
             self._counted_version = self.version
@@ -96,9 +111,9 @@ class Access:
         if binding.strict:
             return False
         granted = self.permissions(binding.role)
-        widens_reserving = RESERVE in granted and NON_PREEMPTIBLE not in granted
-        widens_registering = REGISTER_NODES in granted and MANAGE_NODES not in granted
-        return widens_reserving or widens_registering
+        escapes_time_limit = RESERVE in granted and NON_PREEMPTIBLE not in granted
+        escapes_ownership = REGISTER_NODES in granted and MANAGE_NODES not in granted
+        return escapes_time_limit or escapes_ownership
 
     def find_token(self, token_id: int) -> TokenIssued | None:
         return next((token for token in self.tokens.values() if token.token_id == token_id), None)

@@ -54,6 +54,7 @@ class StringPool:
         self._texts = list(texts)
         self._references = array("q", references)
         self._free = list(free)
+        # The next ID to sweep, and the references released since the last `sweep` that was due.
         self._cursor, self._released = sweep
         for string_id in free:
             self._references[string_id] = _FREE

@@ -29,7 +29,7 @@ class Tombstones:
 
     def __init__(self) -> None:
         self._ring = np.empty((len(_LAYOUT.fields), TOMBSTONES_MAX), np.int64)
-        self._count = 0
+        self._count = 0  # All tombstones ever added. The next goes at `_count % TOMBSTONES_MAX`.
         self._reasons = StringTableBuilder()
         self.intern_reason = self._reasons.intern
         """Converts an end reason to the ID that `add_batch` takes."""

@@ -1,7 +1,7 @@
 """Assignment of resource kinds to matrix columns.
 
-The nine base kinds always have columns. A subtype permanently takes the next column, up to
-`KINDS_MAX`, when a node, provider or quota first names it.
+The nine base kinds always have columns. A subtype, such as `disk.nvme`, permanently takes the next
+column, up to `KINDS_MAX`, when a node, provider or quota first names it.
 """
 
 from __future__ import annotations

@@ -25,7 +25,8 @@ class NodeFilters:
 
     Attributes:
         numbers: Each filter's row in the arrays.
-        tiers: (filters, rows) a node's tier, from 0, or `CLOSED`. See `placement.best_fit`.
+        tiers: (filters, rows) a node's tier, from 0, or `CLOSED`. Fewer untolerated soft taints rank
+            first. With the rule `adaptive_scaling`, fixed nodes then precede elastic ones.
         tier_counts: (filters,) the number of tiers other than `CLOSED`.
         excluded: (filters, rows) bit masks: a node's GPUs of other models, or the kind columns that
             a provider may not supply. Most rows stay zero, and so take no memory.

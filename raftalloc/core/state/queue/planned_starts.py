@@ -34,7 +34,9 @@ from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 
 T = TypeVar("T")
 PLANNED_STARTS_MAX = 256
-"""Maximum planned starts. Under rules 2, claims and overdue requests are exempt."""
+"""Maximum planned starts. With the rule `firm_claims`, claims do not count. Overdue requests have
+limits of their own, in `scheduler.order.overdue`.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,9 @@ quota's subtree are charged for their whole lifetime; reserved but unallocated c
 Accounts use unit-ms (one canonical unit for one millisecond), as the usage ledger does. Events use
 unit-seconds to fit int64.
 
-A rolling budget counts the current step and the previous `ROLLING_STEPS`. This covers every window
-of the budget's length, at the cost of refunding spending one step late.
+A rolling budget divides its length into `ROLLING_STEPS` *steps*. It counts the current step and that
+many previous ones. This covers every window of the budget's length, at the cost of refunding spending
+one step late.
 
 API calls add lump sums.
 
@@ -61,7 +62,7 @@ class Commitments:
 
 
 class Waiver(NamedTuple):
-    """A part of an account's rate that is not charged for a time."""
+    """A part of an account's rate that is not charged for a time, after an outage or a restore."""
 
     from_ms: int
     until_ms: int
@@ -79,7 +80,8 @@ class Account:
         reached: Highest threshold already reported, in thousandths.
         past_steps: Spending in previous rolling steps, oldest first.
         commitments: Derived; None until first needed.
-        load: The exact sum behind `rate`, for an account that `quota.spending` tallies.
+        load: For cost and workflow budgets, the exact sum of the allocations' rates, from which
+            `rate_of` gives `rate`. Other budgets take their rate from the quota's usage.
         calls: The part of `spent` that API calls caused.
         estimated: The part of `calls` that can still be taken back.
         calls_since_ms: Time of the first call in this period or step.

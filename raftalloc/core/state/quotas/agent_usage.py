@@ -1,8 +1,8 @@
 """Per-agent limits and the usage counted against them.
 
 For each kind, the nearest quota at or above the agent type that sets a per-agent limit applies. It
-counts all of the agent's usage in that subtree, under any agent type. A nested limit applies
-beside the next one above it.
+counts all of the agent's usage in that subtree, under any agent type. A limit that its quota
+marks as *nested* does not hide the next one above it: both apply.
 
 Usage is derived from active allocations and open reservations. It is computed when the first
 per-agent limit is set and tracked only while one exists.
@@ -76,7 +76,10 @@ class AgentUsageTracker:
                 del self.by_agent[agent]
 
     def for_agent(self, agent: str) -> dict[tuple[int, str], AgentUsage]:
-        """Return an agent's usage by quota row and agent type, which differ for some draws."""
+        """Return an agent's usage by quota row and agent type.
+
+        They differ for a draw from a shared reservation, which is charged to the reservation's quota.
+        """
         return self.by_agent.get(agent, {})
 
     def effective_limits(self, chain: list[int]) -> Iterator[tuple[int, int, int]]:

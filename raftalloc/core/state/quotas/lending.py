@@ -120,8 +120,8 @@ class Lending:
     ) -> Headroom:
         """Return the headroom of `chain[0]` for a kind, in O(depth).
 
-        `booked(row)` is an additional commitment in a subtree. It is not counted against private
-        quota.
+        `booked(row)` is an additional commitment in a subtree, such as upcoming reservations. It is
+        not counted against private quota.
         """
         return self._walk(chain, kind, lambda row: int(self.load[row, kind]), booked)
 
@@ -129,19 +129,19 @@ class Lending:
         self, chain: list[int], kind: int, booked: Callable[[int], int] | None = None
     ) -> Iterator[Headroom]:
         """Yield the headroom under each bound separately, leaf first. `available` is the least."""
-        spare = 0  # Unused private quota, which the ancestors' bounds do not restrict.
+        unused_private = 0  # The ancestors' bounds do not restrict this.
         for row in chain[:-1]:
             private = int(self.private[row, kind])
             load = int(self.load[row, kind])
-            spare += max(0, private - load)
+            unused_private += max(0, private - load)
             borrowing = int(self.borrowing[row, kind])
             if borrowing != NO_LIMIT:
                 shared = int(self.quota[row, kind]) - private
-                bound = shared - max(0, load - private) + borrowing + spare
+                bound = shared - max(0, load - private) + borrowing + unused_private
                 yield Headroom(bound - (booked(row) if booked else 0), row)
         root = self._root_headroom(chain[-1], kind, lambda row: int(self.load[row, kind]), booked)
         if root.row >= 0:
-            yield Headroom(root.amount + spare, root.row)
+            yield Headroom(root.amount + unused_private, root.row)
 
     def potential(self, chain: list[int], kind: int) -> Headroom:
         """Return the headroom if the whole tree were idle."""

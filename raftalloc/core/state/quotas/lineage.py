@@ -30,7 +30,8 @@ class Change(NamedTuple):
 class Lineage:
     """The changes of each quota name, oldest first. The name that changed last is at the end.
 
-    A name without an entry has not changed since rules version 3 began, or was deleted long ago.
+    A name without an entry has not changed since the rule `tenant_names` took effect, or was deleted
+    long ago.
     """
 
     def __init__(self) -> None:

@@ -2,6 +2,7 @@
 
 A tenant is the quota that the caller is bound to. The names in its requests refer only to work whose
 agent type lies in that subtree. The empty tenant, that of an unscoped caller, is the whole cluster.
+Without the rule `tenant_names`, every caller is treated as unscoped.
 """
 
 from __future__ import annotations
@@ -124,7 +125,10 @@ def check_not_deleted(state: State, principal: str, agent_type: str) -> Rejectio
 
 
 def tenant_rows(state: State, tenant: str, rows: Column) -> Column:
-    """Select a tenant's live allocations, including its draws that are charged to another quota."""
+    """Select a tenant's live allocations, by their agent type.
+
+    That includes its draws from a shared reservation, which are charged to the reservation's quota.
+    """
     if not (tenant and len(rows)):
         return rows
     types = state.allocations.table.columns["agent_type"][rows]

@@ -4,6 +4,11 @@ A provider has one `Limit` per scope: the whole provider, a quota, an agent or a
 is a limiter or permit that draws tokens, which stay held until it reports their use. A circuit is a
 set of calls, selected by quota, agent and model, that errors can stop together.
 
+Besides the limits that operators configure, there are *derived* ones, for an allocation's rate and for
+the rate that allocations leave over, and *copies* of an agent's limit, one per tenant. A hold's
+*prepaid* part has already been taken out of the buckets. *Slots* count running calls under a
+concurrency limit.
+
 The records are immutable, so a snapshot shares them instead of copying. A holder's record is its
 latest `RateDrawn` event, which also answers a retry of that draw.
 """
@@ -45,6 +50,8 @@ class Bucket(NamedTuple):
 
     `rate` is in thousandths of a token per period. `level` is in units of 1/`scale` token, so it
     gains exactly `rate` per millisecond. Held tokens are part of the level until they are charged.
+    For example, 60 tokens a minute give a `rate` of 60,000 and a `scale` of 60,000,000, so the level
+    gains one token in 1,000 ms.
     """
 
     dimension: str

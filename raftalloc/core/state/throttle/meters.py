@@ -3,8 +3,11 @@
 A holder's meter is its latest `CallsBilled` event. It has running totals of the usage that the provider
 reported and of the usage that was only estimated, and a report is charged for its difference from them.
 
-A limiter's meter outlives its hold, so that a report that is repeated or corrected after a long
-outage or a long call still counts exactly once.
+A meter's *hold* is the estimated bill of the calls that were granted but not yet billed. Budgets keep
+that amount free.
+
+A limiter's meter outlives its holder as a *retired* meter, so that a report that is repeated or
+corrected after a long outage or a long call still counts exactly once.
 """
 
 from __future__ import annotations
@@ -112,7 +115,7 @@ class Meters:
         self.retired_ms = dict.fromkeys(self.retired, now_ms)
 
     def restore_retention(self, times: Sequence[int] | None) -> None:
-        """Load `retired_ms` from a snapshot, which has no times before rules version 4."""
+        """Load `retired_ms` from a snapshot, which has no times without the rule `timed_sweeps`."""
         if times is None:
             self.restart_retention(0)
         else:
