@@ -6,9 +6,12 @@ are the members that fit on it. For example, with members of 4 CPUs, a node with
 slot. A victim of 1 CPU leaves it at one, and another of 1 CPU makes it two.
 
 Only capacity that stays free throughout the run counts. The trial starts from what is free now,
-with the earlier claims completed: their victims gone and their preemptors running. A row that a
-reservation or planned start will need during the run has a *timeline*, and counts at its minimum
-over that.
+with the earlier claims completed: their victims gone and their preemptors running. A node or
+provider that a reservation or planned start will need during the run has a *timeline*: its free
+capacity now and at each such start. It counts at the minimum over those points.
+
+A gang's layout can confine its members by *domain*, such as a rack. Strict pack puts all of them in
+one domain, and strict spread puts each in its own.
 """
 
 from __future__ import annotations
@@ -118,6 +121,7 @@ class CapacityTrial:
         """Free the victims of the claims that are due by the start, and take what they claim."""
         state = self._state
         claims = self._target.earlier_claims(state)
+        # A migration that preempts has a claim too, which is stored with the capacity waits.
         for owner_id in state.waits.claims.values():
             migration_claim = state.waits.holds[owner_id]
             if migration_claim.event.start_ms <= self._target.start_ms:
@@ -149,7 +153,10 @@ class CapacityTrial:
         return self.nodes[row] or any(row in rows for rows in self.providers.values())
 
     def slots_without(self, ended: Holdings | None) -> Column:
-        """Return an upper bound on each node's members if these allocations also ended."""
+        """Return an upper bound on each node's members if the allocations in `ended` also ended.
+
+        With None, only the current victims are gone.
+        """
         state = self._state
         demand = self.demand
         free = self.free
@@ -203,7 +210,10 @@ class CapacityTrial:
         return tuple(kind for kind, count in self._members_by_kind(node) if count < members)
 
     def is_needed(self, node: int, parts: list[Part], members: int) -> bool:
-        """Return whether a node would certainly be short of `members` without a victim's parts."""
+        """Return whether a node would certainly be short of `members` if a victim were spared.
+
+        `parts` are its `(kind, amount, supplier)`. False means only that this quick test cannot tell.
+        """
         if node < 0 or node in self._timelines:
             return False
         held = {kind: amount for kind, amount, _ in parts}
@@ -242,7 +252,10 @@ class CapacityTrial:
             self.slots[node] = slots
 
     def _members_by_kind(self, node: int) -> list[tuple[int, int]]:
-        """Return `(kind, members)` for each bound on a node's slots. Single GPUs add a second bound."""
+        """Return `(kind, members)` for each bound on a node's slots.
+
+        GPUs appear twice: for their total, and for how that is divided among the devices.
+        """
         demand = self.demand
         free = self.free.free
         counts = [(kind, free.item(node, kind) // amount) for kind, amount in demand.node_parts]

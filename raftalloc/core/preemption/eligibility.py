@@ -4,8 +4,9 @@ Two kinds of group end together. A gang cannot run below its minimum number of m
 has two *halves*, the original allocation and its replacement, which share one charge. In the
 allocation table, the original's `replacement` and the replacement's `replaces` name each other.
 
-An allocation's subpriority and gang are part of its saved request, which the `wish` column refers
-to.
+An allocation's subpriority and gang are part of its *saved request*, whose string ID is in the `wish`
+column (0 for none). The `preempt_ms` column is a victim's deadline, and 0 before a notice. The *hourly
+cap* limits how many allocations each agent type may lose.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def column(state: State, name: ColumnName) -> Column:
 
 
 def grade(state: State, row: int) -> int:
-    """Return an allocation's `victim_grade`."""
+    """Return an allocation's priority and subpriority as one number, its `victim_grade`."""
     get = state.allocations.get
     return victim_grade(get(row, "priority"), _saved_spec(state, get(row, "wish")))
 
@@ -86,7 +87,10 @@ def is_row_preemptible(state: State, row: int) -> bool:
 
 
 def is_candidate(state: State, *, any_age: bool = False) -> Mask:
-    """Select what a request may preempt from rules 2 on: `is_preemptible`, and whole migrations."""
+    """Select `is_preemptible`, and both halves of the migrations that can be preempted.
+
+    `rules1` does not use this. `any_age` ignores the minimum run time.
+    """
     mask = is_preemptible(state, any_age=any_age)
     min_run_ms = 0 if any_age else state.queue.settings.min_run_ms
     get = state.allocations.get
@@ -190,7 +194,10 @@ class Gangs:
 
     @cached_property
     def _by_saved_request(self) -> dict[int, Gang]:
-        """Index by saved request, which includes the gang's ID. A gang has one for each role."""
+        """Index the gangs by the string ID of a saved request, which includes the gang's ID.
+
+        A gang whose members differ has a saved request for each *role*, or kind of member.
+        """
         state = self._state
         among = is_running(state) if self._among is None else self._among
         saved = column(state, "wish")

@@ -4,8 +4,8 @@ A violated limit becomes a `Deficit`, and each victim that counts towards it red
 amount. For example, a quota is limited to 10 CPUs and uses 9. A request for 4 has a deficit of 3.
 
 Borrowing is not linear: what a victim frees for others depends on each quota's lending limit. Those
-deficits are therefore recomputed from an overlay of the quota tree. A budget has no deficit,
-because preemption does not refund what was spent.
+deficits are therefore recomputed from an *overlay*, a view of the quota tree without the victims.
+A budget has no deficit, because preemption does not refund what was spent.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ class Deficit:
 
 
 class QuotaTrial:
-    """The quota that some members of a target lack. No victim helps if it `exceeds_budget`."""
+    """The quota that `members` members of a request lack for the run that `target` describes.
+
+    That run starts after the victims' grace period. No victim helps if it `exceeds_budget`.
+    """
 
     def __init__(self, state: State, target: Target, members: int) -> None:
         self._state = state
@@ -124,8 +127,9 @@ class QuotaTrial:
         if shortfall.rule == checks.LIMIT and self._can_burst(quota):
             amount -= burst.max_limit(state, option.priority, quota, kind) - shortfall.limit
         agent = checks.limited_agent(state, option, shortfall.rule)
-        # The shortfall counts the other claims at their peak from now on. Only their peak from the
-        # start matters, and by then their victims may have freed more than their preemptors need.
+        # Other preemptors have claims on the quota. The shortfall counts their peak from now on, so
+        # replace that by their peak from the target's start. It can be lower, because by then their
+        # victims may have freed more than they need.
         claimed = partial(claimed_quota, state, quota, kind, option.request_id, agent)
         amount -= claimed(from_ms=0)
         amount += claimed(from_ms=self._target.start_ms)

@@ -1,12 +1,14 @@
 """Track a request's hard spread and affinity rules as victims are chosen.
 
-The rules count the allocations that carry a label, so a victim changes where the request may go:
+The rules count the *carriers* of a label, the allocations that have it, in each *domain*, such as a
+rack. So a victim changes where the request may go:
 
 - Spread and anti-affinity rules *repel*. Preempting a carrier, an *obstacle*, can open its domain.
 - Affinity rules *attract*. Preempting a domain's last carrier closes it, and `selection` refuses
   such a victim if a member is to run there.
 
-Like the capacity, the counts start from the state in which all earlier claims have completed.
+Like the capacity, the counts start from the state in which all earlier claims have completed: their
+victims are gone, and their preemptors are running.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ class LabelTrial:
         spec = target.demand.spec
         spread = [(rule.key, rule.label) for rule in spec.spread if not rule.soft]
         affinity = [rule for rule in spec.affinity if not rule.soft]
+        # Both lists hold `(attribute that defines the domains, label)`.
         self._repelling = spread + [(rule.key, rule.label) for rule in affinity if rule.anti]
         self._attracting = [(rule.key, rule.label) for rule in affinity if not rule.anti]
         # For each label, a mask of the allocation rows that have it.

@@ -1,4 +1,9 @@
-"""Build the events that announce, renew and cancel a preemption."""
+"""Build the events that announce, renew and cancel a preemption.
+
+A victim's *notice* (`Preempting`) names its preemptor and its deadline. The preemptor is 0 for a quota
+over its limits, and negative for an exhausted budget. Otherwise it is the ID of a request, reservation,
+migration's claim or pool eviction.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ def build_spared_event(state: State, allocation_id: int) -> Spared:
 
 def awaits_release(state: State, row: int) -> bool:
     """Return whether a victim keeps running past its deadline, until its owner releases it."""
+    # The `wish` column refers to the request's saved terms, or is 0 if there are none.
     saved_id = state.allocations.get(row, "wish")
     if not saved_id:
         return False

@@ -6,11 +6,12 @@ The search has four nested levels:
 2. End times (`_plan_option`): a request without a duration runs forever, or until a reservation.
    The plan with the most members wins, and then the one with the fewest victims.
 3. Members (`_plan_target`): a gang's minimum, or as many of a job array as a bisection finds.
-4. Grounds (`_attempt`): the modes of `policy`, mildest first. Each runs one `Selection`.
+4. Grounds (`_attempt`): the modes of `policy`, from plain reclaim to preemption by priority. Each
+   runs one `Selection`, which picks the victims.
 
-A plan is complete: once its victims have ended, its placements fit and the quota rules allow them.
-So nothing is preempted for a request that would still be blocked. Planning does not change the
-state.
+A *target* is one option with the start and end of its run. A plan is complete: once its victims
+have ended, its placements fit and the quota rules allow them. So nothing is preempted for a request
+that would still be blocked. Planning does not change the state.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ class Plan:
     """The placements of a target, and the victims that make room for them.
 
     Attributes:
-        victims: As `Trial.victims`. It is empty if the victims of other requests free enough.
+        victims: For each allocation row, the quota that it is reclaimed from, or "" if it is preempted
+            by priority. It is empty if the victims of other requests free enough.
     """
 
     target: Target
@@ -102,6 +104,7 @@ def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | Non
 
     for option, demand in known_options(state, queued):
         if option.demand == claim.demand:
+            # A request that has a claim respects no plans except other claims.
             target = Target(option, demand, claim.start_ms, claim.end_ms, respects=lambda _: False)
             plan = _largest(partial(attempt, target), min_members(queued), claim.members)
             if plan is not None:
@@ -117,6 +120,7 @@ def _plan_option(
     policy = VictimPolicy(state, option, demand, min_members(option), strongest_mode)
     candidates = policy.candidates(rows)
     claims = [state.planned_starts.by_id[request_id] for request_id in state.planned_starts.claims]
+    # Even without victims of its own, it may claim what other preemptors' victims leave over.
     shares_victims = policy.may_inherit(victims_of(state, claims))
     if not len(candidates) and not shares_victims:
         return None
@@ -145,7 +149,7 @@ def _end_times(state: State, option: Queued, start_ms: int) -> Iterator[int]:
     if option.duration_ms:
         yield start_ms + option.duration_ms
         return
-    yield 0
+    yield 0  # No end.
     if cutoff_ms := state.reservations.earliest_cutoff_ms(start_ms):
         yield cutoff_ms
 
@@ -212,7 +216,7 @@ def _attempt(
 
 
 def _allowances(state: State, rows: Column) -> dict[int, int]:
-    """Return how many more victims each interned agent type among `rows` may lose this hour."""
+    """Return how many more victims each agent type among `rows` may lose this hour, by string ID."""
     cap = state.queue.settings.per_hour
     if not cap:
         return {}

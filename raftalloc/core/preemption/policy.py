@@ -1,18 +1,19 @@
 """Decide whom a request may preempt: lower priorities, and quotas that borrow what it lacks.
 
-Priority preemption needs a strictly lower priority. If reclaim is enabled, it must also leave other
-quotas their nominal amounts, which they would otherwise take back.
+Priority preemption needs a strictly lower *grade*: priority, then subpriority. If reclaim is enabled,
+it must also leave other quotas their nominal amounts, which they would otherwise take back.
 
 Reclaim compares two *sides*: the branches of the quota tree in which the request and the victim
 lie, just below where their paths diverge. The request counts as already charged.
 
-- An owner, within its nominal quota, may preempt any priority. It takes a borrower below that
-  side's own nominal quota only as a last resort.
-- Under `fair`, a borrower may preempt equal or lower priorities if its share ends up no higher than
-  the victim's. This is Kueue's LessThanOrEqualToFinalShare (keps/1714-fair-sharing).
+- An *owner*, a side within its nominal quota, may preempt a borrower at any priority. Only as a last
+  resort may that leave the borrower below its own nominal quota.
+- If the reclaim setting is `fair`, a borrower may preempt equal or lower priorities if its share ends
+  up no higher than the victim's. This is Kueue's LessThanOrEqualToFinalShare (keps/1714-fair-sharing).
 
-An owner may also request kinds of which it has no nominal quota, unless such a kind is both scarce
-and owned by another quota. Two owners of different kinds would then preempt each other forever.
+A side remains an owner if it also requests kinds of which it has no nominal quota. The exception is
+a kind that the request lacks and another quota owns, or two owners of different kinds would preempt
+each other forever.
 
 For example, two teams each have a nominal quota of 4 of the 8 CPUs, and one uses all 8. The other
 team's request for 4 CPUs is an owner's, and reclaims them at any priority. A request for 6 would
@@ -85,8 +86,8 @@ class VictimPolicy:
         self._kinds = list(demand.totals(members))
         self.reclaims = state.queue.settings.reclaim != NO_RECLAIM
         self._is_fair = state.queue.settings.reclaim == RECLAIM_FAIR
-        # Quota usage with the request charged: `_initial` without any of its victims, and `_current`
-        # with those chosen so far.
+        # Two views of quota usage with the request charged. In `_initial`, its victims still run. In
+        # `_current`, those chosen so far are gone. `borrowed` is negative below the nominal quota.
         self._initial = BorrowingOverlay(state)
         if self.reclaims:
             self._initial.apply_pending_preemptions(queued.request_id)
@@ -152,7 +153,7 @@ class VictimPolicy:
         )
 
     def in_order(self, rows: list[int]) -> Iterator[int]:
-        """Yield candidates in the given order, but under reclaim from the largest borrower first."""
+        """Yield candidates from the largest borrower first, or as given in the mode `by_priority`."""
         if self._mode.by_priority:
             yield from rows
             return
@@ -219,7 +220,10 @@ class VictimPolicy:
             self._current.charge(quota, [(kind, amount) for kind, amount, _ in parts], -sign)
 
     def _sides(self, quota: int) -> tuple[TreePosition, TreePath]:
-        """Return the request's position and another quota's path, from where they diverge."""
+        """Return the request's side, and the path from another quota's side down to that quota.
+
+        For a request in root/a/x and the quota root/b/y, that is a and (b, y).
+        """
         own = self._initial.path(self._quota)
         other = self._initial.path(quota)
         split = common_prefix_length(own, other)

@@ -1,8 +1,9 @@
 """Order all nodes by the estimated cost of making room on them, in a few array operations.
 
-There is a *tier* for each grade among the candidates, lowest first. It lists the nodes on which a
-member would fit if every candidate up to that grade ended. Within a tier, nodes are ordered by the
-fewest victims that they could need, then by their youngest candidate, then by registration.
+There is a *tier* for each grade (priority and subpriority) among the candidates, lowest first. It
+lists the nodes on which a member would fit if every candidate up to that grade ended. Within a tier,
+nodes are ordered by the fewest victims that they could need, then by their youngest candidate, then
+by registration.
 
 The estimates ignore the policy and are optimistic. So a listed node can still fail, but a node that
 would work is never missing from the last tier.
@@ -38,8 +39,9 @@ class Tier:
     """The nodes that victims up to `grade` could free, cheapest first.
 
     Attributes:
-        slots: An upper bound on the members that each node fits.
-        victims: A lower bound on the victims of each node's first further member.
+        nodes: Their fleet rows, in that order.
+        slots: By fleet row, an upper bound on the members that fit.
+        victims: By fleet row, a lower bound on the victims needed to fit one more member than now.
     """
 
     grade: int
@@ -87,7 +89,10 @@ class NodeRanking:
         self.members_max = trial.capacity.members_on_nodes(self.tiers[-1].slots)
 
     def sufficient_domains(self) -> list[int]:
-        """Return the domains that could fit all members, by lowest tier, then most slots now."""
+        """Return the topology domains, such as racks, that could each fit all members.
+
+        Those of the lowest tier come first, and then those in which the most members fit now.
+        """
         capacity = self._trial.capacity
         ordered = []
         for tier in self.tiers:
@@ -112,6 +117,7 @@ class NodeRanking:
         if gangs.any():
             victims = held.by_node(np.minimum, gangs.sizes[rows], _NO_VICTIMS)
         for kind, amount in capacity.demand.node_parts:
+            # What each node lacks for one more member than the `slots` that fit now.
             missing = amount * (capacity.slots + 1) - capacity.free.free[:, kind]
             if (missing > 0).any(where=slots > 0):
                 victims_for_kind = -(-missing // held.largest(kind))  # Rounded up.

@@ -1,11 +1,15 @@
 """Keep the victims of a claim necessary and sufficient during their grace period.
 
+A *claim* keeps what victims free for their preemptor, and starts when their grace period ends.
+
 The fleet can change after victims are notified. So just before they end, their claim is planned
 again with only those victims. The unneeded ones are spared. If they no longer suffice, the claim is
 dropped, so that nothing is preempted in vain.
 
 A claim may count on what another claim's victims leave over. So when a claim ends, its victims are
-first offered to a few likely *heirs*, and only those that no heir adopts are spared.
+first offered to a few likely *heirs*, and only those that no heir adopts are spared. For example, a
+victim of 8 CPUs is preempted for request A, which needs 4, and B claims the other 4. If A is
+cancelled, B adopts the victim.
 """
 
 from __future__ import annotations
@@ -70,6 +74,7 @@ def _heirs(state: State, victims: list[int]) -> list[Promised]:
         for row in victims
         for _, _, supplier in allocations.parts(row)
     }
+    # One preemptor's victims share a deadline: the start of its claim.
     deadline_ms = allocations.get(victims[0], "preempt_ms")
 
     def rank(claim: PlannedStart) -> tuple[bool, int, int, int]:
@@ -81,7 +86,8 @@ def _heirs(state: State, victims: list[int]) -> list[Promised]:
     claims = []
     for request_id in work.counted(state.planned_starts.claims, 2):
         claim = state.planned_starts.by_id[request_id]
-        # An earlier claim would cut the victims' grace period short.
+        # Claims are *firm*, and can inherit, only with the rule `firm_claims`. An earlier claim would
+        # cut the victims' grace period short.
         if state.has_firm_claim(request_id) and claim.event.start_ms >= deadline_ms:
             claims.append(claim)
     claims.sort(key=rank)
@@ -119,6 +125,6 @@ def replace_claim(state: State, plan: Plan) -> Iterator[Event]:
 
 
 def _victim_rows(state: State, preemptor: int) -> list[int]:
-    """Return a preemptor's victims, latest request first."""
+    """Return a preemptor's victims, highest ID first, so that the oldest are spared first."""
     victim_ids = state.allocations.victim_ids(preemptor)
     return [state.allocations.row(victim_id) for victim_id in reversed(victim_ids)]

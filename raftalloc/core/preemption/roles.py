@@ -1,6 +1,7 @@
 """Choose victims for a gang whose members differ: for one role after another, then for its quota.
 
-The ordinary search handles identical members, so it runs once per role. Each role that has been
+A *role* is a demand and its number of members, such as 1 driver or 8 workers. The ordinary search
+handles identical members, so it runs once per role, with that role *in focus*. Each role that has been
 served is set aside while the next one searches, so two roles never count on the same capacity.
 
 As in `placement.roles`, the order is a heuristic. The scarcest role goes first: the one of which an

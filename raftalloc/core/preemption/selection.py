@@ -1,5 +1,9 @@
 """Choose victims until a request fits: on nodes, then on providers, then in quotas.
 
+A `Trial` holds the victims chosen so far, and shows the capacity and quota without them. A node's
+*slots* are the members that fit on it. A *grade* is a priority with its subpriority, and a *domain*
+is the nodes that share a topology attribute, such as a rack.
+
 Nodes come first, because their victims may free providers and quota too. Room is made for one
 member at a time:
 
@@ -8,7 +12,17 @@ member at a time:
 2. On each node, victims are added until the member fits, and the unneeded ones are spared.
 3. The first few nodes that work are compared by `victims.Cost`, and the cheapest keeps its victims.
 
-Every victim goes through `_try_add`, which applies `policy`, the hourly cap and gang minimums.
+A gang that must share a domain (strict pack) tries one domain after another. The calls nest like this:
+
+    run
+      _free_nodes                   all members
+        _fill or _fill_by_member    one member after another; the latter under topology rules
+          _free_best_node           steps 1 and 3
+            _free_node              step 2, through `_add_until`
+      _free_providers, _free_quota  whatever is still short, through `_add_until`
+
+Every victim goes through `_try_add`, which applies `policy`, gang minimums and the *hourly cap* on
+the victims of each agent type.
 
 For example, a HIGH request needs 4 CPUs, and two nodes of 4 are full. One runs two LOW allocations,
 and the other a single MEDIUM one. The two LOW ones are preempted, because the grade counts before
@@ -38,13 +52,17 @@ from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 
 COMPARED_MAX = 16
-"""Maximum workable nodes compared, divided among the members and the claims already made."""
+"""Maximum workable nodes compared per member. More members or claims lower it, to bound the work."""
 _FEW_MEMBERS: Final = 16
-"""The largest request that gets an exhaustive search, and the largest gang that is checked again."""
+"""Bounds two costly steps: a request with more members gets no exhaustive search, and a victim gang
+with more is not reconsidered once it has been refused."""
 
 
 class _NodeOption(NamedTuple):
-    """A node on which these victims make room for a member. Options sort cheapest first."""
+    """A node on which these victims make room for a member. Options sort cheapest first.
+
+    `victims` is as in `Trial.victims`: the quota reclaimed from, or "", by allocation row.
+    """
 
     cost: Cost
     node: int
@@ -57,7 +75,7 @@ class Selection:
     def __init__(
         self, trial: Trial, policy: VictimPolicy, candidates: Column, allowances: dict[int, int]
     ) -> None:
-        """`allowances` is the maximum number of victims by interned agent type, if limited."""
+        """`allowances` is what the hourly cap leaves, by agent type's string ID. Empty means no cap."""
         self._state = trial.state
         self._trial = trial
         self._capacity = trial.capacity
@@ -78,7 +96,10 @@ class Selection:
         self.reached_cap = False
 
     def run(self) -> bool:
-        """Add victims for every blocker, and return whether there were enough."""
+        """Add victims for every blocker, and return whether there were enough.
+
+        After a failure, the trial may still hold victims, which the caller must remove.
+        """
         return self._free_nodes() and self._free_providers() and self._free_quota()
 
     # Nodes
@@ -117,23 +138,23 @@ class Selection:
         """
         capacity = self._capacity
         labels = self._trial.labels
-        taken = np.zeros_like(capacity.slots)
+        members_by_node = np.zeros_like(capacity.slots)
         obstructed = labels.obstructed_nodes(self._candidates)
         self._placed = []
         for _ in range(self._trial.members):
             allowed = nodes & labels.allowed_nodes(self._placed)
             # Prefer a node that needs no victim, then one that the rules allow. The last resort is
             # to preempt the allocations for which the rules forbid a node.
-            spare = allowed & (capacity.slots > taken)
-            node = choose_node(self._state, capacity.free, capacity.demand, spare)
+            has_free_slot = allowed & (capacity.slots > members_by_node)
+            node = choose_node(self._state, capacity.free, capacity.demand, has_free_slot)
             if node < 0:
-                node = self._free_best_node(ranking, allowed, taken)
+                node = self._free_best_node(ranking, allowed, members_by_node)
             if node < 0:
-                node = self._free_best_node(ranking, nodes & obstructed & ~allowed, taken)
+                node = self._free_best_node(ranking, nodes & obstructed & ~allowed, members_by_node)
             if node < 0:
                 return False
             self._placed.append(node)
-            taken[node] += 1
+            members_by_node[node] += 1
             if capacity.demand.spec.gang_layout == GANG_STRICT_SPREAD:
                 nodes = nodes & (capacity.domains != capacity.domains[node])
         return True
@@ -141,7 +162,8 @@ class Selection:
     def _free_best_node(self, ranking: NodeRanking, nodes: Mask, taken: Column) -> int:
         """Make room for one more member on one of `nodes`. Return that node, or -1.
 
-        `taken` is the number of members that already count on each node.
+        `taken` is the number of members that already count on each node. A *tier* lists the nodes
+        that victims up to some grade could free, and the first tier with a workable node decides.
         """
         for tier in ranking.tiers:
             options: list[_NodeOption] = []
@@ -156,7 +178,7 @@ class Selection:
                     tier.close(node)
                     continue
                 if self._nodes_to_compare == 1:
-                    return node
+                    return node  # There is nothing to compare, so its victims stay in the trial.
                 cost = self._cost(node, victims)
                 # Take the victims back, so that the next node is tried on equal terms.
                 removed = self._trial.remove(victims)
@@ -170,7 +192,10 @@ class Selection:
         return -1
 
     def _is_unbeatable(self, cost: Cost, ranking: NodeRanking, fewest_victims: int) -> bool:
-        """Return whether a cost is below that of every node with at least `fewest_victims`."""
+        """Return whether a cost is below that of every node with at least `fewest_victims`.
+
+        A tier is sorted by that bound, so its remaining nodes then need not be tried.
+        """
         if self._trial.victims:  # The ranking's lower bounds assume that there are none yet.
             return False
         lowest_grade = ranking.tiers[0].grade
@@ -207,6 +232,7 @@ class Selection:
         if short_kinds() or not is_allowed():
             trial.remove(chosen)
         elif len(chosen) > 1:
+            # A later victim may have made an earlier one unnecessary.
             doubtful = [row for row in chosen if not trial.is_needed(row, node, members)]
             trial.prune(doubtful, can_spare)
         return [row for row in chosen if row in trial.victims]
@@ -298,19 +324,21 @@ class Selection:
     def _try_add(self, row: int, short: Kinds, scarce: Kinds, node: int) -> list[int]:
         """Add and return an allocation and those that end with it, if all the rules allow it.
 
-        `short` and `scarce` are as in `VictimPolicy.justify`. `node` is the node being freed, or -1.
+        `short` lists the kinds that are still missing, and `scarce` those that were missing when this
+        step began. `node` is the node being freed, or -1.
         """
         trial = self._trial
         gang = self._trial.gangs.of(row)
         if row in trial.victims or gang in self._refused_gangs:
             return []
         rows = trial.ending_with(row)
-        quota = self._policy.justify(rows, short + self._scarce, scarce + self._scarce)
-        if quota is None or not self._is_candidate[rows].all() or self._exceeds_cap(rows):
+        # The quota to reclaim from, "" to preempt by priority, or None if the policy refuses.
+        reclaimed_from = self._policy.justify(rows, short + self._scarce, scarce + self._scarce)
+        if reclaimed_from is None or not self._is_candidate[rows].all() or self._exceeds_cap(rows):
             if gang is not None and len(rows) > _FEW_MEMBERS:
                 self._refused_gangs[gang] = None  # Rechecking it on every node would be quadratic.
             return []
-        trial.add(dict.fromkeys(rows, quota))
+        trial.add(dict.fromkeys(rows, reclaimed_from))
         # A victim must not be the last affinity target of a member.
         if trial.labels.is_counted(row):
             placed = self._placed if node < 0 else [*self._placed, node]

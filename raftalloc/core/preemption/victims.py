@@ -43,6 +43,7 @@ class Cost(NamedTuple):
     """The rank of a victim set, as in Kubernetes' pickOneNodeForPreemption. Lower is better.
 
     Attributes:
+        highest_grade: The highest priority, with its subpriority, among the victims.
         negated_start_ms: Minus the earliest start among the victims of the highest grade, so that
             the set which loses less work wins.
         node_serial: The node's order of registration.
@@ -65,7 +66,10 @@ class _NodeResult(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class VictimSet:
-    """The allocation rows to preempt on one node, and the devices for the new member."""
+    """The allocation rows to preempt on one node, and the devices for the new member.
+
+    `row` is the node's row in the fleet.
+    """
 
     row: int
     cost: Cost
@@ -90,7 +94,7 @@ class VictimSearch:
     """The search for one request. `searched` counts node evaluations, including repeats."""
 
     def __init__(self, state: State, capacity: FreeCapacity, demand: Demand) -> None:
-        """Search the plan's `capacity`. Call `invalidate` for each node that changes."""
+        """The caller may change `capacity`, and must then `invalidate` each node that changed."""
         self._state = state
         self._capacity = capacity
         self._demand = demand
@@ -113,6 +117,7 @@ class VictimSearch:
                 stale_nodes_by_count.setdefault(len(rows), []).append(node)
         for count, nodes in stale_nodes_by_count.items():
             self.searched += len(nodes)
+            # A node has up to 2^count sets.
             batch_size = max(1, _CELLS_MAX >> min(count, EXACT_MAX))
             for begin in range(0, len(nodes), batch_size):
                 self._search(nodes[begin : begin + batch_size], candidates_by_node)
@@ -154,7 +159,8 @@ class _Candidates:
     """The resources that candidates would free on a batch of nodes.
 
     `rows`, `grades`, `started` and each array in `_gains` are `(nodes, candidates)`. `_units` is
-    `(nodes, candidates, devices)`.
+    `(nodes, candidates, devices)`. For each kind that some node lacks, `_shortfall` is the amount
+    missing on each node, and `_gains` is what each candidate would free there.
     """
 
     def __init__(
@@ -186,6 +192,7 @@ class _Candidates:
             self._models = state.fleet.model_mask(demand.models)[node_rows]
             self._device_free = capacity.device_free[node_rows]
             numbers = np.arange(self._device_free.shape[1])
+            # The `devices` column is a bit mask of GPU numbers.
             held = (columns["devices"][rows][:, :, None] >> numbers) & 1
             self._units = held * columns["device_amount"][rows][:, :, None]
 
@@ -205,7 +212,8 @@ class _Candidates:
     def select_exact(self) -> NDArray[np.bool_]:
         """Return each node's cheapest sufficient set as a `(nodes, candidates)` mask.
 
-        The first set wins a tie. A node without a sufficient set is all false.
+        Sets are numbered as in `reduce_subsets`. The one with the earliest candidates wins a tie. A
+        node without a sufficient set is all false.
         """
         candidate_count = self.rows.shape[1]
         # Start with all sufficient sets, and keep the best by each criterion of `Cost` in turn.
@@ -238,7 +246,7 @@ class _Candidates:
         prefix_fits = self.fits(partial(np.cumsum, axis=1))
         last = np.where(prefix_fits.any(axis=1), prefix_fits.argmax(axis=1), -1)
         chosen = np.arange(self.rows.shape[1]) <= last[:, None]
-        # Its last candidate is certainly needed. Try to spare the others, latest first.
+        # The prefix's last candidate is certainly needed. Try to spare the others, from back to front.
         for index in reversed(range(int(last.max()))):
             without = chosen.copy()
             without[:, index] = False

@@ -69,7 +69,10 @@ def build_grant(
         chosen = queued.terms.alternatives[placement.alternative - 1]
         demand = chosen.demand
         models = chosen.gpu_models
+    # Migration and preemption need these later. The event stores them as `wish`, and stores what is
+    # needed to requeue the allocation as `again`.
     saved = build_saved_request(models, role.constraints, queued.policy, role.terms)
+    # With this rule, a grant records its gang, so that preemption can take the gang as a whole.
     if queued.gang and state.rules.gang_identity:
         saved = replace(saved, gang_id=queued.request_id, gang_size=queued.count)
     suppliers = tuple(placement.supplier_id(state, state.kinds.column(kind)) for kind, _ in demand)
@@ -80,6 +83,7 @@ def build_grant(
     else:
         node_id = ""  # Providers supply everything.
     return Granted(
+        # A request sets aside one consecutive ID for each member.
         allocation_id=queued.request_id + member,
         request_id=queued.request_id,
         agent_id=queued.agent_id,

@@ -1,7 +1,9 @@
 """Rule out many queue buckets at once, so that an admission pass need not try each of them.
 
 Pruning never changes a decision. It removes only buckets that an attempt would find blocked.
-A *family* is the buckets that differ only in the amounts that they request.
+A *bucket* holds alike requests, and its *slot* is its index in the bucket arrays. A *family* is the
+buckets that differ only in the amounts that they request. To *block* a bucket records what it waits
+for: a status and a quota row, which is -1 unless a quota is the cause.
 """
 
 from __future__ import annotations
@@ -47,7 +49,9 @@ def prune_family(state: State, candidates: SlotMask, failed: Queued, keep: list[
     if terms.unplaced:
         return  # The buckets do not list these amounts.
     if failed.behind or (failed.gang and (terms.gang_layout or terms.is_placement_sensitive)):
-        return  # The rank is borrowed, or greedy placement may fail where a larger gang succeeds.
+        # A requeued victim (`behind`) takes its rank from its preemptor. And greedy placement may
+        # fail for a gang where it succeeds for a larger one.
+        return
     requests = state.queue.requests
     family = candidates & (buckets.family == buckets.family[requests[failed.request_id].slot])
     # A request may use what its own plan keeps, which the probe cannot.
@@ -90,4 +94,5 @@ def _common_blocker(state: State, smallest: Queued, slots: Column) -> tuple[int,
         if not isinstance(result, Blocked):
             return None
         blockers.append((result.status, result.quota_row))
+    # There are one or two blockers. If they differ, any release must retry the buckets.
     return blockers[0] if blockers[0] == blockers[-1] else (UNKNOWN, -1)

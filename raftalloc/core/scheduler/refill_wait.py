@@ -1,8 +1,12 @@
-"""Keep a request waiting for burst time under rules 1 and 2, whether or not the replica restarted.
+"""Keep a request waiting for burst time, whether or not the replica restarted.
+
+A quota may exceed its limit for a while, which uses up its *burst time*. This module runs only without
+the rule `full_burst_refill`. With that rule, exhausted burst time must refill completely anyway.
 
 Burst time refills with the clock, but releases 0.1.0 and 0.2.0 retried a blocked request only after a
-release in its quota or a full refill. Only a cached blocker recorded that wait. This module derives it
-from the stored state at the start of each entry, so that every replica has it.
+release in its quota or a full refill. Only the cached blocker of its queue bucket recorded that wait,
+and snapshots omit it. This module derives the blocker from the stored state at the start of each log
+entry, so that every replica has it.
 """
 
 from __future__ import annotations
@@ -66,6 +70,7 @@ def _is_retry_due(state: State, row: int) -> bool:
     previous_ms = state.freed.previous_entry_ms
     if row not in burst.refilled_since(state, previous_ms):
         return False
+    # Why each allocation that ended at the previous entry's time did so, in order.
     reasons = state.allocations.tombstones.reasons_at(previous_ms)
     if reasons[-1:] == [PREEMPTED] and not state.queue.settings.grace_ms:
         return True  # Without a grace period, a victim can end in the entry's final `settle`.

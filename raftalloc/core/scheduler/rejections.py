@@ -98,7 +98,7 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
 
 
 def _dedicated_pool_in_the_way(state: State, demand: Demand, members: int) -> str:
-    """Return a closed pool that the demand names, or that it needs in order to fit."""
+    """Return a pool that is dedicated to others (*closed*), and that the demand names or needs."""
     pools = state.pools.by_name.values() if state.pools.by_tenant else ()
     closed = [pool.name for pool in pools if pool.dedicated_to and pool.name not in demand.admitted]
     if demand.spec.pool in closed:

@@ -1,9 +1,9 @@
 """Requeue a preempted allocation as a new request. A gang that ends as a whole returns as one.
 
-An allocation saves its original request only if it opted into requeueing. The new request has the
-original demand, full duration and wait timeout. Its age restarts; otherwise it would return overdue
-and overtake every request made since. It never ranks ahead of its pending preemptor (see
-`order.ranking`).
+An allocation saves its original request, in the `again` column, only if it opted into requeueing.
+The new request has the original demand, full duration and wait timeout. Its age restarts; otherwise
+it would return overdue and overtake every request made since. It never ranks ahead of its pending
+preemptor, which `Queued.behind` names (see `order.ranking`).
 
 Only victims ended at their grace deadline are requeued. A release during the grace period means
 that the work is finished.
@@ -22,6 +22,7 @@ from raftalloc.core.state.root import State
 def build_requeue_spec(state: State, queued: Queued, waited_ms: int) -> RequeueSpec:
     """Capture the request fields needed to requeue an allocation."""
     return RequeueSpec(
+        # The original timeout: the time left plus the time already waited.
         wait_ms=queued.deadline_ms - state.now_ms + waited_ms,
         demand=queued.demand,
         gpu_models=queued.gpu_models,
@@ -45,6 +46,7 @@ def _members_to_requeue(state: State, row: int) -> int:
         return 1
     # The saved request (`wish`) names the gang, so its members share one string ID.
     preempt_times = columns["preempt_ms"][columns["wish"] == saved_id]
+    # `preempt_ms` is the deadline of a victim, and 0 for a member that keeps running.
     if not preempt_times.all():
         return 1
     return gang_size if len(preempt_times) == 1 else 0
@@ -57,6 +59,7 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
     spec_id = allocations.get(row, "again")
     if not spec_id or state.pending_count() >= pending.PENDING_MAX:
         return None
+    # A migrating allocation has a replacement on another node.
     replacement = allocations.row(allocations.get(row, "replacement"))
     if replacement >= 0 and state.is_uncharged(replacement):
         return None  # The work lives on in the replacement, which is requeued if it ends too.

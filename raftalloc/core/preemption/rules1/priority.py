@@ -1,6 +1,6 @@
 """Preempt allocations for a pending request of strictly higher priority.
 
-A request blocked only by capacity searches when it reaches the head of its bucket, and every
+A request blocked only by capacity searches when it becomes the first of its queue bucket, and every
 `SEARCH_INTERVAL_MS` afterwards. Victims get a `Preempting` event and `grace_ms` to release. The
 request claims their capacity. They are spared if it leaves or its placement becomes infeasible.
 
@@ -20,8 +20,8 @@ victims, lowest priority and youngest first, until the request fits, then drops 
 reverse order. That set is minimal but may not be the smallest.
 
 Gangs of up to `GANG_MAX` members are placed one member at a time, using free capacity first. Each
-member considers the `ROWS_MAX` earliest registered nodes, excluding those with bookings or planned
-starts. Provider resources must already be free.
+member considers the `ROWS_MAX` earliest registered nodes, excluding those with upcoming reservations or
+planned starts. Provider resources must already be free.
 """
 
 from __future__ import annotations
@@ -109,6 +109,7 @@ def _plan_above_nominal(
     plan = _plan_option(state, option, demand, members, safe_alone)
     if plan is None or preserves_nominal_quotas(state, queued, demand, plan.victims):
         return plan
+    # Each victim was safe alone, but together they take too much. Use a set that is safe as a whole.
     safe_together = filter_borrowed(state, queued, demand, candidates, cumulative=True)
     return _plan_option(state, option, demand, members, safe_together)
 
@@ -168,7 +169,7 @@ def _group_by_node(state: State, candidates: Column) -> dict[int, list[int]]:
 
 
 def uncommitted_rows(state: State) -> Mask:
-    """Return a `(rows,)` mask of ready rows without bookings or planned starts."""
+    """Return a `(rows,)` mask of ready rows without upcoming reservations or planned starts."""
     fleet = state.fleet
     uncommitted = fleet.is_ready.copy()
     taken = [

@@ -1,10 +1,11 @@
 """Preempt borrowers to return lent quota to its owner or to even out borrowing.
 
 A pending request may preempt other quotas that borrow a kind it lacks. The two sides are compared
-where their paths in the quota tree diverge, with the request already charged:
+where their paths in the quota tree diverge, with the request already charged. By reclaim setting:
 
-- `own`: a side within its nominal quota for every requested kind may preempt any priority.
-- `fair`: otherwise it may preempt only equal or lower priorities. Its share must be below the
+- `own` or `fair`: an *owner*, a side within its nominal quota for every requested kind, may preempt
+  any priority.
+- `fair` only: any other side may preempt equal or lower priorities. Its share must be below the
   victim's share before, and at most that share afterwards unless the victim's weight is 0.
 
 Victims come from the highest share first, then by lowest priority and youngest. Their side must not
@@ -14,8 +15,8 @@ the borrowed amount. Unneeded victims are then dropped.
 This is Kueue's fair preemption (keps/1714-fair-sharing) with the LessThanOrEqualToFinalShare
 strategy. See also docs/concepts/quotas.md.
 
-The search first frees capacity for each member, comparing the `ROWS_MAX` rows with the smallest
-shortfall by the cost rules of `priority`. It then frees any quota still needed.
+The search first frees capacity for each member, comparing the `ROWS_MAX` nodes or providers with the
+smallest shortfall by the cost rules of `priority`. It then frees any quota still needed.
 """
 
 from __future__ import annotations
@@ -256,7 +257,7 @@ class _ReclaimSearch:
         # No victims means that capacity is not the blocker.
         if shortfall.missing_kinds() or not victims:
             return None
-        # The last victim is certainly needed. Try to spare the others, latest first.
+        # The last victim is certainly needed. Try to spare the others, last chosen first.
         for victim in reversed(victims[:-1]):
             shortfall.change(victim, -1)
             if shortfall.missing_kinds():
@@ -294,7 +295,7 @@ class _ReclaimSearch:
             if not selected:
                 return False
             victims += selected
-        # Try to spare all but the last victim, latest first.
+        # Try to spare all but the last victim, in reverse order of choice.
         for victim in reversed(victims[:-1]):
             borrower_row = self._selection.victim_quotas[victim]
             self._deselect(self._selection, victim)

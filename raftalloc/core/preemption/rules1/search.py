@@ -1,4 +1,8 @@
-"""Run preemption for a pending request: quota reclaim first, then priority."""
+"""Run preemption for a pending request: quota reclaim first, then priority.
+
+The victims get a notice, and the request gets a *claim*: a planned start at the end of their grace
+period. A `Sought` event records when the request next searches.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,7 @@ def try_preempt(state: State, pending: PendingRequest) -> Iterator[Event]:
         quota = plan.quotas.get(row, "")
         yield build_preempting_event(state, row, queued.request_id, deadline_ms, quota)
     end_ms = deadline_ms + queued.duration_ms if queued.duration_ms else 0
+    # `held` marks the planned start as a claim.
     yield build_planned_start_event(
         state, plan.option, plan.placements, deadline_ms, end_ms, held=True
     )

@@ -2,6 +2,8 @@
 
 Adding a plan only takes resources away, so bisection finds the shortest prefix of the plans that
 blocks the request. The last plan of that prefix is reported.
+
+Without the rule `recorded_blockers`, no plan is named.
 """
 
 from __future__ import annotations
@@ -26,13 +28,17 @@ KEPT_FOR_WAIT = Rejection(rejections.NO_CAPACITY, "priority")
 def check_held(
     state: State, queued: Queued, demand: Demand, extra_starts: tuple[PlannedStart, ...] = ()
 ) -> Rejection | None:
-    """Return a rejection if only planned starts stop a request that `try_start` has blocked."""
+    """Return a rejection if only plans stop a request that `try_start` has blocked.
+
+    `extra_starts` are plans to count in addition to those in the state.
+    """
     if not state.rules.recorded_blockers or not (state.has_plans or extra_starts):
         return None
     if isinstance(try_around(state, FreeCapacity(state), queued, demand, ()), Blocked):
         return None
     protected = ProtectedStarts(state, queued, extra_starts)
     plans = list(filter(protected.includes, (*state.planned_starts.by_id.values(), *extra_starts)))
+    # The plans whose quota and topology rules count too, and not only their capacity.
     with_quota = protected.without_claims()
 
     def blocker_through(last: int) -> Blocked | None:

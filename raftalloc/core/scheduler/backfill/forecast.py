@@ -3,6 +3,9 @@
 A projection to some time is the capacity free now, plus what ends by then, minus the reservations
 and earlier plans in force then. It falls only where a reservation or plan starts. The capacity free
 throughout an interval is therefore the minimum over its start and those times within it.
+
+For example, 2 cores are free, 6 more are released at 10:00, and 4 are reserved from 11:00. Then 8
+are free throughout 10:00 to 11:00, but only 4 throughout 10:00 to 12:00.
 """
 
 from __future__ import annotations
@@ -71,7 +74,8 @@ def known_ends(forecast: ReleaseForecast, ahead: EarlierStarts) -> Column:
 class IntervalCapacity:
     """Minimum free capacity over time intervals, net of reservations and earlier plans.
 
-    `awaited` holds the rows of open-ended allocations that are assumed to have ended.
+    `ahead` are the plans to respect. `awaited` holds the rows of allocations that have no end time,
+    but are assumed to have ended.
     """
 
     def __init__(self, forecast: ReleaseForecast, ahead: EarlierStarts, awaited: Column) -> None:
@@ -102,7 +106,7 @@ class IntervalCapacity:
         return self._wrap(free, device_free)
 
     def upper_bound(self, at_ms: int) -> FreeCapacity:
-        """Return the capacity without bookings and plans, which never decreases with time."""
+        """Return the capacity without reservations and plans, which never decreases with time."""
         releases = self._forecast.schedule(victims=True)
         return self._wrap(*timeline.project_releases(releases, at_ms))
 
@@ -120,14 +124,14 @@ class IntervalCapacity:
         return np.bincount(nodes[nodes >= 0], minlength=len(state.fleet.is_node))
 
     def _wrap(self, free: Column, device_free: Column) -> FreeCapacity:
-        """Wrap projected arrays, disabling further lookahead."""
+        """Build a `FreeCapacity` from a projection, adding what the awaited allocations hold."""
         state = self._forecast.state
         work.spend(50 + free.size // 100)
         capacity = FreeCapacity(state)
         capacity.free = np.asfortranarray(free)
         capacity.device_free = device_free
         capacity.score = score_rows(capacity.free, capacity.weights)
-        capacity.planned_starts = None
+        capacity.planned_starts = None  # The projection has already looked ahead.
         if self._awaited_totals is not None:
             amounts, device_units = self._awaited_totals
             capacity.free += amounts

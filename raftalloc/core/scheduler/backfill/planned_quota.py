@@ -2,6 +2,12 @@
 
 A request delays a planned start if it is still running then, and takes headroom that the plan needs
 under some rule. Budgets are not forecast: they are consumed over time, and no release refills them.
+
+A *charge* is what a request would add to its quotas, and *headroom* is what a quota rule still
+allows. A `Shortfall` reports one rule's headroom as `free`, and here need not be a violation.
+
+For example, a quota of 8 cores has 6 in use until 10:00, when a request for 8 is planned. A new
+request for 2 fits now, but conflicts with the plan unless it ends by 10:00.
 """
 
 from __future__ import annotations
@@ -101,6 +107,7 @@ class QuotaForecast:
             for row in state.quotas.chain(leaf):
                 before = load.item(row, column)
                 load[row, column] = min(before + change, NO_LIMIT)
+                # Only usage beyond a quota's private, unlent amount reaches its parent.
                 change = parent_load_delta(before, change, lending.private.item(row, column))
 
         def booked(row: int) -> int:
@@ -196,7 +203,7 @@ def find_conflict(
     bounded = bounded_quotas(state, charge.agent_type)
     if not bounded:
         return None
-    # A resize leaves the number of allocations unchanged.
+    # A resize leaves the number of allocations unchanged, so a second charge cancels its count.
     new = [charge, replace(charge, parts=(), members=-1)] if is_resize else [charge]
     charges = [(plan, planned_charge(state, plan)) for plan in plans]
     for plan, planned in work.counted(charges):

@@ -8,8 +8,8 @@ For example, a node has 8 cores, of which 6 are in use until 10:00, and a reques
 At 9:00, a request for 2 cores arrives. The pending one is planned for 10:00, so the new one starts
 only if its duration is at most an hour.
 
-- The heads of the first `depth` blocked buckets are protected. This is conservative backfill with
-  bounded depth, as in Slurm's backfill.c. Depth 1 is EASY backfill.
+- The heads of the first `depth` blocked buckets are protected, where `depth` is a queue setting. This
+  is conservative backfill with bounded depth, as in Slurm's backfill.c. Depth 1 is EASY backfill.
 - A request blocked by a quota is planned only when overtaken from within that quota.
 - Plans rely on known end times (`start_search`). An overdue request is protected at any depth
   (`order.overdue`), and gets an overdue hold if it must wait for allocations without an end time.
@@ -20,7 +20,9 @@ only if its duration is at most an hour.
 - After a failed search (`Unpromised`), the request can be overtaken and is not planned again for
   `REPLAN_INTERVAL_MS`.
 
-Rules 1 plan neither quota nor holds.
+Plans cover quota only with the rule `planned_quota`, and requests become overdue only with
+`overdue_holds`. With `firm_claims`, a preemptor that has a claim yields to none of these plans, and
+claims do not count towards `PLANNED_STARTS_MAX`.
 """
 
 from __future__ import annotations
@@ -92,6 +94,7 @@ def plan_starts_ahead(
             new_starts.append(build_planned_start(event))
     if 0 < duration_ms <= short_run_ms(state):
         events += _close_holds(forecast, queued, state.now_ms + duration_ms, new_starts)
+        # A hold that was planned and then closed in this call keeps only its last event.
         last_by_request = {event.request_id: event for event in events}
         events = list(last_by_request.values())
     return events
@@ -100,7 +103,10 @@ def plan_starts_ahead(
 def _search_outcome(
     state: State, request_id: int, start: Start | None
 ) -> Promised | Unpromised | None:
-    """Return the event that records a search, which found `start` or nothing."""
+    """Return the event that records a search, which found `start` or nothing.
+
+    `Promised` stores a plan. `Unpromised` records a search that gave none, and when to try again.
+    """
     plan = state.planned_starts.by_id.get(request_id)
     has_valid_plan = plan is not None and not overdue.is_outdated(state, plan)
     if plan and has_valid_plan and (start is None or start.start_ms >= plan.event.start_ms):
@@ -220,7 +226,7 @@ def always_counts(state: State, slot: int) -> bool:
     head = state.queue.requests[state.queue.buckets.at(slot).head]
     queued = head.queued
     if queued.behind:
-        return False  # Its rank depends on its preemptor.
+        return False  # It is a requeued victim, whose rank depends on its preemptor.
     if queued.request_id in state.planned_starts.by_id:
         return True
     return not (
@@ -275,7 +281,8 @@ def _can_plan(state: State) -> bool:
 def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]:
     """Yield the first `depth` bucket heads ahead of `queued` that have a plan or lack capacity.
 
-    Also yield up to `depth` heads among them that compete with it for quota.
+    With the rule `planned_quota`, also yield up to `depth` *quota rivals* on the way: heads that are
+    blocked by a quota on the path of `queued`.
     """
     buckets = state.queue.buckets
     requests = state.queue.requests

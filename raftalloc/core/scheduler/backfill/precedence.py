@@ -3,6 +3,9 @@
 Keeping resources idle is pointless in two cases. Short work delays an overdue hold only a little.
 And a request that could preempt or reclaim from the plan's owner would take them back anyway.
 
+A quota's *nominal* amount is its own share. Others may borrow it while it is idle, and it *reclaims*
+the amount by preempting them. A *grade* is a priority and subpriority in one number.
+
 These checks compare two requests. `core.preemption` chooses the actual victims.
 """
 
@@ -28,7 +31,10 @@ SHORT_RUNS_PER_INTERVAL = 12
 
 
 def short_run_ms(state: State) -> int:
-    """Return the longest duration that backfills into a hold, and so may delay its request."""
+    """Return the longest duration that backfills into a hold, and so may delay its request.
+
+    It is 0, so that nothing does, without backfill or without the rule `bounded_holds`.
+    """
     settings = state.queue.settings
     if not state.rules.bounded_holds or settings.backfill == NO_BACKFILL:
         return 0
@@ -47,6 +53,7 @@ def may_pass(state: State, queued: Queued, plan: PlannedStart) -> bool:
         return True
     if settings.reclaim == NO_RECLAIM or not state.quotas.lending.active:
         return False
+    # Reclaim applies if the request stays within a nominal amount while the owner would borrow.
     return _is_within_nominal(state, queued, owner) and not any(
         _fits_nominal(state, row, plan.event.total())
         for row in _separate_quotas(state, owner, queued)

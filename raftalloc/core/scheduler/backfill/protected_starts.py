@@ -1,9 +1,13 @@
 """Select the plans that a request must not delay.
 
-A request respects the claims of all other preemptors, the other plans of requests that rank ahead
-of it, and the capacity kept for migrations and reservations that it does not outrank. There are two
-exceptions: a preemptor with a claim respects only claims, and `precedence` lets some requests pass
-an overdue hold.
+A request respects:
+
+- Every other request's *claim*, which keeps what victims free for their preemptor.
+- The other plans of the requests that rank ahead of it.
+- The *wait holds* of migrations and reservations, unless it outranks one that is not a claim.
+
+With the rule `firm_claims`, there are two exceptions. A request that has a claim respects only other
+requests' claims, and `precedence` lets some requests pass an overdue hold.
 """
 
 from __future__ import annotations
@@ -63,7 +67,11 @@ class ProtectedStarts:
         ]
 
     def without_claims(self) -> list[PlannedStart]:
-        """Return the protected starts whose quota and topology rules must be respected too."""
+        """Return the protected starts whose quota and topology rules must be respected too.
+
+        Claims are left out, because the quota and topology checks count them separately. So are the
+        plans that the request `may_pass`.
+        """
         state = self._state
         return [
             plan

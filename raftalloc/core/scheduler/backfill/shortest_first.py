@@ -1,6 +1,12 @@
 """Fill the time before a planned start with the shortest requests first (Tsafrir et al., 2007).
 
 The queue order still decides which requests get plans, and all grants on nodes without one.
+
+For example, a node is kept for a large request from 10:00, and requests for 50 and then 10 minutes
+could each run there before that. The second takes the first one's turn.
+
+This needs the rule `shortest_backfill`. `candidates` selects the buckets that the admission pass has
+yet to try.
 """
 
 from __future__ import annotations

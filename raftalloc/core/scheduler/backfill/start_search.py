@@ -7,7 +7,7 @@ order, against what stays free throughout the request's run.
 
 An allocation without an end time is *open-ended*. For an overdue request, the search may *await*
 such allocations: it assumes that they have ended. The result is then an overdue hold, which keeps
-freed resources for the request until it expires. Three rules keep holds useful:
+freed resources for the request until it expires. Three measures keep holds useful:
 
 - Allocations that outlast a hold are not awaited again, so one that never ends idles resources
   only once.
@@ -60,7 +60,7 @@ from raftalloc.core.state.queue.pending import NOT_OVERDUE_YET, PendingRequest
 from raftalloc.core.state.root import State
 
 SCAN_MAX = 32
-"""Consecutive start times tried per search. From rules 2, it then goes on in doubling steps."""
+"""Consecutive start times tried. With the rule `planned_quota`, a search goes on in doubling steps."""
 MEMBERS_MAX = 1_024
 """A hold for several gangs has at most this many members."""
 NARROW_HOLD_FACTOR = 3
@@ -91,7 +91,11 @@ class Start:
 def earliest_start(
     forecast: ReleaseForecast, queued: Queued, extra_starts: EarlierStarts
 ) -> Start | None:
-    """Find a request's earliest start that respects the plans ahead of it, if any."""
+    """Find a request's earliest start that respects the plans ahead of it, if any.
+
+    The first search relies only on known end times. If the request may have a hold, further ones
+    await the recent open-ended allocations, and then all. Each is less certain than the one before.
+    """
     state = forecast.state
     pending = state.queue.requests[queued.request_id]
     ahead = _plans_ahead(state, queued, extra_starts)
@@ -115,9 +119,9 @@ def earliest_start(
     best = best or _hold_on_throttled_nodes(forecast, pending, ahead)
     if best is None:
         return None
-    count = overdue.waiting_starts(state, pending)
-    if count > 1:
-        best = _cover_bucket(forecast, pending, ahead, best, count)
+    waiting_count = overdue.waiting_starts(state, pending)
+    if waiting_count > 1:
+        best = _cover_bucket(forecast, pending, ahead, best, waiting_count)
     if state.queue.settings.backfill == NO_BACKFILL:
         # Nothing may run before the start, so the resources are kept from now on.
         hold = best if best.expires_ms else _to_hold(state, pending, best)
@@ -172,6 +176,8 @@ def _cover_bucket(
 
 def _all_awaitable(state: State, pending: PendingRequest) -> Column:
     """Return the rows of the open-ended allocations that are not known to outlast a hold."""
+    # Allocations granted before `long_running_ms` have outlasted a hold. A request that has had
+    # none uses the time learned from the holds of other requests.
     is_first = pending.long_running_ms == NOT_OVERDUE_YET
     since_ms = state.queue.long_running_ms if is_first else pending.long_running_ms
     if pending.started:  # Each member that starts renews the hold, which may thus never expire.
@@ -191,7 +197,12 @@ def _awaitable(state: State, pending: PendingRequest) -> Iterator[Column]:
 
 
 def _to_hold(state: State, pending: PendingRequest, start: Start) -> Start:
-    """Extend a start into a hold. It keeps no capacity if only quota is short."""
+    """Extend a start into a hold. It keeps no capacity if only quota is short.
+
+    The request may start at any time until the hold expires, so the planned end moves out as far:
+
+        start_ms |--- hold_ms ---| expires_ms |--- duration ---| end_ms
+    """
     ((option, demand),) = known_options(state, start.option)
     hold_ms = state.queue.hold_ms(pending)
     has_quota = any(options_within_quota(state, pending.queued))
@@ -260,6 +271,7 @@ class _Search:
     def run(self) -> Start | None:
         """Return the earliest start of any option. The first listed wins a tie."""
         state = self._state
+        # Without the rule `planned_quota`, only an option that has quota now can be planned.
         list_options = known_options if state.rules.planned_quota else options_within_quota
         options = list_options(state, self._queued)
         starts = (self._plan_option(option, demand) for option, demand in options)
@@ -307,7 +319,8 @@ class _Search:
         def has_capacity(at_ms: int) -> bool:
             return bool(self._place(self._capacity.upper_bound(at_ms), option, demand, at_ms))
 
-        # A placement spec can add topology rules or alternatives, so do not cache its failure.
+        # Remember a request that would not fit even after every known end. One with further `terms`,
+        # such as topology rules or alternatives, may fail for other reasons, and is not remembered.
         if self._queued.terms == NO_PLACEMENT_SPEC and not has_capacity(_NEVER_MS):
             state.caches.unplannable[option.request_id] = None
             return None
@@ -355,6 +368,7 @@ class _Search:
         if rows := self._throttled:  # A node stays throttled unless an allocation on it ends.
             is_unchanged = (capacity.free[rows] <= state.fleet.matrix.free[rows]).all(axis=1)
             capacity.free[np.array(rows)[is_unchanged]] = 0
+        # With this rule, topology rules count only the allocations that remain at `at_ms`.
         if state.rules.planned_quota:
             for rule in repelling_rules(demand.spec):
                 capacity.label_counts[rule.label] = self._capacity.label_counts(
@@ -363,6 +377,7 @@ class _Search:
         # Quota is checked, and resources are held, only for an elastic gang's minimum.
         if not members and (self._is_hold or self._plans_quota):
             members = required_members(state, option)
+        # The end is 0 because `capacity` already covers the whole run.
         return place_members(state, capacity, option, demand, 0, members)
 
     def _has_quota(

@@ -2,6 +2,9 @@
 
 `Caches.unplannable` lists the requests that would not fit even after every known end. Of all
 releases, only that of an allocation without a known end adds to this long-term capacity.
+
+For example, a request needs all 8 cores of a node on which a service without an end holds 2. No
+search can succeed until that service is released, however many timed jobs end.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ def may_enable_plan(state: State, rows: Column) -> Mask:
     buckets = state.queue.buckets
     requests = state.queue.requests
     columns = state.allocations.table.columns
-    # Include victims, since the search does not always count on those of an exceeded quota.
+    # Select those without an end time. A victim has a deadline instead, but is included because the
+    # search does not always count on it.
     may_enable: Mask = columns["ends_ms"][rows] == 0
     ending = rows[may_enable]
     if not len(ending):
@@ -38,6 +42,7 @@ def may_enable_plan(state: State, rows: Column) -> Mask:
         kinds = np.flatnonzero(need)
         fits |= (free[:, kinds] >= need[kinds]).all(axis=1)
     fits &= nodes >= 0
+    # Keep only those on a node where some unplannable request could then fit.
     may_enable[may_enable] = fits[node_indexes]
     return may_enable
 

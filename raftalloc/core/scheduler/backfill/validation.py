@@ -47,7 +47,11 @@ def drop_missed_starts(state: State) -> Iterator[Event]:
 
 
 def _is_claim_in_progress(state: State, request_id: int) -> bool:
-    """Return whether a claim's victims or members may be left over for the next `settle`."""
+    """Return whether a preemptor is late only because `settle` has left work for its next call.
+
+    Its victims may have yet to end, or its members to start. Only a *firm* claim, one under the rule
+    `firm_claims`, is kept meanwhile.
+    """
     return state.has_firm_claim(request_id) and (
         state.freed.any() or state.deadlines.due(state.now_ms) is not None
     )
@@ -75,13 +79,15 @@ def _is_feasible(state: State, planned: PlannedStart) -> bool:
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_ready[row]:
             return False
-        # The load may come from the allocations that a hold waits for.
+        # A throttled node accepts only critical work. A hold stays, because the load may come from
+        # the allocations that it waits for.
         if (
             row in state.fleet.throttled
             and queued.priority < CRITICAL
             and not planned.is_overdue_hold
         ):
             return False
+        # Without this rule, a plan survives changes to its supplier's pool, attributes and taints.
         if state.rules.pools and not _may_supply(state, queued, row, planned):
             return False
         if planned.is_overdue_hold:

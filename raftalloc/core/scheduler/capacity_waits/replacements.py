@@ -1,4 +1,9 @@
-"""Describe the replacement of a migrating allocation as a request."""
+"""Describe the replacement of a migrating allocation as a request.
+
+A migration first grants a *replacement* elsewhere, and then ends the original. In the allocation
+table, the original's `replacement` and the replacement's `replaces` name each other. The `wish` column
+refers to the placement requirements that were saved with the grant.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +64,10 @@ def load_saved_request(state: State, row: int) -> SavedRequest:
 
 
 def shared_providers(state: State, row: int) -> dict[int, int]:
-    """Return the provider rows that an allocation's replacement keeps using, by kind column."""
+    """Return the provider rows that an allocation's replacement keeps using, by kind column.
+
+    Without the rule `migration_charged_once` there are none, and it needs its own amounts.
+    """
     fleet = state.fleet
     agent_type = state.strings.text(state.allocations.get(row, "agent_type"))
     return {
@@ -81,7 +89,11 @@ def build_moving_request(state: State, row: int) -> Replacement:
 
 
 def competes(state: State, row: int, deadline_ms: int) -> bool:
-    """Return whether an allocation that must leave by a deadline (0 for none) competes for a place."""
+    """Return whether an allocation that must leave by a deadline (0 for none) competes for a place.
+
+    If so, it may keep freed capacity, preempt, and make a pool grow. That needs the rule
+    `capacity_waits`.
+    """
     get = state.allocations.get
     if not state.rules.capacity_waits:
         return False

@@ -20,15 +20,19 @@ from raftalloc.core.state.deadlines import TimerType
 from raftalloc.core.state.root import State
 
 RIVALS_MAX: Final = 16
-"""Maximum bucket heads considered, by descending priority and then by age."""
+"""Maximum pending requests considered: the first of each queue bucket, by priority and then age."""
 DELAY_MS: Final = 1_000
 
 
 def give_way(
     state: State, need: CapacityAwaited, slots: list[waits.Slot]
 ) -> CapacityAwaited | None:
-    """Return a brief hold on these slots, or None if the owner may take them now."""
+    """Return a wait that briefly holds these slots, or None if its owner may take them now.
+
+    `need` describes the owner's wait, and `slots` are the places found for it, one per node.
+    """
     old = state.waits.by_id.get(need.owner_id)
+    # Too many waits exist to begin another.
     if old is None and not waits.may_begin(state, need.priority):
         return None
     if old is not None and old.claim_id:
@@ -43,6 +47,7 @@ def _is_higher_wait_due(state: State, need: CapacityAwaited) -> bool:
     for other in work.counted(state.waits.by_id.values(), 2):
         leaves_same_node = need.node_id and other.node_id == need.node_id
         if other.priority > need.priority and not leaves_same_node:
+            # A migration's timer belongs to the node that it leaves. A reservation has its own.
             times = (
                 state.current_deadline(TimerType.DRAIN_RETRY, other.node_id),
                 state.current_deadline(TimerType.POOL_EVICTION, other.node_id),

@@ -1,7 +1,11 @@
 """Rank the migrations and reservations that wait for capacity, and choose what is kept for them.
 
 A *wait hold* keeps capacity on chosen nodes from the requests that do not outrank the wait, so that
-small releases add up. It acts like a planned start.
+small releases add up. It acts like a planned start. A migration that preempts has a *claim*: a hold
+on what its victims free, which no priority outranks. Their notices name its `claim_id`.
+
+A wait's *owner* is the allocation, reservation or template that needs the room. In the functions
+below, `need` is the wait as it would be recorded now, without a hold, and `old` is the stored one.
 
 The hold goes where room is expected soonest. `keep_waiting` supposes that the work expected to end
 within a horizon has ended, and takes the shortest horizon at which the owner fits. Work without an
@@ -75,6 +79,7 @@ def awaited_start_ms(state: State, template: Template) -> int:
     key = template.first_without_capacity() if state.rules.capacity_waits else None
     if key is None:
         return 0
+    # The key is an occurrence's start, or 0 for a conditional reservation.
     start_ms = max(key or template.event.start_ms, state.now_ms)
     return start_ms if start_ms <= state.now_ms + HORIZON_MS else 0
 
@@ -111,6 +116,7 @@ def plans_ahead_of_migration(state: State, allocation_id: int) -> list[PlannedSt
     if wait is None:
         return [*state.planned_starts.by_id.values(), *state.waits.holds.values()]
     ahead = plans_ahead(state, wait.priority, allocation_id)
+    # A migration with a claim of its own respects only other claims.
     return [plan for plan in ahead if plan.is_claim or not wait.claim_id]
 
 
@@ -170,6 +176,7 @@ def may_begin(state: State, priority: int) -> bool:
 
 def _stays_in_place(state: State, old: CapacityAwaited, need: CapacityAwaited) -> bool:
     """Return whether a wait's hold still matches its need, and is not due for review."""
+    # A wait without suppliers has no hold. An empty demand stands for whole nodes.
     if not old.suppliers or need.demand not in ((), old.demand):
         return False
     if not _has_ready_suppliers(state, state.waits.holds[old.owner_id]):

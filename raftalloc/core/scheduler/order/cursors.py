@@ -1,8 +1,9 @@
 """Track the request to try next in each queue bucket during one admission pass.
 
-A bucket is first come, first served, unless a reservation, plan or budget blocks only its longer
-requests. A cursor then moves to the next request that is shorter than all blocked ones, and the
-bucket takes that request's place in the queue order.
+A *bucket* holds the pending requests that differ only in duration. It is first come, first served,
+unless a reservation, plan or budget blocks only its longer requests. A cursor then moves to the next
+request that is shorter than all blocked ones, and the bucket takes that request's place in the queue
+order (`set_candidate`).
 
 For example, a bucket has requests for 3, 4, 2 and 1 hours, and a reservation needs the node in 90
 minutes. The cursor fails at 3, skips 4, fails at 2, and reaches 1, which starts.
@@ -63,7 +64,10 @@ class BucketCursors:
     def advance(
         self, bucket: QueueBucket, queued: Queued, demand: Demand, blocker: Blocked | None
     ) -> Blocked | None:
-        """Record an attempt. Return the bucket's blocker, or None to keep trying it."""
+        """Record an attempt at `queued`, whose `blocker` is None if it was not blocked.
+
+        Return the blocker of the whole bucket, or None to keep trying it.
+        """
         cursor = self._cursors.get(bucket.slot)
         if cursor is None:
             if blocker is None:
@@ -100,7 +104,8 @@ class BucketCursors:
         claims = state.planned_starts.claims
         claimants = (request_id for request_id in claims if request_id in bucket.requests)
         if queued.request_id not in claims and any(map(state.has_firm_claim, claimants)):
-            return None  # The probe cannot use the capacity that a shorter request has claimed.
+            # Another request here has victims. It may use what they free, but the probe may not.
+            return None
         probe = try_start(state, replace(queued, duration_ms=1), demand)
         if not isinstance(probe, Blocked):
             return None
@@ -115,6 +120,7 @@ class BucketCursors:
         remaining = iter(
             [request_id for request_id in bucket.requests if request_id > queued.request_id]
         )
+        # Nothing is blocked yet, so even a request without a duration counts as shorter.
         return _Cursor(bucket, queued.request_id, remaining, _FOREVER + 1)
 
     def _next_shorter(self, cursor: _Cursor) -> Blocked | None:

@@ -4,13 +4,17 @@ A request is overdue once it has aged past every priority (`ranking.is_overdue`)
 looks only at the first few buckets. This module looks at the whole queue, so that requests which
 cannot be planned hide no others.
 
-Plans leave capacity idle and searches cost time, so both are limited:
+A *search* looks for a request's earliest start, and a *plan* keeps resources for that start. Only the
+*head* of a bucket of alike requests is planned. Plans leave capacity idle and searches cost time, so
+both are limited:
 
 - A request waits for its plan while earlier overdue requests have too many plans, in total or of
-  its agent type, or while their plans cover too much of the nodes that it can use.
+  its agent type, or, with the rule `bounded_holds`, while their plans cover too much of the nodes
+  that it can use.
 - Searches pause while too many have recently failed.
 
-The limits on plans count only earlier requests, so they never hold back the oldest.
+The limits on plans count only earlier requests, so they never hold back the oldest. They ignore
+*claims*, the plans of preemptors. Request IDs ascend with arrival, so a lower ID means earlier.
 """
 
 from __future__ import annotations
@@ -103,12 +107,14 @@ def unplanned(
     slots = overdue_slots(state)
     if not slots.any():
         return
+    # The buckets that wait to repeat a failed search.
     deferred = slots & (buckets.next_plan_ms > state.now_ms)
     slots &= ~deferred
     pending = queue.requests.get(overtaker.request_id) if overtaker else None
     if pending and ranking.priority_class(state, pending.queued.priority, pending) == OVERDUE:
         slots &= buckets.head < pending.queued.request_id  # Arrival orders the overdue class.
     plans = state.planned_starts.by_id
+    # A head that has a plan is searched again only to replace or improve it.
     for request_id, plan in plans.items():
         slot = queue.requests[request_id].slot
         if slots[slot] and buckets.head[slot] == request_id:
@@ -152,6 +158,7 @@ def is_outdated(state: State, plan: PlannedStart) -> bool:
         return False
     if not plan.amounts:
         return any(options_within_quota(state, pending.queued))
+    # The first attempt to plan a hold sets `long_running_ms`.
     return pending.long_running_ms == NOT_OVERDUE_YET
 
 

@@ -2,6 +2,9 @@
 
 The queue order and the preemption rules can disagree. An aged request of low priority ranks first,
 but a newer one of high priority may still preempt it. Starting the first would waste its work.
+
+This needs the rule `preemptors_first`. Only the *head*, or first request, of each queue bucket can
+take a turn. `candidates` selects the buckets that the admission pass has yet to try.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ def is_at_risk(state: State, pending: PendingRequest) -> bool:
     if 0 < queued.duration_ms <= settings.min_run_ms + settings.grace_ms:
         return False  # It ends before a preemption could end it.
     if queued.request_id in state.planned_starts.claims:
-        return False
+        return False  # It is a preemptor itself, and keeps what its victims free.
     # An overdue request may need no more than its minimum run time, so yielding could starve it.
     return not (settings.min_run_ms and ranking.is_overdue(state, pending))
 
@@ -44,6 +47,7 @@ def find_preemptor(
     """Return the bucket head that takes the turn of `pending`, if both could start now."""
     buckets = state.queue.buckets
     slots = state.queue.buckets.all_slots()
+    # Without reclaim, only a higher priority or subpriority can preempt.
     if state.queue.settings.reclaim == NO_RECLAIM:
         slots = slots & buckets.above(pending.queued)
     if not (slots & candidates).any() or not _can_start(state, pending.queued):
@@ -55,6 +59,7 @@ def find_preemptor(
         (buckets.head[rivals], -buckets.subpriority[rivals], -buckets.priority[rivals])
     )
     rivals = rivals[order][:HEADS_MAX]
+    # Follow the chain: a preemptor in turn yields to one that could preempt it.
     chosen = pending
     for slot in work.counted(rivals[candidates[rivals]].tolist(), 20):
         head = state.queue.requests[buckets.at(slot).head]

@@ -14,12 +14,16 @@ ageing_ms`, no later request ranks ahead.
 
 Where priorities count, a higher subpriority goes first within a class, before shares do.
 
-Only the head of each bucket is aged. Its successor catches up when it reaches the front.
+Alike requests wait in a queue *bucket*. Its *head* is its first request, and its *slot* is its
+index in the bucket arrays. Only the head is aged, and its *level* is the classes that it has gained.
+Its successor catches up when it reaches the front. A bucket ranks as its *candidate*: the head, unless
+`cursors` has moved on. Shares belong to *requesters*: an agent type and, under hierarchical DRF, the
+request's dominant kind.
 
 A requeued victim never ranks ahead of its pending preemptor (`Queued.behind`), or it would take
 back the capacity that it has just freed.
 
-The order is computed in three forms, which a change to the policy must all follow:
+The order is computed in three forms, and a change to the policy must update all of them:
 
     of buckets, for admission and backfill   `next_slot`, `take_in_order`, `slots_in_order`
     of all requests, for queries             `sort_keys`, `ordered_request_ids`, `position`
@@ -267,6 +271,7 @@ def _tiers(state: State) -> Column:
     classes = _classes(state, queue.buckets.priority[fields.slot], levels)
     tiers = _ranks_in_class(state, queue.buckets.occupied(), fields.slot)
     tiers[classes == OVERDUE] = 0
+    # tier = rank - class * RANKS_PER_CLASS, so `divmod` recovers `(-class, rank)`.
     tiers -= classes * RANKS_PER_CLASS
     requeued = fields.request_id[fields.behind > 0].tolist()
     # A preemptor has a lower ID than its requeued victim, so one ascending pass settles chains.
@@ -386,7 +391,7 @@ def priority_class(state: State, priority: int, pending: PendingRequest | None) 
 
 
 def is_overdue(state: State, pending: PendingRequest) -> bool:
-    """Return whether a request is protected from starvation, which needs rules 2.
+    """Return whether a request is protected from starvation. That needs the rule `overdue_holds`.
 
     FIFO puts every request in the overdue class, so it must also have waited one interval.
     """

@@ -2,7 +2,7 @@
 
 A pool's *node template* describes the nodes that it can add. Here a pool is usually an index into
 `node_templates`, so that arrays can hold sets of pools. A *spare* node is an empty one that a pool
-has, has ordered or may still order.
+has, has ordered or may still order. An *unused* node is a spare one that needs no new order.
 
 Start with `sizes`, which packs waiting work onto spare nodes.
 
@@ -11,4 +11,7 @@ Start with `sizes`, which packs waiting work onto spare nodes.
     which pool grows  `ranking`, or `spread` under a spread rule
 
 These modules only compute. `decide.pools.scaling` orders and retires nodes.
+
+`state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding as
+released.
 """

@@ -1,4 +1,8 @@
-"""The unit of demand for which elastic pools are sized."""
+"""The unit of demand for which elastic pools are sized.
+
+A *member* is one allocation that a request asks for. `Column` is the type of any integer array.
+Here it holds either pool indexes, or one number for each entry of `Batch.pools`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 Shares = tuple[tuple[Column, int], ...]
-"""`(pools, members)` for each topology domain."""
+"""For each topology domain, such as a zone: its pools, and the members that they must take."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,8 +30,9 @@ class Batch:
         gang_size: Members that must start together.
         apart: Whether each member needs its own node.
         together: Members that must share a node.
-        one_per_pool: Whether each needs its own topology domain, of which a template has one.
-        since_ms: When they began to wait, if that is known.
+        one_per_pool: Whether each member needs its own topology domain. All new nodes of a pool
+            are in one domain, so a pool can then take only one member.
+        since_ms: When they began to wait, or 0 if that is unknown.
         shares: Under a spread rule, the pools and members of each domain.
     """
 
@@ -42,12 +47,12 @@ class Batch:
     shares: Shares = ()
 
     def rank(self, state: State, census: NodeCensus, members: int) -> Column:
-        """Return the positions of its pools, best first for this many members."""
+        """Return positions in `pools`, best first for this many members."""
         per_node = self.room(state, np.ones(len(self.pools), np.int64))
         return census.ranking.order(self.pools, self.demand, per_node, members, self.since_ms)
 
     def room(self, state: State, nodes: Column) -> Column:
-        """Return the members that each of its pools could hold on this many empty nodes."""
+        """Return how many members each pool could hold, if `pools[i]` has `nodes[i]` empty nodes."""
         per_node = node_templates(state).members_per_node(self.demand)[self.pools]
         per_node = np.minimum(per_node, 1 if self.apart else COUNT_MAX)
         per_node = per_node // self.together * self.together  # Round down to whole sets.
@@ -55,5 +60,5 @@ class Batch:
         return np.minimum(room, 1) if self.one_per_pool else room
 
     def startable(self, room: int) -> int:
-        """Return how many members could start in this much room, counting only whole gangs."""
+        """Return how many members could start if there is room for `room`, in whole gangs."""
         return min(self.members, room) // self.gang_size * self.gang_size

@@ -4,9 +4,9 @@ A new node helps only work that lacks nothing else. Members therefore count only
 providers allow, and each batch uses up its part of those. For example, 100 pending members of 1 core
 count as 8 if their quota has 8 cores left.
 
-Requests count in the order of priority and arrival. One with alternatives counts with the first for
-which some pool has room. An elastic gang counts with its minimum, because it starts as soon as that
-many members fit.
+Requests are taken by queue *bucket* (alike requests, the first of which is the *head*), in the order
+of priority and arrival. One with alternatives counts with the first for which some pool has
+room. An elastic gang counts with its minimum, because it starts as soon as that many members fit.
 """
 
 from __future__ import annotations
@@ -121,11 +121,13 @@ class PendingDemand:
             for wait in state.waits.by_id.values()
             if wait.node_id
         }
+        # These migrations get their room by preemption.
         claimed = dict.fromkeys(state.waits.claims.values())
         alike: dict[Hashable, list[int]] = {}
         for owner_id, row in sorted((allocations.get(row, "id"), row) for row in rows if row >= 0):
             work.spend(10)
             if owner_id not in claimed and allocations.get(row, "node") >= 0:
+                # The `wish` column refers to the request's saved placement requirements.
                 identity = (allocations.get(row, name) for name in ("agent_type", "wish", "labels"))
                 alike.setdefault((*identity, *allocations.parts(row)), []).append(row)
         for group in work.counted(alike.values(), 100 + len(self._templates.pools) // 20):
@@ -148,6 +150,7 @@ class PendingDemand:
                     yield from self._roles(option, members // option.count, head.queued_ms)
                     break
                 if self._state.rules.adaptive_scaling:
+                    # Leave out the members that existing nodes will start before a new node could.
                     members -= self._turnover.take(head, demand, members)
                 if not members:
                     break
@@ -172,6 +175,7 @@ class PendingDemand:
         if not len(pools):
             return None
         if option.gang:
+            # Count each gang with its minimum size.
             members = members // option.count * required_members(self._state, option)
         members = min(self._within_quota(option, demand, members), self._supply(demand, members))
         batch = self._with_layout(option, Batch(demand, members, pools, since_ms=since_ms))
@@ -271,12 +275,13 @@ class PendingDemand:
                 order = np.argsort(-self._census.unused(ranked), kind="stable")
                 batch = replace(batch, pools=ranked[order])
             room = batch.room(state, self._census.spare(batch.pools))
+            # The first pool that holds a whole gang, or else the one that holds the most of it.
             best = np.minimum(room, batch.gang_size).argmax()
             return replace(batch, pools=batch.pools[[best]])
         return replace(batch, together=batch.gang_size)
 
     def _room_on_existing_nodes(self, batch: Batch) -> int:
-        """Count the members that fit now on nodes which the packing does not stand for."""
+        """Count the members that fit now on existing nodes, other than the spare ones."""
         state = self._state
         spec = batch.demand.spec
         capacity = FreeCapacity(self._state)
@@ -309,6 +314,7 @@ class PendingDemand:
         for rule in self._forecast.rules(charge, ()):
             agent = checks.limited_agent(state, option, rule.rule)
             charged = self._charged[rule.row, rule.column, agent]
+            # `rule.requested` is for all `members`, so scale it to the headroom that is left.
             fitting = (rule.free - charged) * members // rule.requested
             # The quota check has passed for the first members, if only by bursting.
             at_least = 0 if charged else required_members(state, option)
@@ -327,6 +333,7 @@ class PendingDemand:
 
     def _set_aside(self, option: Queued, demand: Demand, members: int) -> None:
         """Count a batch against its quotas and providers."""
+        # A per-agent limit may identify the agent within any enclosing tenant, so count under each.
         tenants = ("", *self._state.tenant_names(option.agent_type))
         agents = [None, *(Agent(option.agent_id, tenant) for tenant in tenants)]
         for row in self._bounded_quotas(option):

@@ -1,4 +1,10 @@
-"""Count the nodes of elastic pools: those in use, those still free, and those that may be added."""
+"""Count the nodes of elastic pools: those in use, those still free, and those that may be added.
+
+An *empty* node has no allocations or reservations, and is as good as a new one. For each pool:
+
+    unused = empty nodes + nodes on order
+    spare  = unused + nodes that may still be ordered
+"""
 
 from __future__ import annotations
 
@@ -34,7 +40,8 @@ class NodeCounts:
 
     Attributes:
         in_use: Ready nodes that may not be removed.
-        occupied: Ready nodes that cannot stand in for a new one.
+        occupied: Ready nodes that are not empty: those in use, those with a distant reservation, and
+            those added by hand that fall short of the template.
     """
 
     ready: int
@@ -81,7 +88,10 @@ class NodeCensus:
         return unused
 
     def keep_for_gang(self, suitable: Mask) -> None:
-        """Keep these pools' idle nodes if one of them is about to retry a failed order."""
+        """Keep the idle nodes of a gang's pools if one of them is about to retry a failed order.
+
+        The gang could otherwise lose the nodes that have arrived while it waits for the rest.
+        """
         if (self._is_retrying & suitable).any():
             self.is_kept |= suitable
 
@@ -156,6 +166,7 @@ def is_in_use(state: State, pool: PoolSet, row: int) -> bool:
     """Return whether a node has allocations, or a reservation that a later node could not serve."""
     if state.fleet.allocations[row]:
         return True
+    # A reservation that opens before then leaves no time to remove the node and start another.
     soon_ms = state.now_ms + pool.startup_ms + pool.cooldown_ms
     return any(
         reservation.event.start_ms <= soon_ms or not template_serves(state, pool, reservation)

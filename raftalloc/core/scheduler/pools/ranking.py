@@ -4,8 +4,8 @@ Each criterion breaks the ties of the one before:
 
 1. No failed order since the work began to wait, or else the earliest failure.
 2. The highest configured preference.
-3. The lowest price of the nodes needed. Prices count only if every pool has one, not counting those
-   whose GPUs the work would leave idle.
+3. The lowest price of the nodes needed. This is skipped if some pool has no price, unless the work
+   would leave that pool's GPUs idle. Such a pool then follows those with a price.
 4. The fewest GPUs in total, and then per node.
 5. The smallest total size.
 6. The oldest pool.
@@ -60,7 +60,8 @@ class PoolRanking:
     ) -> Column:
         """Return positions in `pools`, best first, for members that have waited from `since_ms`.
 
-        Pools that have failed them go last, in the order of failure, so that every pool gets a turn.
+        `per_node` is the members that fit on one node of each pool. Pools whose orders have failed
+        since then go last, in the order of failure, so that every pool gets a turn.
         """
         work.spend(30 + len(pools) // 4)
         nodes = -(-members // np.maximum(per_node, 1))  # Rounded up.

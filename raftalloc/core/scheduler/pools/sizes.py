@@ -1,14 +1,15 @@
 """Compute the desired size of elastic pools.
 
 Imminent reservations without a node, and then the waiting work that `demand` selects, are packed
-onto empty copies of the node templates, largest first. A pool needs the copies that this fills, in
-addition to its occupied nodes, within its minimum and maximum.
+onto empty copies of the node templates. A pool needs the copies that this fills, in addition to its
+occupied nodes, within its minimum and maximum. If it needs no copy, it keeps only the nodes in use.
 
 For example, a pool of 8-core nodes has 2 occupied ones, and 5 requests for 3 cores are pending. Two
 fit on a node, so 3 nodes are needed and the desired size is 5.
 
-Work that several pools could serve goes to the nodes that are empty or on order, and then by
-`ranking`. Before rules version 3, the oldest pool gets it.
+With the rule `adaptive_scaling`, the work that the fewest pools could serve is packed first, and
+size breaks ties. It goes to the nodes that are empty or on order, and then to pools by `ranking`.
+Without that rule, the largest work is packed first, and goes to the oldest pool with room.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ class PoolSize:
         ordered: Nodes that have yet to register.
         total: All nodes, including ordered, unready and retired ones. The maximum applies to this.
         largest_load: The most of each kind that waiting work needs on one node.
-        keeps_idle: Whether a gang waits with the idle nodes for a failed order to be retried.
+        keeps_idle: Whether idle nodes must stay. A gang needs them together with further nodes,
+            whose order has failed and will be retried.
     """
 
     desired: int
@@ -76,7 +78,8 @@ def compute_pool_sizes(state: State, names: Sequence[str]) -> dict[str, PoolSize
         pool = templates.pools[index]
         counts = census.counts(index)
         needed = packing.nodes_used.item(index)
-        # A node with a distant reservation can be removed, but cannot be relied on for new work.
+        # `occupied` is `in_use` plus the idle nodes that cannot stand in for a new one, such as those
+        # with a distant reservation. They may be removed, but must not count towards `needed`.
         wanted = counts.occupied + needed if needed else counts.in_use
         desired = min(max(wanted, pool.min_nodes), pool.max_nodes)
         sizes[pool.name] = PoolSize(
@@ -92,7 +95,11 @@ def compute_pool_sizes(state: State, names: Sequence[str]) -> dict[str, PoolSize
 
 
 class _Packing:
-    """Spreads batches over the pools' packers."""
+    """Spreads batches over the pools, each of which has a packer that fills empty nodes.
+
+    Attributes:
+        nodes_used: For each pool, the spare nodes on which members have been packed so far.
+    """
 
     def __init__(self, state: State, census: NodeCensus) -> None:
         self._state = state
@@ -106,44 +113,56 @@ class _Packing:
 
     def add(self, batch: Batch) -> None:
         """Pack as many members as could start."""
+        # `spread` rounded to whole gangs before it divided the members among domains. A share may be
+        # only part of a gang, so `gang_size=1` keeps it from being rounded down again.
         for pools, members in batch.shares:
             self._pack(replace(batch, pools=pools, members=members, gang_size=1))
         if not batch.shares:
             self._pack(batch)
 
     def _pack(self, batch: Batch) -> None:
-        """Add a batch to its pools' packers. The arrays have one entry per pool of the batch."""
+        """Add a batch to its pools' packers.
+
+        The arrays have one entry per pool of the batch, and *room* is a number of members. A pool's
+        spare nodes fill up in this order:
+
+            | packed by earlier batches | unused: empty or on order | still to be ordered |
+        """
         work.spend(100 + len(batch.pools) // 20)
-        spare = self._census.spare(batch.pools)
-        used = self.nodes_used[batch.pools]
-        room_on_used = np.zeros(len(used), np.int64)
-        for position in np.flatnonzero(used)[-USED_POOLS_TRIED:].tolist():
-            room_on_used[position] = self._packers[batch.pools.item(position)].room_on_used_nodes(
+        spare_nodes = self._census.spare(batch.pools)
+        packed_nodes = self.nodes_used[batch.pools]
+        room_on_packed = np.zeros(len(packed_nodes), np.int64)
+        for position in np.flatnonzero(packed_nodes)[-USED_POOLS_TRIED:].tolist():
+            room_on_packed[position] = self._packers[batch.pools.item(position)].room_on_used_nodes(
                 batch.demand, batch.members, apart=batch.apart, together=batch.together
             )
-        room = room_on_used + batch.room(self._state, spare - used)
+        room = room_on_packed + batch.room(self._state, spare_nodes - packed_nodes)
         room = np.minimum(room, 1) if batch.one_per_pool else room
-        left = batch.startable(int(room.sum()))
-        if self._state.rules.adaptive_scaling and left and len(room) > 1:
+        members_left = batch.startable(int(room.sum()))
+        if self._state.rules.adaptive_scaling and members_left and len(room) > 1:
             # Fill the nodes that need no new order first. `room` becomes each pool's allotment.
-            unused = np.maximum(self._census.unused(batch.pools) - used, 0)
-            paid_for = np.minimum(room_on_used + batch.room(self._state, unused), room)
-            taken = self._fill(batch, paid_for, left)
-            room = taken + self._fill(batch, room - taken, left - int(taken.sum()))
+            unused_nodes = np.maximum(self._census.unused(batch.pools) - packed_nodes, 0)
+            room_without_order = np.minimum(
+                room_on_packed + batch.room(self._state, unused_nodes), room
+            )
+            allotted = self._fill(batch, room_without_order, members_left)
+            room = allotted + self._fill(batch, room - allotted, members_left - int(allotted.sum()))
         for position in np.flatnonzero(room):
-            if not left:
+            if not members_left:
                 break
             index = batch.pools.item(position)
-            members = min(left, room.item(position))
+            members = min(members_left, room.item(position))
             if index not in self._packers:
                 pool = self._pools[index]
-                self._packers[index] = TemplatePacker(self._state, pool, spare.item(position))
+                self._packers[index] = TemplatePacker(self._state, pool, spare_nodes.item(position))
             packer = self._packers[index]
-            left -= packer.add(batch.demand, members, apart=batch.apart, together=batch.together)
+            members_left -= packer.add(
+                batch.demand, members, apart=batch.apart, together=batch.together
+            )
             self.nodes_used[index] = packer.nodes_used
 
     def _fill(self, batch: Batch, room: Column, members: int) -> Column:
-        """Divide members among a batch's pools, best first."""
+        """Return how many of `members` each pool takes, filling the `room` of the best pool first."""
         taken = np.zeros(len(room), np.int64)
         if members and room.any():
             order = batch.rank(self._state, self._census, members)

@@ -1,7 +1,10 @@
 """Divide pending members among the topology domains of elastic pools, as a spread rule requires.
 
-Members go to the domains with the fewest, as in water-filling. No domain may end more than the rule's
-`max_skew` above the lowest count that some domain is limited to, or its new nodes would stay empty.
+A *domain* is the nodes with one value of the rule's attribute, such as a zone. Its *count* is the
+number of allocations there that have the rule's label.
+
+Members go to the domains with the fewest, as in water-filling. A domain that runs out of room caps
+the others at its own count plus the rule's `max_skew`. Nodes ordered beyond that would stay empty.
 
 For example, zones A and B run 3 and 1 members, and 4 more are pending. A gets 1 and B gets 3. If B
 has room for only 1 and `max_skew` is 1, then B gets 1 and A none.
@@ -33,7 +36,10 @@ from raftalloc.core.state.root import State
 
 
 def balancing_rule(state: State, spec: PlacementSpec) -> Spread | None:
-    """Return the first hard rule that spreads a request's own members over an attribute."""
+    """Return the first hard rule that spreads a request's own members over an attribute.
+
+    Without the rule `adaptive_scaling`, pools are not balanced, and there is none.
+    """
     rules = spec.spread if state.rules.adaptive_scaling and not spec.gang_layout else ()
     own = (rule for rule in rules if rule.key and not rule.soft and rule.label in spec.labels)
     return next(own, None)
@@ -51,7 +57,8 @@ class DomainBalancer:
     def split(self, batch: Batch, rule: Spread) -> Shares:
         """Return each domain's pools, and the members that need their empty nodes.
 
-        An empty pool that has failed the batch gets a share only if the others cannot help.
+        A pool that has no ready node, and whose order failed while the batch waited, gets a share
+        only if the others cannot help.
         """
         census = self._census
         pools = batch.pools
@@ -73,7 +80,7 @@ class DomainBalancer:
         work.spend(300 + len(node_domains) // 4)
         template_domains = self._template_domains(rule.key)
         pool_domains = template_domains[pools]
-        size = max(node_domains.max(initial=0), template_domains.max()) + 1
+        size = max(node_domains.max(initial=0), template_domains.max()) + 1  # Number of domains.
 
         def by_domain(domains: Column, amounts: Column) -> Column:
             totals: Column = np.zeros(size, np.int64)
@@ -104,14 +111,16 @@ class DomainBalancer:
         # Domain numbers follow the fleet's rows, so ties go by the age of the pools instead.
         oldest_pools = np.full(size, len(template_domains))
         np.minimum.at(oldest_pools, pool_domains, pools)
+        # The members that each domain can take without a new order.
         paid_for = on_occupied + on_unused - planned
         shares = _level(counts, room, members, paid_for, oldest_pools)
-        needs = shares - np.maximum(on_occupied - planned, 0)
+        # Occupied nodes fill up first, and only the rest of a share concerns the pools.
+        on_empty_nodes = shares - np.maximum(on_occupied - planned, 0)
         planned += shares
         return tuple(
-            (pools[pool_domains == domain], needs.item(domain))
+            (pools[pool_domains == domain], on_empty_nodes.item(domain))
             for domain in work.counted(dict.fromkeys(pool_domains.tolist()), 3)
-            if needs[domain] > 0
+            if on_empty_nodes[domain] > 0
         )
 
     def _room_on_nodes(self, demand: Demand, domains: Column, mask: Mask) -> tuple[Column, Column]:
@@ -146,7 +155,10 @@ class DomainBalancer:
 def _level(
     counts: Column, room: Column, members: int, paid_for: Column, oldest_pools: Column
 ) -> Column:
-    """Add members to the lowest counts. The last ones go where they need no further order."""
+    """Return how many members each domain gets if the lowest counts are raised first.
+
+    Ties go to a domain that needs no further order (`paid_for`), and then to the oldest pool.
+    """
 
     def up_to(level: int) -> Column:
         added: Column = np.clip(level - counts, 0, room)

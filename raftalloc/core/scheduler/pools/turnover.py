@@ -4,6 +4,9 @@ Ordering a node for them would be wasted. The estimate takes the nodes on which 
 a boot time, and assumes that the members then run there in rounds of their mean duration.
 
 The boot time counts from a request's arrival, so a wrong estimate delays its order by at most as much.
+
+For example, a request for 10 members of 30 s arrives at 0 s, and the boot time is 120 s. A node has
+room for 2 of them from 40 s on. Rounds start at 40, 70 and 100 s, so only 4 members need a new node.
 """
 
 from __future__ import annotations
@@ -43,14 +46,19 @@ class Turnover:
         # For each of those nodes, the time by which all of these allocations have ended.
         self._from_ms = np.zeros(len(self._rows), np.int64)
         np.maximum.at(self._from_ms, positions, ends_ms[is_ending])
+        # The capacity that is free once they have ended.
         self._free = state.fleet.matrix.free.copy()
         if len(self._rows):
             _, kinds, amounts, suppliers, _ = allocations.all_parts(rows[is_ending])
             np.add.at(self._free, (suppliers, kinds), amounts)
+        # The fraction of each node's time that `take` has not given away yet.
         self._time_left = np.full(len(self._rows), _WHOLE, np.int64)
 
     def take(self, head: PendingRequest, demand: Demand, members: int) -> int:
-        """Return how many members of a queue bucket need no new node, and set their time aside."""
+        """Return how many members need no new node, and set their time aside.
+
+        `members` are those of a queue bucket: alike requests, of which `head` is the first.
+        """
         state = self._state
         rows = self._rows
         until_ms = head.queued_ms + self._boot_ms
@@ -61,6 +69,7 @@ class Turnover:
         is_usable = eligible_nodes(state, demand)[rows] & ~state.fleet.is_throttled[rows]
         if demand.gpu:
             is_usable &= state.fleet.model_mask(demand.models)[rows].any(axis=1)
+        # The members that each node runs at once: unbounded if it is usable, then capped by each kind.
         at_once = np.where(is_usable & (self._from_ms <= until_ms), _WHOLE, 0)
         for column, amount in demand.node_parts:
             at_once = np.clip(self._free[rows, column] // amount, 0, at_once)

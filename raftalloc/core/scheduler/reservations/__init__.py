@@ -10,4 +10,7 @@
 
 Start with `booking/` for making a reservation and `draws/` for using one. `imposed_end` lets other
 requests run until a reservation needs their capacity. The commands are in `decide.reservations`.
+
+`state.rules.NAME` flags are defined in `core/model/rules.py`, and keep older clusters deciding as
+released.
 """

@@ -1,9 +1,12 @@
-"""Let a request without a duration run until a distant reservation, from rules version 2.
+"""Let a request without a duration run until a distant reservation (the rule `imposed_ends`).
 
 This is a fallback for a request that cannot run indefinitely anywhere. It gets the latest end that
 fits. Only reservations impose an end: to planned starts and budgets, the request still has none.
 
 The possible ends, or *cutoffs*, are the starts of reservations at least `DISTANT_MS` away.
+
+For example, a node is free now and reserved from 14:00. A request without a duration that fits
+nowhere else starts on it, and ends at 14:00.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ def likely_run(
     if capacity.planned_starts is not NO_PLANNED_STARTS:
         return None
     horizons = booked_horizons(state, capacity, demand)
+    # A node's horizon is the time until which it stays unbooked. The mask zeroes unsuitable nodes.
     end_ms = int((horizons * feasible_nodes(state, capacity, demand)).max())
     is_cutoff = state.now_ms + DISTANT_MS <= end_ms < FOREVER_MS
     return _shorten(state, queued, end_ms) if is_cutoff else None

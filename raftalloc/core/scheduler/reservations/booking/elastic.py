@@ -25,7 +25,7 @@ from raftalloc.core.state.root import State
 
 
 def may_defer_bookings(state: State) -> bool:
-    """Return whether there are both upcoming reservations and elastic pools, under rules 3."""
+    """Return whether any reservation could give up its node. That needs the rule `capacity_waits`."""
     return (
         state.rules.capacity_waits
         and state.reservations.any_upcoming()
@@ -70,7 +70,11 @@ def _await_node(reservation: Reservation) -> ReservationAtRisk:
 def _may_run_without_end(
     state: State, queued: Queued, demand: Demand, placements: list[Placement]
 ) -> bool:
-    """Return whether quotas, providers and waits allow a run without an end."""
+    """Return whether quotas and providers allow a run without an end.
+
+    It is also ruled out on a supplier that keeps capacity for a waiting migration or reservation.
+    """
+    # Amounts by kind column and supplier row.
     uses: Counter[tuple[int, int]] = Counter()
     for placement in placements:
         role, _ = demand.by_role(1)[placement.role]

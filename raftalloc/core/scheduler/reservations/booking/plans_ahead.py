@@ -1,7 +1,14 @@
-"""Keep new reservations from taking what is kept for an overdue request, a preemptor or a wait.
+"""Keep a new reservation from taking the resources that are kept for waiting work.
 
-A stream of reservations could otherwise starve those. A reservation of higher priority still goes
-first, and the planned starts of requests that are not overdue do not restrict it.
+A stream of reservations could otherwise starve that work. A reservation respects:
+
+- The plan of an *overdue* request, which has aged past every priority.
+- With the rule `booking_precedence`, a *claim*: the plan that keeps what victims free for the request
+  that preempts them. Without that rule, a claim counts only if its request is overdue.
+- The *wait holds* that `waits.holds_ahead` selects. These keep capacity for migrations and
+  reservations that have found no room.
+
+It ignores all other plans, and those of requests with a lower priority than its own.
 """
 
 from __future__ import annotations
@@ -23,7 +30,10 @@ from raftalloc.core.state.root import State
 
 
 class PlansAhead:
-    """The planned starts that a reservation must respect."""
+    """The plans and wait holds that a reservation must respect.
+
+    `owner_id` is the ID of the reservation or its template. A lower ID wins a tie with a wait.
+    """
 
     def __init__(self, state: State, command: Reserve, owner_id: int) -> None:
         self._state = state
@@ -45,7 +55,12 @@ class PlansAhead:
         return capacity
 
     def victims(self, start_ms: int, end_ms: int) -> list[int]:
-        """Return the allocation rows whose capacity the claims in a window take over."""
+        """Return the victims of the requests' claims that overlap a window, and of all waits' claims.
+
+        A claim reuses the capacity of these allocation rows. The caller treats them as ended before
+        it subtracts the claims, or that capacity would count twice. Without the rule
+        `booking_precedence`, none are returned.
+        """
         state = self._state
         if not state.rules.booking_precedence:
             return []
@@ -60,6 +75,7 @@ class PlansAhead:
     ) -> Rejection | None:
         """Return a rejection if these totals would leave an overlapping plan short of quota."""
         plans = self._during(start_ms, end_ms)
+        # The quota is checked as for one member without an end.
         charge = Charge(self._command.agent_type, self._command.agent_id, parts, 1, 0)
         # Like a resize, a reservation takes amounts but adds no allocation.
         conflict = find_conflict(self._state, charge, plans, is_resize=True) if plans else None
@@ -91,5 +107,9 @@ def _until_ms(state: State, plan: PlannedStart) -> int:
         return event.end_ms
     if plan.is_claim and state.rules.booking_precedence:
         return FOREVER_MS
-    # Without a duration, the request needs only enough time to be granted with an imposed end.
+    # A request without a duration may run until a reservation that is at least `DISTANT_MS` away. So
+    # it is enough to keep reservations that far from the last time at which the plan lets it start:
+    #
+    #   start_ms                   expires_ms (0 unless the plan is an overdue hold)
+    #   |--- it may be granted ----|--- DISTANT_MS ---|--- a reservation may open ...
     return max(event.start_ms, event.expires_ms) + DISTANT_MS

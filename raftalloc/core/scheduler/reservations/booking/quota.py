@@ -1,4 +1,8 @@
-"""Check a reservation against the quota usage that is expected during its window."""
+"""Check a reservation against the quota usage that is expected during its window.
+
+A *booking* is one resource of a reservation, with its window. Its `slot` is the kind's column, and
+its `start_ms` becomes 0 when the reservation opens.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +32,9 @@ def check_window_quota(
 ) -> Rejection | None:
     """Check limits, borrowing and per-agent limits for `(column, amount)` totals.
 
-    Overlapping and `expected` bookings count, and so does usage that lasts into the window, except
-    for the allocation rows in `evictable`.
+    Overlapping bookings count, including the `expected` ones of series that have yet to make them.
+    So does usage that lasts into the window, except for the allocation rows in `evictable`, which
+    the reservation may preempt.
     """
     start_ms, end_ms = window
 
@@ -40,7 +45,7 @@ def check_window_quota(
     def agent_booked(column: int) -> int:
         if state.rules.guaranteed_reservations:
             return _agent_change(state, command, tenant, column, window, evictable)
-        # Rules 1 count all of the agent's upcoming reservations, whatever their windows.
+        # Without that rule, all of the agent's upcoming reservations count, whatever their windows.
         kind = state.kinds.names[column]
         booked = state.reservations.upcoming()
         agent_bookings = [
@@ -83,7 +88,11 @@ def _agent_change(
     window: tuple[int, int],
     evictable: Column,
 ) -> int:
-    """Return the most by which an agent's usage in a window exceeds its current usage."""
+    """Return the most by which an agent's usage in a window exceeds its current usage.
+
+    That is the peak of its upcoming reservations, less the undrawn amounts of those that
+    close before the window, less its allocations that end before the window or are `evictable`.
+    """
     start_ms, end_ms = window
     reservations = state.reservations
     booked = Agent(command.agent_id, tenant).bookings(state, column)

@@ -7,8 +7,12 @@
 3. Nodes that its elastic pool can add.
 4. For a tentative reservation, also the capacity of work without an end, which may finish in time.
 
-`Planner.earliest` repeats that at the times when a window can begin to fit. Those fall into runs
-within which a later start is never worse, so each run is bisected.
+`Planner.earliest` repeats that at the times when a window can begin to fit. Free capacity falls
+only where another reservation starts. So the times fall into *runs* whose windows reach the same
+reservations. Within a run a later start is never worse, and the run is bisected.
+
+A *slot* is one node's part of a reservation: its resources and their placement. A command without
+a demand reserves whole nodes.
 
 Planning changes nothing. `decide.reservations` turns the result into events.
 """
@@ -76,7 +80,11 @@ class Plan:
 
 
 class Planner:
-    """Plans one request on an unchanged state. It may displace the allocation rows `evictable`."""
+    """Plans one `Reserve` command. The state must not change during use.
+
+    The reservation may preempt the allocation rows `evictable`. `owner_id` is its own ID or that of
+    its template, which ranks it among the series and waits of equal priority.
+    """
 
     def __init__(
         self,
@@ -97,6 +105,7 @@ class Planner:
         self._eligible = eligible_nodes(state, demand)
         self._node_count = command.nodes
         if command.nodes == ALL_NODES:
+            # With this rule, "all nodes" includes the cordoned ones.
             if state.rules.booking_precedence:
                 self._eligible = self._eligible | cordoned_nodes(state, demand)
             self._node_count = max(self._count_suited(self._eligible), 1)
@@ -141,7 +150,11 @@ class Planner:
         return min(plans, key=lambda plan: plan.start_ms) if plans else grown
 
     def _search(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
-        """Sweep from `from_ms`, and from the ends of plans and occurrences, which a sweep ignores."""
+        """Return the earliest plan of several sweeps.
+
+        A sweep does not try the times at which a request's plan or a series' later occurrence ends,
+        so another one begins at each of those.
+        """
         best = self._sweep(from_ms, may_grow=may_grow)
         best_ms = best.start_ms if isinstance(best, Plan) else FOREVER_MS
         for end_ms in sorted(self._plans.ends_ms() + self._series.ends_ms(from_ms)):
@@ -296,12 +309,13 @@ class Planner:
         victims = self._plans.victims(start_ms, end_ms)
         if not victims:
             return self._plans.subtract_from(capacity, start_ms, end_ms)
-        # Either the victims stay or their preemptors start, but never both.
+        # Either the victims stay or their preemptors start, but never both. Take what is free in
+        # each case, and keep the lesser.
         gone = np.unique(victims) if ended is None else np.union1d(victims, ended)
-        claimed = window(ended=gone)
-        self._plans.subtract_from(claimed, start_ms, end_ms)
-        np.minimum(capacity.free, claimed.free, out=capacity.free)
-        np.minimum(capacity.device_free, claimed.device_free, out=capacity.device_free)
+        after_preemption = window(ended=gone)
+        self._plans.subtract_from(after_preemption, start_ms, end_ms)
+        np.minimum(capacity.free, after_preemption.free, out=capacity.free)
+        np.minimum(capacity.device_free, after_preemption.device_free, out=capacity.device_free)
         return capacity
 
     def _place_on(self, capacity: FreeCapacity) -> list[Slot]:
@@ -381,6 +395,7 @@ class Planner:
                 break
             for column, amount in demand.provider_parts:
                 capacity.free[suppliers[column], column] -= amount
+            # A node of -1 is one that the pool has yet to add.
             slots.append((demand.resources, Placement(-1, suppliers, ())))
         return slots
 

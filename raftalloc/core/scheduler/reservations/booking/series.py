@@ -3,6 +3,8 @@
 A series books its occurrences only as they come into range, up to `Template.through_ms`. A long or
 distant reservation could take their place first. The later occurrences are therefore treated as
 booked, on the suppliers of the latest booked one.
+
+This needs the rule `booking_precedence`. Without it, only booked occurrences count.
 """
 
 from __future__ import annotations
@@ -79,9 +81,10 @@ class LaterOccurrences:
     def _windows(self, series: Template, start_ms: int, end_ms: int) -> list[tuple[int, int]]:
         """Return the times within a window at which a series needs, or may need, its capacity."""
         windows = _known_windows(series, start_ms, end_ms)
+        # A new series (`cron`) is checked only against known occurrences.
         if windows or self._command.cron or start_ms <= series.through_ms:
             return windows
-        # Beyond its known schedule, a series may run at any time.
+        # The stored schedule is finite. After its last occurrence, assume that the series always runs.
         last_known_ms = max((series.through_ms, *series.schedule[-1:]))
         unknown_ms = series.end_ms(last_known_ms)
         return [(unknown_ms, end_ms)] if unknown_ms < end_ms else []
@@ -89,6 +92,7 @@ class LaterOccurrences:
 
 def _known_windows(series: Template, start_ms: int, end_ms: int) -> list[tuple[int, int]]:
     """Return the scheduled occurrences that overlap a window and are not in range yet."""
+    # `schedule` holds start times. Skip the occurrences that are in range, or end by `start_ms`.
     after_ms = max(series.through_ms, start_ms - series.event.duration_ms)
     first = bisect_right(series.schedule, after_ms)
     last = min(bisect_left(series.schedule, end_ms), first + OCCURRENCES_MAX)

@@ -1,7 +1,9 @@
 """Plan a request that names a reservation, and find the waiting draws that it must not pass.
 
-From rules version 3, kinds that are not reserved come from the fleet, under the reservation's quota.
-They must be free until the window closes, because a draw can be extended that far.
+With the rule `flexible_draws`, kinds that are not reserved come from the fleet, under the
+reservation's quota. For example, a request for a GPU and 4 CPUs draws the GPU from a reservation of
+GPUs, and takes the CPUs from the same node's free capacity. Those must be free until the window
+closes, because a draw can be extended that far. Without the rule, every kind must be reserved.
 """
 
 from __future__ import annotations
@@ -52,13 +54,18 @@ class DrawPlan(NamedTuple):
         if not self.unreserved:
             return own
         other = self.unreserved[member]
+        # A part without a node has the node -1. If both have one, it is the same.
         return Placement(
             max(own.node, other.node), own.suppliers | other.suppliers, own.devices or other.devices
         )
 
 
 def split_request(state: State, reserved: Vector, queued: Queued) -> tuple[Queued, Queued | None]:
-    """Return the requests for the reserved kinds and for the rest. At least one must be reserved."""
+    """Return the requests for the reserved kinds and for the rest.
+
+    The request stays whole, and the rest is None, unless it has kinds of both sorts and the rule
+    `flexible_draws` is on.
+    """
     kinds = dict(reserved)
     reserved_part = tuple(pair for pair in queued.demand if pair[0] in kinds)
     rest = tuple(pair for pair in queued.demand if pair[0] not in kinds)
@@ -89,17 +96,17 @@ def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
         return ids
     if unreserved_request is None:
         return DrawPlan(reserved, ids, [])
-    extra = compile_pending(state, unreserved_request)
-    if len(group.by_id) > 1 and reserved.node_parts and extra.node_parts:
+    unreserved = compile_pending(state, unreserved_request)
+    if len(group.by_id) > 1 and reserved.node_parts and unreserved.node_parts:
         # Prefer the reserved nodes that also have room for the unreserved kinds.
-        better = from_reservation.plan_reserved(
-            state, group, reserved_request, reserved, _room(state, extra)
+        roomier_ids = from_reservation.plan_reserved(
+            state, group, reserved_request, reserved, _room(state, unreserved)
         )
-        ids = ids if isinstance(better, Rejection) else better
+        ids = ids if isinstance(roomier_ids, Rejection) else roomier_ids
     payer = group.first.event.agent_type
     rejection = check_bypassed_quotas(state, payer, unreserved_request)
-    rejection = rejection or _check_quota(state, group.first, queued, extra)
-    return rejection or place_unreserved(state, queued, DrawPlan(reserved, ids, []), extra)
+    rejection = rejection or _check_quota(state, group.first, queued, unreserved)
+    return rejection or place_unreserved(state, queued, DrawPlan(reserved, ids, []), unreserved)
 
 
 def _room(state: State, demand: Demand) -> Column:
@@ -110,7 +117,11 @@ def _room(state: State, demand: Demand) -> Column:
 
 
 def check_bypassed_quotas(state: State, payer: str, unreserved: Queued) -> Rejection | None:
-    """Keep a tenant from charging to another's reservation the kinds that its own quotas bound."""
+    """Reject unreserved kinds that would escape the limits or budgets of the request's own tenant.
+
+    They are charged to `payer`, the reservation's agent type, and so bypass every quota of the
+    tenant that is not also above the payer.
+    """
     quotas = state.quotas
     for row in quotas.chain(quotas.row(unreserved.tenant)):
         if quotas.in_subtree(quotas.charged_row(payer), row):
@@ -205,7 +216,7 @@ def needs_more_capacity(state: State, group: Group, queued: Queued, rejection: R
 
 
 def kept_for_draw(state: State, group: Group, queued: Queued) -> int:
-    """Return the waiting draw that keeps a group's remaining capacity from a request, or 0."""
+    """Return the ID of a waiting draw that ranks ahead and needs what remains of a group, or 0."""
     if not state.queue.buckets.draws:
         return 0
     own_rank = rank(state, queued)

@@ -5,8 +5,8 @@ fleet capacity check, because both were set aside when the reservation opened. A
 budgets are not set aside, so they are checked.
 
 A reservation of several nodes is a group, with one reservation per node. `assign_members` spreads a
-request's members over them. With `if_undrawn`, it answers whether the request could ever fit, which
-tells a request that should wait from one that should not keep capacity from others.
+request's members over them. With `if_undrawn`, it pretends that nothing is drawn, and so answers
+whether the request could ever fit. Only such a request may keep capacity from others while it waits.
 """
 
 from __future__ import annotations
@@ -189,6 +189,7 @@ def _count_undrawn(state: State, reservation: Reservation, demand: Demand, most:
         return most
     models = state.fleet.model_mask(demand.models)[state.fleet.row(reservation.event.node_id)]
     units = [amount for device, amount in reservation.event.devices if models[int(device)]]
+    # A fraction of a GPU must fit on one device. Larger requests take whole devices.
     if demand.gpu < DEVICE_UNITS:
         return min(most, sum(amount // demand.gpu for amount in units))
     return min(most, units.count(DEVICE_UNITS) * DEVICE_UNITS // demand.gpu)
@@ -264,6 +265,7 @@ def is_left_behind(state: State, row: int) -> bool:
 def check_replacement(state: State, row: int, demand: Demand) -> Rejection | None:
     """Return a rejection unless a draw's reservation has room for its replacement."""
     reservation = state.reservations.by_id[state.allocations.get(row, "reservation_id")]
+    # Provider amounts need new room only if the reservation has changed their provider.
     moving = tuple(
         (kind, amount)
         for kind, amount, supplier in state.allocations.parts(row)
@@ -278,7 +280,10 @@ def check_replacement(state: State, row: int, demand: Demand) -> Rejection | Non
 def _check_available(
     state: State, reservation: Reservation, demand: Demand, count: int
 ) -> Rejection | None:
-    """Check that the reserved capacity has suppliers, and that departing work has vacated it."""
+    """Check that the reserved capacity has suppliers, and that departing work has vacated it.
+
+    Only with the rule `guaranteed_reservations` can a reservation be booked over running work.
+    """
     if not state.rules.guaranteed_reservations:
         return None
     reservation_id = reservation.event.reservation_id
@@ -288,6 +293,8 @@ def _check_available(
         kind = state.kinds.names[column]
         row = state.fleet.row(reservation.supplier(kind))
         if row < 0:
+            # The field tells why there is no supplier: a tentative booking still lacks room, an
+            # elastic pool has yet to add the node, or the supplier has failed.
             risk = state.reservations.at_risk[reservation_id]
             failed_node = risk.node_id
             if risk.reason == AWAITING_CAPACITY:
@@ -296,6 +303,7 @@ def _check_available(
                 pool = reservation.event.pool
                 return Rejection(rejections.RESERVATION_AT_RISK, "pool", pool, numbers)
             return Rejection(rejections.RESERVATION_AT_RISK, "reservation_id", failed_node, numbers)
+        # `held` is what the reservation has set aside there. Victims may still be using it.
         vacant = matrix.capacity.item(row, column) - matrix.used.item(row, column)
         if min(vacant, reservation.held[kind]) < amount * count:
             return Rejection(
@@ -324,7 +332,7 @@ def _check_agent_limits(
     is_owner = agent_of(state, queued).owns(state, booking.agent_id, booking.agent_type)
     if is_owner or not (booking.shared_with or state.templates.name(booking.template_id)):
         return None
-    # No reservation preempts a draw, whatever its priority.
+    # No reservation preempts a draw, whatever its priority, so check it as `CRITICAL`.
     charge = checks.Charge(
         queued.agent_type,
         queued.agent_id,
@@ -345,7 +353,8 @@ def _check_budgets(
 ) -> Rejection | None:
     """Check the owner's budgets: a reservation holds capacity, but no budget."""
     booking = reservation.event
-    # See `over_budget.await_budget` for the requeued requests that have a blocker.
+    # Without the rule `draw_budgets`, only the budgets of rate kinds are checked. The exception is a
+    # requeued victim (`again_of`) that has a blocker: see `over_budget.await_budget`.
     checks_all = state.rules.draw_budgets or bool(queued.again_of and queued.blocker)
     rates = tuple(
         (column, amount)
@@ -365,6 +374,7 @@ def _check_budgets(
             parts,
             queued.count,
             end_ms,
+            # The request's own delegated budget applies only with this rule.
             token=queued.terms.budget if state.rules.delegated_draws else "",
             workflow_id=queued.workflow_id,
             tenant=queued.tenant,
@@ -379,6 +389,7 @@ def _check_suppliers(state: State, reservation: Reservation, demand: Demand) -> 
     fleet = state.fleet
     node = state.fleet.row(reservation.event.node_id)
     has_pools = state.rules.pools
+    # Without the rule `pools`, a draw ignores the pool that it asks for.
     constraints = demand.constraints_and_pool if has_pools else demand.constraints
     if demand.node_parts and not fleet.constraint_mask(constraints)[node]:
         column, amount = demand.node_parts[0]

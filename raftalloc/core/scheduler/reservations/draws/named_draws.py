@@ -2,6 +2,9 @@
 
 Waiting draws start by priority class and then in arrival order. One that lacks reserved capacity
 keeps it from those behind, so that small draws cannot starve a large one.
+
+A reservation may also be shared with some quotas, its *sharers*, whose requests draw without naming
+it. `sharing` serves those, and a sharer's request that names it must wait for its turn among them.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ def start_new(state: State, queued: Queued) -> Generator[Event, None, Rejection 
         plan = plan_in_turn(state, queued)
     if isinstance(plan, Rejection):
         return plan
-    yield from _grant(state, queued, plan, 0, 0)
+    yield from _grant(state, queued, plan, 0, 0)  # No member has started or waited.
     return None
 
 
@@ -74,6 +77,7 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
         return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {subject}")
     if isinstance(booking, ReservationDefined):
         reserved = booking.demand
+        # A template for all nodes has no count yet, so allow a node for each member.
         nodes = booking.nodes if booking.nodes > 0 else queued.count
     else:
         group = state.reservations.groups[booking.group_id or booking.reservation_id]
@@ -134,6 +138,7 @@ def _serve(state: State, group: Group, most: int) -> Generator[Event, None, int]
     queue = state.queue
     granted = 0
     blocked = 0
+    # The first request of each queue bucket, as `(-priority class, request ID)`.
     heads = sorted(rank(state, head.queued) for head in draw_plans.waiting_heads(state, group))
     while heads and granted < most and blocked < draw_plans.BLOCKED_MAX:
         work.spend()

@@ -5,7 +5,8 @@ they try it before the rest of the fleet, taking the one that ends soonest first
 duration draws only if it ends within the window.
 
 `plan_new_draws` serves a request on arrival, and `serve_pending` serves the queue. In both,
-`sharing_order` decides whose turn it is.
+`sharing_order` decides whose turn it is. Requests that name the reservation and rank ahead can keep
+its capacity too (`kept_for_draw`).
 """
 
 from __future__ import annotations
@@ -109,8 +110,10 @@ def serve_pending(state: State) -> Generator[Event, None, None]:
                 return
             queued = pending.queued
             options = _options(state, queued)
+            # An array gets one member per turn, because each draw changes the shares.
             draw = _plan(state, group, options, queued.count if queued.gang else 1)
             if draw is None or kept_for_draw(state, group, queued):
+                # A request that could never fit this group must not hold up the others.
                 turns.skip(keeps_capacity=_suits(state, group, options))
                 continue
             yield from _grant_pending(state, pending, draw)
@@ -147,6 +150,8 @@ def _options(state: State, queued: Queued) -> list[Option]:
     """Return a request's options, or none if it cannot use a shared reservation."""
     work.spend()
     terms = queued.terms
+    # Gangs whose members differ, and requests that an external scheduler places, never draw. Those
+    # with a delegated budget do only with the rule `delegated_draws`.
     if terms.roles or terms.unplaced or (terms.budget and not state.rules.delegated_draws):
         return []
     return [
@@ -184,6 +189,7 @@ def _count_within_quota(
     def is_blocked(count: int) -> bool:
         return check_draw_quota(state, group.first, option, demand, count) is not None
 
+    # The range starts at 1, so the index of the first blocked count is the last count allowed.
     return bisect_left(range(1, members + 1), x=True, key=is_blocked)
 
 

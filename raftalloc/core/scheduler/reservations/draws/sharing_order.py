@@ -5,6 +5,11 @@ class, then by the dominant share of the reservation that their sharer holds, th
 agent type, and then by age. A share is divided by the quota's weight. Ageing lifts a request only as
 far as the critical class, or one sharer's backlog would end the sharing.
 
+Alike requests wait in a queue *bucket*, in arrival order. Its *head* is its first request, its *slot*
+is its index in the bucket arrays, and its *level* is the priority classes that the head has gained
+by ageing. A request is *overdue* once it has aged past every priority. A *group* is the reservations,
+one per node, that were made together and are shared as one.
+
 Draws are never preempted, so shares even out as draws end. To let them, a request that does not fit
 yet keeps freed capacity from those that hold more. Once it is overdue, it keeps it from every request
 that ranks behind it.
@@ -56,7 +61,8 @@ class WaitingSharers:
     """The queue buckets of the agent types that share an open reservation.
 
     Attributes:
-        tenants: The numbers of the agent types with pending requests, by sharer.
+        tenants: For each sharer's name, its agent types that have pending requests, as the numbers
+            that `buckets.agent_type` holds.
         smallest: The amounts that each of those requests needs at least.
     """
 
@@ -96,6 +102,7 @@ class WaitingSharers:
         return own
 
     def _belongs_to(self, slots: Column, tenants: Iterable[str]) -> SlotMask:
+        """Return which of `slots` belong to one of the sharers that `tenants` names."""
         numbers = [number for name in tenants for number in self.tenants.get(name, ())]
         return np.isin(self._state.queue.buckets.agent_type[slots], numbers)
 
@@ -207,7 +214,12 @@ class _Ranking:
 
 @dataclass(slots=True)
 class _BucketHeap:
-    """One agent type's buckets of one priority class, as a heap of `(request ID, slot)`."""
+    """One agent type's buckets of one priority class.
+
+    Attributes:
+        heads: A heap of `(ID of the request to try, slot)`.
+        blocked: How many of the buckets were skipped and keep capacity.
+    """
 
     heads: list[tuple[int, int]]
     blocked: int = 0
@@ -219,7 +231,22 @@ class _BucketHeap:
 
 
 class Turns:
-    """One pass over the requests that wait for a group. Follow `first` by `skip` or `on_served`."""
+    """One pass over the requests that wait for a group. Follow `first` by `skip` or `on_served`.
+
+    The next request is found in two steps, so that a change of share moves only an agent type:
+
+        _waiting[class]             agent types by `Rank`, each with its oldest untried request
+        _heaps[class, agent type]   that type's untried buckets, oldest request first
+        _blocked[class]             agent types with a skipped request that keeps capacity
+
+    For example, A holds 6 of 8 cores and B none. A's request 10 needs 2, and B's request 11 needs 4.
+
+    1. `first` returns 11, because B has the lower share.
+    2. It does not fit. `skip(keeps_capacity=True)` drops its bucket, and adds B to `_blocked`.
+    3. `first` finds 10, but B ranks ahead of it in `_blocked`. It returns None, and 2 cores stay free.
+
+    The constructor's `waiting` only supplies the buckets to start from.
+    """
 
     def __init__(self, state: State, group: Group, waiting: WaitingSharers) -> None:
         self._state = state
@@ -242,18 +269,23 @@ class Turns:
         queue = self._state.queue
         buckets = self._state.queue.buckets
         work.spend(50 + len(slots))
-        bases = np.array([queue.base_class(priority) for priority in range(CRITICAL + 1)])
-        classes = np.minimum(bases[buckets.priority[slots]] + buckets.level[slots], CRITICAL)
-        # Every class is below `OVERDUE`, so one integer holds both. A sorted run is a valid heap.
+        class_by_priority = np.array(
+            [queue.base_class(priority) for priority in range(CRITICAL + 1)]
+        )
+        classes = np.minimum(
+            class_by_priority[buckets.priority[slots]] + buckets.level[slots], CRITICAL
+        )
+        # Pack the agent type and class into one key. `OVERDUE` serves only as the radix, being above
+        # every capped class. Sorted by key and then head, each key's run is already a valid heap.
         keys = buckets.agent_type[slots] * OVERDUE + classes
         order = np.lexsort((buckets.head[slots], keys))
         heads = list(zip(buckets.head[slots[order]].tolist(), slots[order].tolist(), strict=True))
-        distinct, firsts = np.unique(keys[order], return_index=True)
-        edges = [*firsts.tolist(), len(heads)]
-        for index, key in enumerate(work.counted(distinct.tolist(), 8)):
-            number, priority_class = divmod(key, OVERDUE)
-            agent_type = buckets.agent_type_name(number)
-            heap = _BucketHeap(heads[edges[index] : edges[index + 1]])
+        distinct_keys, run_starts = np.unique(keys[order], return_index=True)
+        run_edges = [*run_starts.tolist(), len(heads)]
+        for index, key in enumerate(work.counted(distinct_keys.tolist(), 8)):
+            type_number, priority_class = divmod(key, OVERDUE)
+            agent_type = buckets.agent_type_name(type_number)
+            heap = _BucketHeap(heads[run_edges[index] : run_edges[index + 1]])
             self._heaps[priority_class, agent_type] = heap
             if priority_class not in self._waiting:
                 self._waiting[priority_class] = _Ranking(self._shares)
@@ -286,12 +318,14 @@ class Turns:
             request_id = pending.queued.request_id if is_overdue else _NEWEST
             self._blocked[priority_class].push(agent_type, request_id)
             heap.blocked += 1
-        self._advance(0)
+        self._advance(0)  # Drop the whole bucket from this pass.
 
     def on_served(self, parts: Iterable[tuple[int, int]], members: int) -> None:
         """Account for the draw of the first request, and move on to the next in its bucket."""
         request_id, slot = self._heaps[self._current].heads[0]
         queue = self._state.queue
+        # An array draws one member per turn, so it stays queued, and first in its bucket, until
+        # its last member has started.
         if request_id not in queue.requests:
             if queue.buckets.status[slot] == EMPTY:
                 request_id = 0
@@ -321,6 +355,7 @@ class Turns:
 
     def _is_kept(self, priority_class: int, rank: Rank) -> bool:
         """Return whether a skipped request keeps the remaining capacity from this rank."""
+        # An overdue request ranks in the critical class, so it is ahead of every lower one.
         if self._is_overdue_blocked and priority_class < CRITICAL:
             return True
         for blocked_class, blocked in self._blocked.items():
