@@ -10,8 +10,8 @@ from raftalloc.security.keyring import NO_ENCRYPTION
 from raftalloc.storage import backups
 from raftalloc.storage.backup_pruning import BackupPruner
 from raftalloc.storage.backups import BackupWriter, read_backup
+from tests.keys import FIRST
 from tests.server.support.damage import flip_byte
-from tests.storage.test_encryption import FIRST
 from tools.support.volumes import MIB, leave_free
 
 REPETITIVE = b"allocation " * 100_000
