@@ -9,8 +9,8 @@ settings, and its spending is in the budgets of its ancestors, so only its fair-
 The next request of its agent type creates it again.
 
 The search scans the whole table, so it runs at the end of an entry and only when that entry begins a
-new hour, the table is crowded, or the previous entry collected something. There is no timer: an idle
-cluster does not grow, and need not write to its log.
+new hour or the previous entry collected something. A crowded table is searched every second, and after
+each burst of names. There is no timer: an idle cluster does not grow, and need not write to its log.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from raftalloc.core.state.root import State
 
 UNUSED_MS: Final = 7 * DAY_MS
 SEARCH_INTERVAL_MS: Final = 3_600_000
+CROWDED_SEARCH_INTERVAL_MS: Final = 1_000
 CROWDED_COUNT: Final = QUOTAS_MAX * 7 // 8
 """The table is crowded above this size. The rest is room for the new quotas of one entry."""
 BATCH_SIZE: Final = 1_024
@@ -40,9 +41,9 @@ def collect_unused(state: State) -> Iterator[QuotaDeleted]:
     """Delete a batch of unused implicit quotas, least recently used first."""
     quotas = state.quotas
     excess = min(quotas.count(), QUOTAS_MAX) - CROWDED_COUNT
-    if excess > 0:
+    if excess > 0 and (_is_search_due(state, CROWDED_SEARCH_INTERVAL_MS) or _is_burst(state)):
         names = _find_unused(state, state.now_ms, excess + BATCH_SIZE)
-    elif _is_search_due(state):
+    elif _is_search_due(state, SEARCH_INTERVAL_MS):
         names = _find_unused(state, state.now_ms - UNUSED_MS, BATCH_SIZE)
     else:
         return
@@ -50,9 +51,15 @@ def collect_unused(state: State) -> Iterator[QuotaDeleted]:
         yield QuotaDeleted(name, unused=True)
 
 
-def _is_search_due(state: State) -> bool:
-    previous_interval = state.freed.previous_entry_ms // SEARCH_INTERVAL_MS
-    return state.quotas.was_collecting or previous_interval != state.now_ms // SEARCH_INTERVAL_MS
+def _is_search_due(state: State, interval_ms: int) -> bool:
+    previous_interval = state.freed.previous_entry_ms // interval_ms
+    return state.quotas.was_collecting or previous_interval != state.now_ms // interval_ms
+
+
+def _is_burst(state: State) -> bool:
+    """Return whether so many quotas were just used that the table could fill within a second."""
+    used_now = np.count_nonzero(np.array(state.quotas.last_used_ms) == state.now_ms)
+    return bool(used_now >= BATCH_SIZE // 4)
 
 
 def _find_unused(state: State, until_ms: int, limit: int) -> list[str]:

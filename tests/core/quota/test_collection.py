@@ -143,6 +143,16 @@ def test_crowded_table_loses_the_least_recently_used_first(harness, small_table)
     assert collected(harness) == job_names(6)[1:]
 
 
+def test_crowded_table_is_searched_once_a_second(small_table, monkeypatch):
+    harness = Harness(node("n1", cpu=8_000), replicas=None)
+    harness.submit(*(allocate(name, cpu=1) for name in job_names(CROWDED + 1)))
+    searches = []
+    monkeypatch.setattr(collection, "_find_unused", lambda *_: searches.append(1) or [])
+    for _ in range(30):
+        harness.advance(100)
+    assert len(searches) == 3
+
+
 def test_unique_names_are_never_locked_out(small_table):
     harness = Harness(node("n1", cpu=8_000), replicas=None)
     for name in job_names(3 * TABLE_MAX):
