@@ -67,7 +67,13 @@ class SecretPlan:
 
 @dataclass(frozen=True, slots=True)
 class _Leaf:
-    """A certificate: its base file name, its entries in the Secret and the call that issues it."""
+    """A certificate that the CA signs.
+
+    Attributes:
+        file: The base name of its files in the private directory.
+        certificate_entry: The certificate's entry in the Secret. `key_entry` is that of its key.
+        issue: Creates the files, or keeps existing ones unless it is called with `force=True`.
+    """
 
     file: str
     certificate_entry: str
@@ -96,6 +102,8 @@ async def sync_secrets(api: Api, plan: SecretPlan, now_s: int) -> list[IssueResu
 
 
 class _Issuer:
+    """One run over a plan: the CA first, then the replicas, clients and servers."""
+
     def __init__(self, api: Api, plan: SecretPlan, authority: CertificateAuthority) -> None:
         self._api = api
         self._plan = plan
@@ -124,6 +132,7 @@ class _Issuer:
         return results
 
     async def _sync_ca(self) -> IssueResult:
+        """Copy the CA to the directory, or create and store one if its Secret is empty."""
         secret = await self._read(self._plan.ca_secret)
         files = {entry: self._file(entry) for entry in ("ca.pem", "ca-key.pem")}
         if secret.data and "ca.pem" not in secret.data:
@@ -139,6 +148,10 @@ class _Issuer:
     async def _sync_leaves(
         self, name: str, ca_entry: str, leaves: Sequence[_Leaf]
     ) -> list[IssueResult]:
+        """Keep the good certificates in Secret `name`, and issue the missing, damaged or stale ones.
+
+        The CA's certificate is stored beside them as `ca_entry`.
+        """
         secret = await self._read(name)
         data = {ca_entry: self._file("ca.pem").read_bytes()}
         results = []

@@ -1,12 +1,19 @@
 """Implement Allocator.AllocateBatch on top of the columnar format of Allocator.Apply.
 
-Concatenating serialized protobuf messages merges their fields (Protocol Buffers, "Encoding", Last
-One Wins). A request is therefore a shared body (its `form`) followed by its idempotency field, and
-a grant is a few integers followed by a shared suffix. Rows are split and joined as bytes, without a
-message object per row.
+AllocateBatch has one message per request and response, and Apply has columns of integers. This
+module translates between them as bytes, without a message object per row:
 
-A batch that does not fit this scheme, such as one with idempotency keys or an invalid request, is
-converted row by row instead. Both ways give the same commands and the same responses.
+    requests -> `parse` -> commands -> (decided) -> ApplyResponse -> `build_response` -> responses
+
+That is possible because concatenating serialized protobuf messages merges their fields (Protocol
+Buffers, "Encoding", Last One Wins):
+
+    request  = form + idempotency field    The *form* is the body, which many rows may share.
+    response = prefix + suffix             The *prefix* has the grant's ID, token and deadlines.
+                                           The *suffix* depends only on the form and the placement.
+
+A batch that is very small or does not fit this scheme, such as one with idempotency keys or an
+invalid request, is parsed row by row instead. Both ways give the same commands.
 """
 
 from __future__ import annotations
@@ -54,8 +61,10 @@ _IDEMPOTENCY: Final = re.compile(
 """Matches a trailing `idempotency {session, sequence, acknowledged}`, the last field of a simple request.
 
 In order: the field's tag (0x7a), its length, and each tag (0x08, 0x10, 0x20) with its varint.
+For example, `7a 04 08 05 10 01` is session 5 and sequence 1, with no acknowledgement.
 """
 _IDEMPOTENCY_BYTES_MAX: Final = 35
+"""The tag, the length, and three fields of a tag and up to 10 bytes each."""
 _LENGTH_DELIMITED: Final = 2
 """Wire type of a nested message. Varints have wire type 0."""
 _COLUMNS: Final = {
@@ -65,7 +74,10 @@ _COLUMNS: Final = {
     Allocation.EXPIRES_MS_FIELD_NUMBER: "expires_ms",
     Allocation.ENDS_MS_FIELD_NUMBER: "ends_ms",
 }
-"""Maps each per-grant field number to its ApplyResponse column."""
+"""Maps each per-grant field number to its ApplyResponse column.
+
+A single grant has the ID of its request, so two fields share a column.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +85,7 @@ class ParsedRequests:
     """A parsed AllocateBatchRequest.
 
     Attributes:
+        rows: The commands to submit.
         forms: Serialized requests without their idempotency field.
         form: Shape (rows,). Each row's zero-based index into `forms`.
     """
@@ -92,6 +105,7 @@ def parse(request: Message, principal: str, cache: RequestCache, check: Check) -
     columnar = _parse_columnar(encoded_requests, principal, cache, check)
     if columnar is not None:
         return columnar
+    # Row by row. Each request is its own form, even if it equals another.
     requests = parse_message(AllocateBatchRequest, request.SerializeToString()).requests
     envelopes = cache.parse_batch(requests, principal)
     row_numbers = range(len(requests))
@@ -118,21 +132,25 @@ def _parse_columnar(
     bodies, sessions, sequences, acknowledged = zip(
         *map(_split_idempotency, requests[:]), strict=True
     )
-    form_indexes = {data: index for index, data in enumerate(dict.fromkeys(bodies))}
-    form = list(map(form_indexes.__getitem__, bodies))
-    columns = unparsed.ApplyRequest(
-        forms=list(form_indexes),
-        form=[varints.write(np.array(form) + 1)],
+    index_by_form = {data: index for index, data in enumerate(dict.fromkeys(bodies))}
+    form_by_row = list(map(index_by_form.__getitem__, bodies))
+    # A packed column is its varints back to back. The `form` column counts from 1.
+    apply_request = unparsed.ApplyRequest(
+        forms=list(index_by_form),
+        form=[varints.write(np.array(form_by_row) + 1)],
         session=[b"".join(sessions)],
         sequence=[b"".join(sequences)],
         acknowledged=[b"".join(acknowledged)],
     )
-    rows = batch_request.parse_columnar(columns, principal, cache, check)
-    return None if rows is None else ParsedRequests(rows, list(form_indexes), form)
+    rows = batch_request.parse_columnar(apply_request, principal, cache, check)
+    return None if rows is None else ParsedRequests(rows, list(index_by_form), form_by_row)
 
 
 def _split_idempotency(data: bytes) -> tuple[bytes, bytes, bytes, bytes]:
     """Split a request into its body and its session, sequence and acknowledgement varints.
+
+    A missing number becomes the varint 0. Without a trailing idempotency field, the body is the
+    whole request.
 
     If the end of a string only resembles an idempotency field, the body is cut mid-field and fails
     to parse, so a false match is safe.
@@ -163,29 +181,35 @@ def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
 
 
 def _encode_prefixes(applied: ApplyResponse, suffix_sizes: Column) -> list[bytes]:
-    """Encode each AllocateResponse up to its shared suffix.
+    """Encode each AllocateResponse up to its suffix, whose length is in `suffix_sizes`.
 
-    A response is `index, granted {allocations {id, fencing_token, ..., SUFFIX}}`. Every tag, length
-    and value before the suffix is a varint, so all prefixes form one matrix of integers with a row
-    per response. It is built from the inside out, because a nested message starts with its length.
+    A response is `index, granted {allocations {..., fencing_token, request_id, id, SUFFIX}}`. Every
+    tag, length and value before the suffix is a varint, so all prefixes form one matrix of integers,
+    which one call encodes. Each response is a row of (tag, value) pairs:
+
+        index    granted     allocations    ...    id
+        tag 9    tag LENGTH  tag LENGTH     ...    tag 41
+
+    It is built from right to left, because a nested message starts with the length of what follows.
     """
     row_count = len(suffix_sizes)
     packed_columns = unparsed.as_type(unparsed.ApplyResponse, applied)
-    sizes = suffix_sizes.copy()  # Of each response, as far as it is built.
+    sizes_so_far = suffix_sizes.copy()  # In bytes, per response.
     matrix_columns: list[Column] = []
 
     def prepend(tag: int, values: Column) -> None:
         tags = broadcast(tag, row_count)
-        matrix_columns[:0] = tags, values.copy()  # `values` may be `sizes`, which changes next.
-        sizes[:] += varints.sizes(tags[:1]) + varints.sizes(values)
+        # `values` may be `sizes_so_far`, which changes next.
+        matrix_columns[:0] = tags, values.copy()
+        sizes_so_far[:] += varints.sizes(tags[:1]) + varints.sizes(values)
 
     # A tag is the field number followed by three bits for the wire type.
     for field_number, name in _COLUMNS.items():
         for data in getattr(packed_columns, name):  # Empty for a column of zeros.
             prepend(field_number << 3, varints.read(data))
-    prepend(Granted.ALLOCATIONS_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, sizes)
-    prepend(AllocateResponse.GRANTED_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, sizes)
+    prepend(Granted.ALLOCATIONS_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, sizes_so_far)
+    prepend(AllocateResponse.GRANTED_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, sizes_so_far)
     prepend(AllocateResponse.INDEX_FIELD_NUMBER << 3, broadcast(applied.index, row_count))
     encoded = varints.write(np.stack(matrix_columns, axis=1).reshape(-1))
-    prefix_ends = (sizes - suffix_sizes).cumsum().tolist()
+    prefix_ends = (sizes_so_far - suffix_sizes).cumsum().tolist()
     return [encoded[start:end] for start, end in pairwise([0, *prefix_ends])]

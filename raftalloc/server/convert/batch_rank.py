@@ -1,6 +1,7 @@
 """Rank a batch without parsing its requests, so that shedding it costs little.
 
-An overloaded replica sheds calls of the lowest rank first (`api/ranks.py`).
+An overloaded replica sheds (turns away) calls of the lowest rank first. New work has the rank of its
+priority, and releases and renewals are ESSENTIAL, which is above all priorities (`api/ranks.py`).
 
 Concatenated protobuf messages parse as one, in which a repeated field collects the values of all
 of them (Protocol Buffers, "Encoding"). One call into C therefore reads every priority.
@@ -44,7 +45,8 @@ _Priorities: Final = _build_priorities_type()
 def rank_unparsed(request: Message) -> int:
     """Rank a write like `rank_write`, but also accept the `unparsed` variants of batches."""
     if isinstance(request, unparsed.ApplyRequest):
-        if request.agents:  # Only releases and renewals name agents, and they are essential.
+        if request.agents:  # Only releases and renewals name agents.
+            # `forms` are allocation requests, and a batch with new work is at most CRITICAL.
             return CRITICAL if request.forms else ESSENTIAL
         return _rank_requests(request.forms)
     if isinstance(request, unparsed.BatchRequest):
@@ -53,12 +55,12 @@ def rank_unparsed(request: Message) -> int:
 
 
 def _rank_requests(requests: Sequence[bytes]) -> int:
-    """Return the highest priority of serialized requests. An invalid one counts as MEDIUM."""
+    """Return the highest priority of serialized requests, or MEDIUM if they do not parse."""
     try:
         priorities = _Priorities.FromString(b"".join(requests)).values
     except DecodeError:
         return MEDIUM
     ranks = {priority if LOW <= priority <= CRITICAL else MEDIUM for priority in set(priorities)}
-    if len(priorities) < len(requests):  # Some have the default priority.
+    if len(priorities) < len(requests):  # An unset priority is not serialized.
         ranks.add(MEDIUM)
     return max(ranks, default=MEDIUM)

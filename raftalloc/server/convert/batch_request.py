@@ -5,10 +5,18 @@ the whole call. A large valid batch is decoded straight into arrays, with no per
 
 The distinct allocation requests of a batch are its `forms`. The `form` column gives each row's
 operation: `[1, 1, 0, -1]` allocates `forms[0]` twice, then releases one allocation and renews one.
+The other columns have a value for each row, or are omitted if all are 0:
+
+    form            1   1   0  -1
+    agent           0   0   0   1    The holder, as an index into `agents`.
+    allocation_id   0   0  17  18    Like `agent` and `fencing_token`, unused by rows that allocate.
+
+A *template* is the Allocate command that a form converts to. On the wire a column is *packed*: its
+varints follow one another in one or more chunks of bytes.
 
 There are two converters. `parse_columnar` handles the common case, and returns None for anything
-unusual or invalid. `_parse_message` handles every batch and words the errors. Both give the same
-commands.
+small, unusual or invalid. `_parse_message` handles every batch and words the errors. Both give the
+same commands.
 """
 
 from __future__ import annotations
@@ -74,11 +82,19 @@ _COLUMNS: Final = (
     "sequence",
     "acknowledged",
 )
+"""The columns besides `form`. The converters unpack them in this order."""
 
 
 @dataclass(slots=True)
 class ParsedBatch:
-    """A parsed batch. `envelopes[i]` is row `row_numbers[i]`; other rows are in `failures`."""
+    """A parsed batch. `envelopes[i]` is row `row_numbers[i]`; other rows are in `failures`.
+
+    Attributes:
+        count: The number of rows, including the failed ones.
+        agent_types: The quota charged for each form, or "" for an invalid form.
+        brief_renewals: Whether the caller accepts renewals in the response's columns, in place of
+            full allocations.
+    """
 
     count: int
     principal: str
@@ -95,16 +111,16 @@ def parse(request: Any, principal: str, cache: RequestCache, check: Check) -> Pa
     Raises InvalidRequest if the columns are inconsistent.
     """
     request = unparsed.as_type(unparsed.ApplyRequest, request)
-    rows = parse_columnar(request, principal, cache, check)
-    if rows is None:
+    batch = parse_columnar(request, principal, cache, check)
+    if batch is None:
         message = parse_message(allocator_pb2.ApplyRequest, request.SerializeToString())
-        rows = _parse_message(message, principal, cache, check)
-    rows.brief_renewals = request.brief_renewals
-    return rows
+        batch = _parse_message(message, principal, cache, check)
+    batch.brief_renewals = request.brief_renewals
+    return batch
 
 
 def estimate_rows(request: Any) -> int:
-    """Count the rows without parsing them. A message that is not canonical may have more."""
+    """Count the rows without parsing them. A message that fails `_is_canonical` may have more."""
     if not isinstance(request, unparsed.ApplyRequest):
         return len(request.form)
     if not request.form:
@@ -135,7 +151,8 @@ def _is_canonical(request: Any) -> bool:
 def _parse_message(
     request: allocator_pb2.ApplyRequest, principal: str, cache: RequestCache, check: Check
 ) -> ParsedBatch:
-    reject_top_level_unknown_fields(request)  # One in a form fails only the rows that use it.
+    # An unknown field inside a form fails only the rows that use that form.
+    reject_top_level_unknown_fields(request)
     form = request.form[:]
     if not form:
         raise InvalidRequest("form", "is empty", f"send 1 to {BATCH_MAX} rows")
@@ -159,14 +176,14 @@ def _parse_rows(
     envelopes: list[CommandEnvelope] = []
     row_numbers: list[int] = []
     failures: dict[int, Exception] = {}
-    members = 0
+    allocation_count = 0
     for row, values in enumerate(zip(form, *columns, strict=True)):
         operation, agent, allocation_id, token, extension, *idempotency = values
         try:
             command: Command
             if operation > 0:
                 command = _lookup_form(templates, operation)
-                members += command.count
+                allocation_count += command.count
             else:
                 command = _parse_release_or_renew(
                     operation, _lookup_agent(agents, agent), allocation_id, token, extension
@@ -178,7 +195,7 @@ def _parse_rows(
             continue
         envelopes.append(CommandEnvelope(command, origin))
         row_numbers.append(row)
-    check_total_count("forms", members)
+    check_total_count("forms", allocation_count)
     agent_types = [
         template.agent_type if isinstance(template, Allocate) else "" for template in templates
     ]
@@ -196,18 +213,18 @@ def parse_columnar(
         operations = _decode_column(request.form)
         if not COLUMNAR_MIN <= len(operations) <= BATCH_MAX:
             return None
-        *allocation_columns, session, sequence, acknowledged = (
+        *release_renew_columns, session, sequence, acknowledged = (
             _decode_column(getattr(request, name), len(operations)) for name in _COLUMNS
         )
-        cached = cache.parse_list(tuple(request.forms[:]))
+        parsed_forms = cache.parse_list(tuple(request.forms[:]))
         agents = _decode_agents(tuple(request.agents[:]))
-        for command in cached.distinct:
+        for command in parsed_forms.distinct:
             check(command)
     except (ValueError, DecodeError, InvalidRequest, Forbidden):
         return None
-    templates = cached.columns
-    # `Writer.submit` authorizes commands one by one, except for columns. Non-preemptible requests
-    # and named reservations therefore go row by row.
+    templates = parsed_forms.columns
+    # `Writer.submit` skips its per-command checks for columns. Non-preemptible (`protected`)
+    # requests and named reservations need those checks, so they go row by row.
     if not (
         templates.is_all_default("protected")
         and templates.is_all_default("reservation")
@@ -216,17 +233,18 @@ def parse_columnar(
         and _is_valid_acknowledgement(acknowledged, sequence)
     ):
         return None
+    # The core takes one type byte per row, and for each type the columns of only its rows.
     row_types = _COMMAND_BY_SIGN[np.sign(operations)].tobytes()
-    by_type = {}
+    columns_by_type = {}
     for command_type, operation in ((_RELEASE, RELEASE), (_RENEW, RENEW)):
         if command_type in row_types:
             (rows,) = (operations == operation).nonzero()
             command_columns = _release_or_renew_columns(
-                command_type, rows, allocation_columns, agents
+                command_type, rows, release_renew_columns, agents
             )
             if command_columns is None:
                 return None
-            by_type[command_type] = command_columns
+            columns_by_type[command_type] = command_columns
     if _ALLOCATE in row_types:
         form_indexes = operations[operations > 0] - 1
         if (
@@ -234,22 +252,25 @@ def parse_columnar(
             and templates.column("count")[form_indexes].sum() > BATCH_MAX
         ):
             return None
-        by_type[_ALLOCATE] = templates.take(form_indexes)
+        columns_by_type[_ALLOCATE] = templates.take(form_indexes)
     origin_columns = {
-        "principal": (broadcast(0, len(operations)),),
+        "principal": (broadcast(0, len(operations)),),  # Index 0 of the string table below.
         "session": (session,),
         "sequence": (sequence,),
         "acknowledged": (acknowledged,),
     }
     origins = RecordColumns(ORIGINS, len(operations), (principal,), origin_columns)
-    envelopes = CommandColumns(Records(COMMANDS, row_types, by_type), origins)
+    envelopes = CommandColumns(Records(COMMANDS, row_types, columns_by_type), origins)
     return ParsedBatch(
-        len(operations), principal, cached.agent_types, envelopes, range(len(operations)), {}
+        len(operations), principal, parsed_forms.agent_types, envelopes, range(len(operations)), {}
     )
 
 
 def _decode_column(chunks: Sequence[bytes], rows: int = 0) -> Column:
-    """Decode a packed column, checking its length if `rows` is non-zero. Raises ValueError."""
+    """Decode a packed column of at most one chunk. An omitted one is `rows` zeros.
+
+    Raises ValueError if it is malformed, or if `rows` is non-zero and differs from its length.
+    """
     if not chunks:
         return broadcast(0, rows)
     (data,) = chunks
@@ -262,7 +283,7 @@ def _decode_column(chunks: Sequence[bytes], rows: int = 0) -> Column:
 
 
 def _is_valid_idempotency(session: Column, sequence: Column) -> bool:
-    """Return whether every row sets both session and sequence, or neither."""
+    """Return whether in every row session and sequence are both positive, or both 0."""
     lowest_session, _ = bounds(session)
     lowest_sequence, _ = bounds(sequence)
     least = min(lowest_session, lowest_sequence)
@@ -283,6 +304,7 @@ def _release_or_renew_columns(
     """Build the Release or Renew columns for `rows`, or return None if any row is invalid."""
     agent, ids, tokens, extension_ms = (column[rows] for column in columns)
     if not (
+        # IDs and fencing tokens start at 1.
         all_in_range(agent, 0, len(agents) - 1) and all_in_range(ids, 1) and all_in_range(tokens, 1)
     ):
         return None

@@ -5,11 +5,20 @@ cannot represent becomes a message in `others`; a failed row carries the same de
 of a single call.
 
 The `place` column of an ApplyResponse gives each row's outcome. For example, `[1, 0, -1, 1]` means
-that rows 0 and 3 were granted at `places[0]`, row 1 was released, and row 2 is in `others`.
+that rows 0 and 3 were granted at `places[0]`, row 1 was released or renewed, and row 2 is in
+`others`. A *place* is a node with its providers and GPU numbers. A renewal is in the columns only if
+the caller asked for `brief_renewals`.
 
-Three kinds of index occur here. A *row* is a position in the request. An *offset* is a position
-among the submitted commands, which lack the invalid rows and may have been sorted. A *position*
-refers to the allocations that the log entry granted or renewed.
+`build_response` uses three kinds of index:
+
+    row        into the request, and so into the response
+    offset     into the submitted commands, which lack the invalid rows and may have been sorted
+    position   into `result.granted.batch`, the allocations that were granted or renewed
+
+For the rows [invalid, release, allocate], the grant has row 2, offset 1 and position 0.
+
+The second half of the module, from `fill_columns`, is independent of the first. It encodes existing
+allocations as an `AllocationColumns` message.
 """
 
 from __future__ import annotations
@@ -112,7 +121,7 @@ def build_response(
         outcomes = result.outcomes
         is_whole_request = rows.row_numbers == range(rows.count)  # `arange` is much faster.
         row_numbers = np.arange(rows.count) if is_whole_request else np.array(rows.row_numbers)
-        # The fast and slow paths each return their run of commands as a separate part.
+        # A part is a run of consecutive outcomes: columns from the core's fast path, or objects.
         parts = outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,)
         for part in parts:
             candidates = _classify_outcomes(state, rows, part, part_start)
@@ -133,7 +142,9 @@ def _classify_outcomes(
     """Find the single grants, simple releases and brief renewals in a part that starts at `offset`."""
     if isinstance(part, OutcomeColumns):
         is_done = part.status == DONE
-        has_token = part.token != 0  # The outcome of a renewal has one, and that of a release not.
+        has_token = (
+            part.token != 0
+        )  # A renewal's outcome has a fencing token; a release's has none.
         return _Candidates(
             is_grant=(part.status == GRANTED) & (part.count == 1),
             is_release=is_done & ~has_token,
@@ -155,7 +166,10 @@ def _classify_outcomes(
 def incomplete_renewals(
     message: allocator_pb2.ApplyResponse, rows: ParsedBatch
 ) -> Iterator[tuple[allocator_pb2.RowOutcome, int]]:
-    """Yield (outcome, allocation id) for ended allocations, which only the event store has."""
+    """Yield (outcome, allocation id) for each retried renewal whose allocation has since ended.
+
+    The caller fills these in from the event store. `rows.row_numbers` must be ascending.
+    """
     for other in message.others:
         if other.WhichOneof("outcome") == "renew" and not other.renew.allocation.id:
             command = rows.envelopes[bisect_left(rows.row_numbers, other.row)].command
@@ -164,7 +178,11 @@ def incomplete_renewals(
 
 
 class _ResponseColumns:
-    """Accumulates the columns of an ApplyResponse."""
+    """Accumulates the columns of an ApplyResponse.
+
+    Every row starts as `IN_OTHERS`, and `add` overwrites those that the columns can represent. Until
+    `serialize`, a grant's `_place` is a one-based index into `_places`, which may have unused entries.
+    """
 
     def __init__(self, count: int) -> None:
         self._place = np.full(count, IN_OTHERS, np.int64)
@@ -174,15 +192,19 @@ class _ResponseColumns:
     def add(
         self, rows: Column, candidates: _Candidates, result: ProposalResult, offset: int
     ) -> Mask:
-        """Record outcomes from `offset` on. Return a (rows,) mask of those fully encoded."""
+        """Record the outcomes from `offset` on, and return a mask of those fully encoded.
+
+        `rows` has the response row of each outcome. The masks are parallel to it.
+        """
         is_grant, is_release, is_renewal = candidates
         self._place[rows[is_release]] = 0
         allocations = result.granted.batch
         if len(allocations):
             all_positions = result.granted.single_positions(offset, offset + len(rows))
+            # `selected` indexes `rows`. An outcome has position -1 unless it has one allocation.
             (selected,) = ((is_grant | is_renewal) & (all_positions >= 0)).nonzero()
             positions = all_positions[selected]
-            # The response has one grant time for all rows, and no columns for transitions.
+            # The response has one grant time for all rows, and no preemption or migration columns.
             is_granted_now = allocations.column("granted_ms")[positions] == result.at_ms
             is_simple = is_renewal[selected] | is_granted_now
             for name in _TRANSITION_COLUMNS:
@@ -228,10 +250,11 @@ def _is_renewal(envelope: CommandEnvelope, outcome: Outcome) -> bool:
 
 
 def _is_single_grant(envelope: CommandEnvelope, outcome: Outcome) -> bool:
+    """Return whether this is a first-time grant that the client can rebuild from its request."""
     command = envelope.command
     if outcome.replayed or outcome.status != GRANTED or not isinstance(command, Allocate):
         return False
-    # The client fills in the rest of a grant from its request, which these options would override.
+    # With alternatives or a named reservation, the grant has values that the request lacks.
     return command.count == 1 and not (command.terms.alternatives or command.reservation)
 
 
@@ -240,8 +263,8 @@ def _has_imposed_end(state: State, envelope: CommandEnvelope, outcome: Outcome) 
     command = envelope.command
     if not isinstance(command, Allocate) or command.duration_ms or command.reservation_id:
         return False
-    row = state.allocations.row(outcome.subject)
-    return row >= 0 and state.allocations.get(row, "ends_ms") > 0
+    table_row = state.allocations.row(outcome.subject)
+    return table_row >= 0 and state.allocations.get(table_row, "ends_ms") > 0
 
 
 def _is_simple_release(state: State, envelope: CommandEnvelope, outcome: Outcome) -> bool:
@@ -307,29 +330,33 @@ def fill_columns(
 ) -> None:
     """Fill `message` with the allocations and pending requests in `ids`.
 
-    `rows` has the allocation table row of each id, or -1 if it is not live. `waiting` pairs each
-    pending request with its response row.
+    Response row i describes `ids[i]`. `rows[i]` is its row in the state's allocation table, or -1
+    if it is not live. `waiting` pairs each pending request with its response row.
     """
-    live = rows >= 0
-    is_simple = live.copy()
-    is_simple[live] = fits_listing(state, rows[live])
-    others = list(_fallback_rows(state, np.flatnonzero(live & ~is_simple), rows))
+    is_live = rows >= 0
+    is_simple = is_live.copy()
+    is_simple[is_live] = fits_listing(state, rows[is_live])
+    others = list(_fallback_rows(state, np.flatnonzero(is_live & ~is_simple), rows))
     for row, pending in waiting:
         allocation = responses.pending_to_proto(pending)
         others.append(AllocationColumns.Other(row=row, allocation=allocation))
     message.others.extend(sorted(others, key=lambda other: other.row))
-    row_numbers = np.flatnonzero(is_simple)
-    listed = build_listing(state, rows[row_numbers])
+    simple_response_rows = np.flatnonzero(is_simple)
+    listed = build_listing(state, rows[simple_response_rows])
     message.texts.extend(listed.strings)
+    # A holding is a distinct set of amounts and providers, which many rows can share.
     for holding in listed.holdings:
         message.holdings.add(resources=dict(holding.demand), providers=dict(holding.providers))
-    message.MergeFromString(b"".join(_encode_columns(listed, row_numbers, ids)))
+    message.MergeFromString(b"".join(_encode_columns(listed, simple_response_rows, ids)))
 
 
 def _fallback_rows(
     state: State, row_numbers: Column, rows: Column
 ) -> Iterator[AllocationColumns.Other]:
-    """Yield full messages for allocations that the columns cannot represent."""
+    """Yield full messages for the response rows `row_numbers`, which the columns cannot represent.
+
+    `rows` maps response rows to rows of the allocation table.
+    """
     if not len(row_numbers):  # The common case.
         return
     allocations = AllocationBatch(state, rows[row_numbers])
@@ -340,8 +367,12 @@ def _fallback_rows(
 
 
 def _encode_columns(listed: Listing, row_numbers: Column, ids: Column) -> Iterator[bytes]:
-    """Yield the columns in wire format, copied from the arrays without building lists."""
+    """Yield the columns in wire format, copied from the arrays without building lists.
+
+    `listed` has only the response rows `row_numbers`. A column of zeros is omitted.
+    """
     yield _encode_field("id", ids)
+    # `holding` counts from 1. Its 0 tells the client to ignore the other columns of that row.
     yield _encode_field("holding", _scatter(listed.holding + 1, row_numbers, len(ids)))
     for name, source in _LISTING_COLUMNS.items():
         column = listed.columns[source]

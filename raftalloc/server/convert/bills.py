@@ -1,7 +1,8 @@
-"""Convert the bills in draws and permits.
+"""Convert the bills in draws and permits. `throttle_requests` defines those terms.
 
-A bill counts the requests and tokens of API calls, by priced dimension. A limiter reports its bills
-with each draw, and the cluster charges them to budgets through that limiter's meter.
+A *bill* counts the requests and tokens of API calls, by priced dimension. A limiter sends its bills,
+together called a *reading*, with each draw. The cluster charges them to budgets, and keeps a *meter*
+per limiter to remember what it has charged.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 _TOTAL_MAX: Final = 1 << 62
 _HOLDS: Final = ("keep", "need", "want")
-"""The bills of a reading that set budget aside. The others are running totals, which grow larger."""
+"""The bills of a reading that set budget aside. The others are running totals, with a higher cap."""
 
 
 def parse_bill(field: str, bill: pb.Bill, maximum: int = COST_MAX) -> Vector:
@@ -56,8 +57,9 @@ def grant_to_proto(state: State, record: RateDrawn) -> pb.BudgetGrant | None:
     if not record.metered:
         return None
     meter = state.meters.find(record.name, record.holder)
-    if meter and not meter.itemized:
+    if meter and not meter.itemized:  # Its holder sends no readings.
         return None
+    # Without a stored meter, a temporary one identifies the quota and workflow that would pay.
     payer = meter or new_meter(recorded_route(state.throttle.provider(record.name), record))
     grant = pb.BudgetGrant(budgeted=is_budgeted(state, payer))
     if meter and meter.granted and record.granted:

@@ -25,6 +25,7 @@ IDS_MAX: Final = 10_000
 
 
 def parse_rebind(request: allocator_pb2.RebindRequest) -> bindings.Rebind:
+    """Convert a report of the node on which an allocation's work really runs."""
     demand: Vector = ()
     if request.resources:
         demand, _ = requests.parse_demand(request.resources, ())
@@ -43,6 +44,7 @@ def parse_rebind(request: allocator_pb2.RebindRequest) -> bindings.Rebind:
 
 
 def parse_replace_victims(request: allocator_pb2.ReplaceVictimsRequest) -> bindings.ReplaceVictims:
+    """Convert a request to spare an allocation from preemption, by choosing other victims."""
     return bindings.ReplaceVictims(
         allocation_id=validation.required_id("allocation_id", request.allocation_id),
         token=requests.parse_fencing_token(request.fencing_token),
@@ -65,6 +67,7 @@ def replace_victims_response(
 def list_restrictions(
     request: fleet_pb2.ListRestrictionsRequest, state: State, principal: str
 ) -> fleet_pb2.ListRestrictionsResponse:
+    """List the limits on nodes and pools that an external scheduler cannot see for itself."""
     cluster = validation.required_name("cluster", request.cluster)
     agent_type = validation.required_name("agent_type", request.agent_type)
     until_ms = validation.int_in_range("until_ms", request.until_ms, 0, 1 << 62)

@@ -1,4 +1,8 @@
-"""Convert price lists and use reports."""
+"""Convert price lists, and reports of the resources that an allocation really used.
+
+The API gives a price in micros (millionths of the currency unit), with an optional remainder in picos
+(millionths of a micro). The core stores one number of picos.
+"""
 
 from __future__ import annotations
 

@@ -102,6 +102,13 @@ class _JsonTemplate:
 
     `full` has a placeholder for every field. `with_defaults` has placeholders for only the first
     `required_count` fields and applies when the rest equal their defaults.
+
+    For an event with the fields `node_id: str` and `force: bool = False`:
+
+        full            {"node_id":%s,"force":%s}
+        with_defaults   {"node_id":%s,"force":false}
+
+    `row` returns an event's field values, and `writers` has the JSON encoder of each field.
     """
 
     def __init__(self, layout: Layout) -> None:

@@ -58,7 +58,7 @@ _SUBJECT_REMEDIES: Final = {
     records.FEWER: "reduce {subject} by {count}",
     records.AHEAD: "first make room for the waiting {subject} ahead of it ({count})",
 }
-"""Replace those of `_REMEDIES` when the change has a subject, which these usually lack."""
+"""Wordings that replace those in `_REMEDIES` if the change names a subject, such as `gang_min`."""
 _QUOTA_RULE_REMEDIES: Final = {
     checks.BORROWING: "raise the borrowing limit of quota {subject} by {amount}",
     checks.ALLOCATIONS: "raise the allocation limit of quota {subject} by {allocations}",
@@ -95,6 +95,7 @@ def for_pending(state: State, request_id: int, index: int) -> allocator_pb2.Expl
 
 
 def _analyze(state: State, queued: Queued) -> records.BlockerSets:
+    """Find the blocker sets and remedies, and the pending requests that would take what they free."""
     return add_rivals(state, queued, find_blocker_sets(state, queued))
 
 
@@ -114,10 +115,10 @@ def for_migration(
 def explain_decision(
     state: State, block: bytes, sequence: int, view: TenantView | None = None
 ) -> bytes:
-    """Explain one event of a block and return the serialized ExplainResponse.
+    """Explain event number `sequence` of a `block` of stored events, as a serialized ExplainResponse.
 
-    `state` is the state before the block, and is modified. Raises InvalidRequest. If another tenant
-    preempted the caller's work, the response says only that.
+    `state` is the state before the block, and is modified. `view` limits what a tenant may see: if
+    another tenant preempted its work, the response says only that. Raises InvalidRequest.
     """
     record = decisions.explain_decision(state, decode_block(block), sequence)
     if view is not None and not view.sees_request(record.request):
@@ -129,11 +130,13 @@ def explain_decision(
         ).SerializeToString()
     response = build_response(record.explanation, record.blockers, record.index)
     response.decision.CopyFrom(_decision_to_proto(record))
-    # A migration or reservation preempts under the id of its claim. Name its owner instead.
+    # A migration or reservation preempts under an internal claim ID, which callers cannot look up.
+    # Report the ID of the migrating allocation or the reservation instead.
     if owner_id := state.waits.claims.get(response.decision.preemptor_id):
         response.decision.preemptor_id = owner_id
     if state.pools.is_eviction(response.decision.preemptor_id):
-        response.decision.preemptor_id = 0  # An eviction is not a request that could be looked up.
+        # An eviction from a pool is not a request that could be looked up.
+        response.decision.preemptor_id = 0
     return response.SerializeToString()
 
 

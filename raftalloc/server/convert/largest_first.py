@@ -35,17 +35,21 @@ def _rank(state: State, command: Command) -> tuple[int, list[float]]:
     """Return the priority and the shares of fleet capacity, dominant resource first."""
     assert isinstance(command, Allocate), "only allocation requests have a size"
     members = command.count if command.gang else 1
-    # Floats are safe here, because only the resulting order is written to the log.
+    # Floats cannot make replicas diverge here, because only the resulting order is logged.
     shares = [
         members * amount / max(1, state.fleet.totals[column])
         for kind, amount in command.demand
-        if (column := state.kinds.column(kind)) >= 0
+        if (column := state.kinds.column(kind)) >= 0  # Skip kinds that the cluster lacks.
     ]
     return command.priority, sorted(shares, reverse=True)
 
 
 def _check_sequences(envelopes: Sequence[CommandEnvelope]) -> None:
-    """Reject sequence numbers so far apart that deciding a late one would expire an early one."""
+    """Reject a session whose sequence numbers are too far apart to be reordered.
+
+    A session remembers only its latest `SEQUENCE_WINDOW` numbers. If sorting put a much higher one
+    first, a lower one would be too old by the time it is decided.
+    """
     by_session: dict[int, list[int]] = {}
     for envelope in envelopes:
         by_session.setdefault(envelope.origin.session, []).append(envelope.origin.sequence)

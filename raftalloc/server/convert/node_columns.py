@@ -21,7 +21,7 @@ PAGE_MAX: Final = 10_000
 
 
 def build_page(state: State, rows: list[int], limit: int) -> fleet_pb2.ListNodesResponse:
-    """Return the first `limit` of these fleet rows."""
+    """Describe the nodes and providers in the first `limit` of these rows of `state.fleet`."""
     fleet = state.fleet
     page = rows[:limit]
     selection = np.array(page, np.intp)
@@ -64,16 +64,17 @@ def _count_gpus(state: State, rows: list[int]) -> Iterable[fleet_pb2.GpuTotal]:
             is_ready = fleet.states[row] == READY
             rows_by_group[fleet.pool(row), node.devices, is_ready].append(row)
     totals: dict[tuple[str, str], fleet_pb2.GpuTotal] = {}
-    for (pool, models, is_ready), members in work.counted(rows_by_group.items(), 50):
-        is_used = fleet.device_used[members] > 0
-        is_reserved = ~is_used & (fleet.device_held[members] > 0)
+    for (pool, models, is_ready), group_rows in work.counted(rows_by_group.items(), 50):
+        # Shape (nodes, devices). A GPU that is partly used counts as allocated, not as reserved.
+        is_used = fleet.device_used[group_rows] > 0
+        is_reserved = ~is_used & (fleet.device_held[group_rows] > 0)
         allocated = is_used.sum(axis=0).tolist()
         reserved = is_reserved.sum(axis=0).tolist()
         for device, model in enumerate(models):
             total = totals.setdefault((pool, model), fleet_pb2.GpuTotal(pool=pool, model=model))
             total.allocated += allocated[device]
             total.reserved += reserved[device]
-            idle = len(members) - allocated[device] - reserved[device]
+            idle = len(group_rows) - allocated[device] - reserved[device]
             if is_ready:
                 total.free += idle
             else:

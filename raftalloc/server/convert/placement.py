@@ -1,4 +1,8 @@
-"""Validate the `terms` field of a request and convert it to a `PlacementSpec`."""
+"""Validate the `terms` field of a request and convert it to a `PlacementSpec`.
+
+`Terms` in types.proto documents each option. A *gang* is a request whose members start together. Its
+*roles* are groups of members with their own resources. *Scorers* are weighted placement policies.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Convert the requests and responses of the Pools service."""
+"""Convert the requests and responses of the Pools service.
+
+An *elastic* pool has a node template, from which the autoscaler adds nodes. An *order* asks it for
+one node. An allocation is *misplaced* if its node's pool excludes it, or it asked for another pool.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ def parse_set_pool(request: pools_pb2.SetPoolRequest) -> pools.SetPool:
     command = pools.SetPool(
         name=validation.required_name("name", spec.name),
         version=validation.int_in_range("version", request.version, ANY_VERSION, 1 << 62),
-        policy=requests.parse_policy(spec.policy, 0),
+        policy=requests.parse_policy(spec.policy, 0),  # 0: the pool has no policy of its own.
         dedicated_to=requests.parse_quota_names("dedicated_to", spec.dedicated_to),
     )
     return _with_template(command, spec.elastic) if spec.HasField("elastic") else command
@@ -129,7 +133,7 @@ def set_pool_response(
     request: pools_pb2.SetPoolRequest, outcome: Outcome, state: State
 ) -> pools_pb2.SetPoolResponse:
     response = pools_pb2.SetPoolResponse(index=outcome.index)
-    for view in views.pools(state, request.spec.name):
+    for view in views.pools(state, request.spec.name):  # At most one pool has the name.
         response.pool.CopyFrom(pool_to_proto(view))
         tenants = view.definition.dedicated_to
         response.unknown_quotas.extend(name for name in tenants if state.quotas.row(name) < 0)

@@ -3,6 +3,12 @@
 The `parse_*` functions perform all validation that does not depend on cluster state. A quota's
 settings other than its limits are an `Allowance` in the API and a `QuotaSpec` in the core. The table
 in `api/quota_fields.py` drives their conversion.
+
+Terms:
+    node              one quota in the quota tree, not a machine
+    adjustment rule   changes a quota's limit or other *target* by a step while conditions hold
+    delegation        a part of a budget that is handed to whoever presents its token
+    unit_s            unit-seconds: an amount of a resource multiplied by a time
 """
 
 from __future__ import annotations
@@ -85,6 +91,7 @@ NODES_MAX: Final = 10_000
 _INDEX_MAX: Final = 1 << 62
 _WAITING_MAX: Final = 1 << 30
 _SHARE_MAX: Final = 100 * PERMILLE
+"""The highest threshold of a condition on usage: 100 times the whole, in thousandths."""
 
 
 def parse_apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.ApplyQuotas:
@@ -119,6 +126,7 @@ def _parse_deletion(field: str, message: quotas_pb2.QuotaDeletion) -> tuple[str,
 
 
 def _parse_version(field: str, message: quotas_pb2.QuotaDeletion | quotas_pb2.QuotaNode) -> int:
+    """Return the version that the quota must have for the change to apply, or `ANY_VERSION`."""
     if not message.HasField("version"):
         return ANY_VERSION
     return validation.int_in_range(f"{field}.version", message.version, 0, _INDEX_MAX)
@@ -245,7 +253,7 @@ def parse_delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> Delegate
 
 
 def _parse_budget(field: str, message: quotas_pb2.Budget) -> Budget:
-    if is_billed_kind(message.kind):
+    if is_billed_kind(message.kind):  # Money or API usage, as opposed to a resource.
         validation.required_name(f"{field}.kind", message.kind)
         if message.kind != COST and message.at_zero == PREEMPT:
             problem = "cannot be preempt, because allocations use no tokens"
@@ -309,6 +317,7 @@ def check_targets(field: str, limits: Vector, quota_spec: QuotaSpec) -> None:
     by_target = {LIMIT: limits, NOMINAL: quota_spec.nominal, BORROWING: quota_spec.borrowing}
     for index, rule in enumerate(quota_spec.adjustments):
         kinds = [kind for kind, _ in by_target.get(rule.target, ())]
+        # A rule without a kind adjusts all that are set. Every quota has a weight.
         has_value = rule.kind in kinds if rule.kind else bool(kinds)
         if rule.target == WEIGHT or has_value:
             continue
@@ -378,7 +387,10 @@ def _parse_kind(field: str, kind: str) -> str:
 
 
 def _parse_step(field: str, message: quotas_pb2.Adjustment) -> int:
-    """Validate the step size. An absolute amount needs a kind, because units differ by kind."""
+    """Validate the step size `by`: thousandths of the target if `share` is set, else an amount.
+
+    An amount of a resource needs a kind, because units differ by kind.
+    """
     if not message.by:
         raise InvalidRequest(f"{field}.by", "must not be 0", "use a positive or negative amount")
     if not message.share and not message.kind and message.target != WEIGHT:
@@ -541,7 +553,7 @@ def usage_to_proto(record: records.Quota) -> quotas_pb2.QuotaUsage:
         workflows_count=record.workflows,
         delegations=map(delegation_to_proto, record.delegations),
     )
-    if record.factor_millionths >= 0:
+    if record.factor_millionths >= 0:  # -1 if it was not requested or does not apply.
         message.fair_share_factor_millionths = record.factor_millionths
     return message
 
@@ -559,6 +571,7 @@ def ancestor_to_proto(
 
 
 def _budget_use_to_proto(use: records.BudgetUse) -> quotas_pb2.BudgetUsage:
+    """Convert a budget's usage, clamping numbers that may not fit the message's fields."""
     return quotas_pb2.BudgetUsage(
         budget=budget_to_proto(use.budget),
         spent_unit_s=min(use.spent, NUMBER_MAX),

@@ -31,7 +31,10 @@ SECOND_MS: Final = 1000
 
 
 class _Usage(NamedTuple):
-    """An amount times a duration, split to fit 64-bit fields. `exact_ms` is set if it is capped."""
+    """An amount times a duration, split into unit-seconds and a remainder to fit 64-bit fields.
+
+    If `seconds` still overflows, it is capped, and `exact_ms` has the whole value as decimal text.
+    """
 
     seconds: int
     remainder_ms: int

@@ -4,7 +4,13 @@ Commands are immutable and exclude the principal and idempotency fields, so equa
 commands. The exception is the agent type, which is matched against the quotas that the caller may
 use. The key therefore includes those quotas, and a change of quotas or rules empties the cache.
 
-Invalid requests are not cached, so a hit needs no validation.
+Invalid requests are not cached, so a hit needs no validation. There are two levels:
+
+    _commands   (caller's quotas, one serialized request)     -> Allocate command
+    _lists      (caller's quotas, all requests of one batch)  -> their commands, as columns
+
+A batch that repeats an earlier one's requests costs one lookup in `_lists`. Otherwise its list is
+built from `_commands`, and only the requests that are missing there are parsed.
 """
 
 from __future__ import annotations
@@ -52,7 +58,7 @@ class CommandList:
 
 
 class RequestCache:
-    """Memoizes `requests.parse_allocate`. Use from one event loop only."""
+    """Memoizes `requests.parse_allocate`. Call `at` before converting, from one event loop only."""
 
     def __init__(self, default_policy: DefaultPolicy) -> None:
         self._default_policy = default_policy
@@ -63,7 +69,10 @@ class RequestCache:
         self._versions = (0, 0)
 
     def at(self, state: State, within: tuple[str, ...] = ()) -> RequestCache:
-        """Select the state and the caller's quotas for the next conversions, and return the cache."""
+        """Select the state and the caller's quotas for the next conversions, and return the cache.
+
+        `within` names the quota subtrees to which the caller is confined. Empty means all quotas.
+        """
         versions = state.rules_version, state.quotas.version
         if versions != self._versions:
             self._commands.clear()
@@ -89,7 +98,7 @@ class RequestCache:
         return command_list
 
     def _build_list(self, encoded_requests: tuple[bytes, ...]) -> CommandList:
-        # The lookup is repeated here to save a call for each hit.
+        # `_get_or_parse` does the same lookup. Trying it here first saves a call for each hit.
         allocates = [
             self._commands.get((self._within, data)) or self._get_or_parse(data)
             for data in encoded_requests
@@ -121,7 +130,9 @@ class RequestCache:
             if self._state is not None:
                 command = match_agent_type(self._state, command, request.agent_type, self._within)
                 if command.renews_wait and self._state.rules_version < RULES_3:
-                    command = replace(command, renews_wait=False)  # Clients set it by default.
+                    # Older rules have no lease in the queue. Clients ask for one by default, so
+                    # drop the option instead of rejecting the request.
+                    command = replace(command, renews_wait=False)
             if len(data) <= CACHED_REQUEST_BYTES_MAX:
                 if len(self._commands) >= CACHED_REQUESTS_MAX:
                     self._evict()

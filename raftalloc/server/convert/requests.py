@@ -2,6 +2,9 @@
 
 Invalid input raises InvalidRequest. Checks that depend on cluster state, such as an unknown node or a
 stale fencing token, belong to the core.
+
+A command's *origin* is the caller's principal and what identifies a retry: either a session with a
+sequence number, or a free-form key.
 """
 
 from __future__ import annotations
@@ -70,9 +73,9 @@ _OPERATORS: Final = {
     types_pb2.Constraint.OPERATOR_NOT_EXISTS: commands.NOT_EXISTS,
 }
 _RESET_NONE: Final = queue_pb2.QueueSettings.RESET_NONE
-"""The core numbers reset periods from 0. The API starts here, because its 0 means unset."""
+"""The offset of the API's reset periods from the core's, which start at 0. The API's 0 is unset."""
 SHARES_MAX: Final = 10_000
-"""Measurements per heartbeat: enough for ten kinds on each of 1,000 nodes."""
+"""Utilization values per heartbeat: enough for ten kinds on each of 1,000 nodes."""
 
 
 def infer_agent_type(agent_id: str) -> str:
@@ -128,6 +131,7 @@ def keyed_origin(principal: str, field: str, key: str) -> commands.Origin:
 def parse_allocate(
     request: allocator_pb2.AllocateRequest, default_policy: placement.DefaultPolicy
 ) -> commands.Allocate:
+    """Convert an allocation request. `default_policy` applies unless it sets a policy or scorers."""
     work.spend()
     if request.HasField("columns"):
         raise InvalidRequest(
@@ -142,7 +146,8 @@ def parse_allocate(
     )
     if request.terms.roles:
         terms = replace(terms, roles=_parse_roles(request))
-    if not isinstance(default_policy, int):  # A weighted default is stored as scorers.
+    # A weighted mix of policies does not fit the command's `policy`, so it goes in `terms.scorers`.
+    if not isinstance(default_policy, int):
         if not (request.policy or terms.scorers):
             terms = replace(terms, scorers=default_policy)
         default_policy = commands.BEST_FIT
@@ -183,6 +188,7 @@ def parse_allocate(
 
 
 def _parse_roles(request: allocator_pb2.AllocateRequest) -> tuple[GangRole, ...]:
+    """Convert the roles of a gang: groups of members that have their own resources and rules."""
     placement.check_roles(request)
     roles = []
     for row, item in enumerate(request.terms.roles):
@@ -304,8 +310,9 @@ def parse_registration(
 ) -> commands.RegisterNode | commands.MergeNode:
     """Convert a registration that replaces all of a node's values, or merges with them.
 
-    A merge changes only the sender's *layers* of values (see `core.model.node_layers`). If a node agent
-    reports 16 CPUs and an operator sets 12, the node has 12, even after the agent's next report.
+    A node keeps each source's values as a separate *layer*, and a merge changes only the sender's (see
+    `core.model.node_layers`). If a node agent reports 16 CPUs and an operator sets 12, the node has 12,
+    even after the agent's next report.
 
     - Discovery sends its report in `merge.discovered`, and its last one in `merge.previous`. The
       request's own values are options that override the report.
@@ -579,7 +586,7 @@ def _value_count_bounds(operator: int) -> tuple[int, int]:
 
 
 def _parse_capacity(request: fleet_pb2.RegisterNodeRequest, gpu_units: int) -> Vector:
-    """Return the non-zero capacities. GPU capacity is derived from the device list."""
+    """Return the non-zero capacities. The GPU capacity is `gpu_units`, that of the listed devices."""
     capacity = dict(validation.vector("capacity", request.capacity, KINDS_MAX, 0))
     if capacity.setdefault(GPU, gpu_units) != gpu_units:
         problem = (

@@ -3,6 +3,9 @@
 A reservation books capacity for one window. A template is the stored definition of a named,
 recurring or conditional reservation, from which the cluster books windows. The API presents both
 as a `Reservation`.
+
+A *conditional* reservation is booked when its trigger fires. A *standing* one has no end. Requests of
+the quotas in `shared_with` use a reservation without naming it.
 """
 
 from __future__ import annotations
@@ -44,6 +47,12 @@ _Reservation: Final = reservations_pb2.Reservation
 
 
 def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
+    """Convert a reservation or template.
+
+    Its quota is `agent_type`, else the type that `agent_id` implies, else the only quota in
+    `shared_with`, else the default quota. A standing reservation with a type or a name is shared
+    with its own quota, unless `shared_with` is set.
+    """
     workflow_id = validation.required_name("workflow_id", request.workflow_id)
     agent_id = validation.optional_name("agent_id", request.agent_id)
     agent_type = validation.optional_name("agent_type", request.agent_type)
@@ -53,7 +62,8 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
     demand, models = _parse_resources(request)
     shared_with = requests.parse_quota_names("shared_with", request.shared_with)
     if request.name and not agent_type and not shared_with:
-        # The exported definition will name this quota, and must mean the same when it is applied.
+        # Apply the default before the next step. The exported definition names this quota, and
+        # must give the same `shared_with` when it is applied again.
         agent_type = DEFAULT_QUOTA
     if request.standing and agent_type and not shared_with:
         shared_with = (agent_type,)
@@ -210,7 +220,7 @@ def _describe_template(state: State, view: views.TemplateView) -> reservations_p
     definition = view.definition
     window = None if definition.cron else views.reservation(state, definition.reservation_id)
     message = reservation_to_proto(window) if window else template_to_proto(view)
-    if definition.name:
+    if definition.name:  # Its ID is the template's, even while it appears as a window.
         message.id = definition.reservation_id
         message.template_id = 0
         message.name = definition.name
@@ -222,10 +232,9 @@ def reserve_response(
     request: reservations_pb2.ReserveRequest, outcome: records.Outcome, state: State
 ) -> reservations_pb2.ReserveResponse:
     reservation = find(state, outcome.subject)
-    if (
-        reservation is None
-    ):  # This is a retry, and the reservation has ended since the first attempt.
-        is_fixed = request.start_ms and request.duration_ms and not request.earliest
+    if reservation is None:
+        # This is a retry, and the reservation has ended since the first attempt.
+        has_known_end = request.start_ms and request.duration_ms and not request.earliest
         reservation = _Reservation(
             id=outcome.subject,
             state=_Reservation.STATE_ENDED,
@@ -233,7 +242,7 @@ def reserve_response(
             agent_id=request.agent_id,
             resources=request.resources,
             start_ms=request.start_ms,
-            end_ms=request.start_ms + request.duration_ms if is_fixed else 0,
+            end_ms=request.start_ms + request.duration_ms if has_known_end else 0,
             index=outcome.index,
         )
     return reservations_pb2.ReserveResponse(reservation=reservation)
@@ -242,7 +251,7 @@ def reserve_response(
 def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reservation:
     work.spend(25)
     suppliers = None
-    if not record.nodes:  # Otherwise each part in `nodes` has its own.
+    if not record.nodes:  # A multi-node reservation has its suppliers in its per-node parts.
         suppliers = responses.suppliers_by_kind(record.demand, record.suppliers)
     return _Reservation(
         id=record.reservation_id,

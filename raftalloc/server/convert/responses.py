@@ -1,4 +1,8 @@
-"""Convert core records and outcomes to API messages. Core values need no validation."""
+"""Convert core records and outcomes to API messages. Core values need no validation.
+
+A request for `count` allocations has that many *members*. A *blocker* is one reason why a request
+cannot start.
+"""
 
 from __future__ import annotations
 
@@ -145,6 +149,7 @@ def estimate_to_proto(
 def outlook_to_proto(
     outlook: Outlook, request_id: int, *, with_assumptions: bool = True
 ) -> types_pb2.StartEstimate:
+    """Convert a pending request's estimated start, with its likely range if there is one."""
     forecast, ranges = outlook
     assumptions = forecast.assumptions if forecast and with_assumptions else ()
     estimate = estimate_to_proto(get_estimate(forecast, request_id), assumptions)
@@ -200,7 +205,10 @@ def ended_member_to_proto(
     outcome: records.Outcome,
     record: records.EndedRecord | None,
 ) -> types_pb2.Allocation:
-    """Reconstruct an ended member of an earlier grant from the retried request."""
+    """Reconstruct an ended member of an earlier grant from the retried request.
+
+    `outcome` is that of the first attempt. Its `subject` and `token` are those of the first member.
+    """
     work.spend(25)
     # Members of one grant have consecutive ids and fencing tokens.
     member = allocation_id - outcome.subject
@@ -348,14 +356,15 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
 
 
 def _describe_blocker(record: records.Blocker) -> str:
+    """Word a blocker. Its `rule` names a quota rule, or a detail that depends on its `code`."""
     subject = record.subject or "the fleet"
-    scarce = "quota" if record.rule else "capacity"
+    quota_or_capacity = "quota" if record.rule else "capacity"
     if record.message:
         return record.message
     if record.rule in checks.COUNT_RULES:
         return f"{subject}: {record.requested} requested, {record.available} more allowed at a time"
     if record.code == RESERVED:
-        return f"a reservation needs the free {scarce} before this request would end"
+        return f"a reservation needs the free {quota_or_capacity} before this request would end"
     if record.code == NODE_NOT_READY:
         nodes = [UnreadyNode(subject, record.rule)]
         return f"{describe_unready(nodes)}: {suggest_return(nodes)}"
@@ -373,7 +382,7 @@ def _describe_blocker(record: records.Blocker) -> str:
         return "the free capacity is held for a migration or reservation that is waiting for it"
     if record.code == PROMISED:
         owner = f"pending request {record.subject}" if record.subject else "a pending request"
-        return f"the free {scarce} is held for {owner}"
+        return f"the free {quota_or_capacity} is held for {owner}"
     return _describe_shortage(record, subject)
 
 
@@ -463,7 +472,7 @@ def queued_to_proto(
 def allocate_response(
     state: State, envelope: CommandEnvelope, result: ProposalResult, row: int
 ) -> allocator_pb2.AllocateResponse:
-    """Build the granted, queued or rejected response for one Allocate outcome."""
+    """Build the granted, queued or rejected response for the command at `row` of `result`."""
     work.spend()
     outcome = result.outcomes[row]
     assert isinstance(envelope.command, Allocate)
@@ -475,7 +484,8 @@ def allocate_response(
         index=outcome.index or result.index, replayed=outcome.replayed
     )
     if outcome.rejection is not None and outcome.status == records.REJECTED:
-        # Older rules cannot queue a request that draws on a reservation.
+        # With the rule `flexible_draws`, a request that names a reservation can wait for it.
+        # Without it, the rejection must not suggest waiting.
         may_wait = state.rules.flexible_draws or not envelope.command.reservation_id
         response.rejected.CopyFrom(rejection_to_proto(outcome.rejection, may_wait=may_wait))
         return response
@@ -490,7 +500,8 @@ def allocate_response(
     )
     command = envelope.command
     if not (command.duration_ms or command.reservation_id):
-        # The request asked for no end, so the scheduler imposed any end that a member has.
+        # The request asked for no end, so any end was imposed to make way for a reservation.
+        # The exception is a request that names its own reservation, and ends with it.
         ends = [member.ends_ms for member in result.granted[row] if member.ends_ms]
         response.granted.imposed_end_ms = 0 if command.reservation else min(ends, default=0)
     if pending is not None:  # Only some members have started.

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 FILTER_VALUES_MAX: Final = 1_000
 LEVEL_DEFAULT: Final = 1
+"""The default depth in the quota tree at which a quota counts as a team."""
 
 
 def parse_query(request: rollups_pb2.RollupsRequest) -> Query:
@@ -33,7 +34,7 @@ def parse_query(request: rollups_pb2.RollupsRequest) -> Query:
         raise InvalidRequest("measures", "is required", validation.suggest("", MEASURE_NAMES))
     group_by = _parse_keywords("group_by", request.group_by, DIMENSIONS)
     filters = _parse_filters(request)
-    # These dimensions have very many values, so their combinations are not stored.
+    # A wide dimension has very many values, so combinations of two are not stored.
     wide = [name for name in WIDE_DIMENSIONS if name in group_by or name in filters]
     if len(wide) > 1:
         problem = f"cannot combine {' and '.join(wide)}"
@@ -64,7 +65,7 @@ def check_period(from_ms: int, until_ms: int) -> None:
 
 
 def describe_gap(from_ms: int, complete_from_ms: int) -> list[str]:
-    """Return a warning if the start of a period is incomplete."""
+    """Return a warning if a period starts before `complete_from_ms`, the start of the kept data."""
     rounded_up_seconds = (complete_from_ms + 999) // 1000
     start = to_datetime(rounded_up_seconds * 1000)
     if start is None or complete_from_ms <= from_ms:
@@ -73,6 +74,7 @@ def describe_gap(from_ms: int, complete_from_ms: int) -> list[str]:
 
 
 def lost_to_proto(periods: Sequence[tuple[int, int]]) -> list[types_pb2.LostPeriod]:
+    """Convert the (start, end) periods whose history was lost in a restore."""
     return [types_pb2.LostPeriod(from_ms=start, until_ms=end) for start, end in periods]
 
 

@@ -3,6 +3,10 @@
 Callers use a rate limit in one of two ways. A client-side limiter, the *holder*, *draws* tokens in
 bulk and spends them locally. A caller without a limiter acquires a *permit* for each call, and
 settles it afterwards. Both report the provider's responses as *feedback*.
+
+A limit's *scope* is whom it covers: all callers of the provider (the empty scope), a quota or one
+agent. A *cost* is an amount per dimension, such as requests and tokens. The *fallback* is a part of
+the rate that limiters may use while the cluster is unreachable. throttle.proto documents each field.
 """
 
 from __future__ import annotations
@@ -113,7 +117,10 @@ def parse_set_limit(request: pb.SetLimitRequest) -> throttle.SetRateLimit:
 
 
 def api_limit_names(provider: fleet_pb2.RegisterNodeRequest) -> list[str]:
-    """Return the names of the limits that a provider's `api_quota` draws from."""
+    """Return the names of the limits that a provider's `api_quota` draws from.
+
+    The kind `api_quota.openai` uses the limit `openai`. Plain `api_quota` uses the provider's ID.
+    """
     kinds = (kind.partition(".") for kind in sorted(provider.capacity))
     return [subtype or provider.node_id for base, _, subtype in kinds if base == "api_quota"]
 
@@ -129,12 +136,18 @@ def parse_resume(request: pb.ResumeProviderRequest) -> throttle.ResumeProvider:
 
 def parse_await_turn(request: pb.AwaitTurnRequest) -> tuple[tuple[str, str], int]:
     """Return the provider and holder, and the time to wait."""
-    sleeper = required_name("name", request.name), _parse_holder("holder", request.holder)
-    return sleeper, int_in_range("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)
+    provider_and_holder = (
+        required_name("name", request.name),
+        _parse_holder("holder", request.holder),
+    )
+    return provider_and_holder, int_in_range("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)
 
 
 def downgrade(command: CallCommand) -> CallCommand:
-    """Reset the fields of rules version 3 that clients send without being asked to."""
+    """Adapt a command to a cluster that runs rules older than version 3.
+
+    Clients set these newer fields by default, so they are cleared instead of failing the call.
+    """
     caller = replace(command.caller, model="")
     if isinstance(command, throttle.AcquirePermit):
         return replace(command, caller=caller, sleep=False, timeout_ms=0, usage=())
@@ -221,7 +234,8 @@ def _parse_caller(data: bytes) -> throttle.Caller:
     """Convert a serialized caller. Every draw of a limiter repeats it, so the result is cached."""
     caller = pb.ThrottleCaller.FromString(data)
     allocation_id = validation.optional_id("caller.allocation_id", caller.allocation_id)
-    parse_name = optional_name if allocation_id else required_name  # An allocation implies it.
+    # An allocation implies the provider, so its name is then optional.
+    parse_name = optional_name if allocation_id else required_name
     name = parse_name("caller.name", caller.name)
     agent_id = optional_name("caller.agent_id", caller.agent_id)
     agent_type = optional_name("caller.agent_type", caller.agent_type) or infer_agent_type(agent_id)
@@ -292,7 +306,7 @@ def _parse_rates(limit: pb.RateLimit) -> tuple[throttle.Rate, ...]:
             problem = f"repeats a period for {rate.dimension}"
             raise InvalidRequest(field, problem, "give one rate per dimension and period")
         rates[rate.dimension, rate.period_ms] = rate
-    if slots:  # The core stores a concurrency limit as one more bucket.
+    if slots:  # The core stores a concurrency limit as one more rate, with a token per call.
         return (*rates.values(), throttle.Rate(throttle.SLOTS, slots, 1_000, slots))
     return tuple(rates.values())
 

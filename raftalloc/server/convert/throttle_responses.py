@@ -40,8 +40,9 @@ def set_limit_response(
 
 
 def draw_response(state: State, record: RateDrawn, index: int) -> pb.DrawResponse:
-    stored = state.throttle.provider(record.name).limits
-    limits = [stored[scope] for scope in record.scopes if scope in stored]
+    """Describe a draw: the tokens granted, or why none were, and the holder's timing rules."""
+    limits_by_scope = state.throttle.provider(record.name).limits
+    limits = [limits_by_scope[scope] for scope in record.scopes if scope in limits_by_scope]
     throttled = throttle.Throttled(
         record.reason,
         record.retry_after_ms,
@@ -83,7 +84,11 @@ def _largest_cost(limits: Sequence[Limit]) -> pb.Cost:
 
 
 def _report_interval_ms(fill_ms: int) -> int:
-    """Return `DrawResponse.report_ms` for buckets that take `fill_ms` to refill."""
+    """Return how long a holder may leave small amounts of use unreported.
+
+    `fill_ms` is the time that the token buckets take to refill. If that is short, return 0, which
+    tells the holder to go by `DrawResponse.refill_ms` instead.
+    """
     if fill_ms <= throttle.SPEND_MS:
         return 0
     return min(fill_ms // REPORTS_PER_REFILL, REPORT_MS_MAX)
@@ -114,6 +119,7 @@ def status_to_proto(status: LimitStatus) -> pb.RateLimitStatus:
         waiters=status.waiters,
         fallback_leases=len(limit.leases),
     )
+    # A provider's errors can stop single quotas, agents or models, each with its own health.
     for (quota, agent, model), health in status.stopped[:STOPPED_MAX]:
         message.stopped.add(
             quota=quota,
@@ -122,12 +128,13 @@ def status_to_proto(status: LimitStatus) -> pb.RateLimitStatus:
             status=_health_to_proto(health, limit.updated_ms),
         )
     for rate, bucket in zip(limit.spec.rates, limit.buckets, strict=True):
-        if rate.dimension == throttle.SLOTS:
+        if rate.dimension == throttle.SLOTS:  # The concurrency limit.
             message.in_flight = limit.held_in(bucket)
             continue
         # Allocations of `api_quota` reserve thousandths of a request per minute.
         reserved = status.reserved if rate.dimension == throttle.REQUESTS else 0
         reserved_per_period = reserved * rate.period_ms // (MINUTE_MS * MILLI)
+        # Held tokens are granted to a holder but not yet charged, so `tokens` still includes them.
         message.buckets.add(
             rate=_rate_to_proto(rate),
             available=bucket.tokens - limit.held_in(bucket),

@@ -1,6 +1,7 @@
 """Convert what-if steps to commands, with the same validation as the real RPCs.
 
-An omitted agent id or fencing token is filled in from the simulated state.
+A what-if query applies a list of writes, its *steps*, to a copy of the state. An omitted agent id
+or fencing token is filled in from that copy.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ def step_name(step: simulation_pb2.WhatIfStep) -> str:
 
 
 class StepConverter:
-    """Converts steps on behalf of one principal."""
+    """Converts steps for one principal, which is confined to the quota subtrees `within`, if any."""
 
     def __init__(
         self, *, default_policy: DefaultPolicy, principal: str, within: tuple[str, ...] = ()
@@ -112,6 +113,7 @@ def _cancel(request: allocator_pb2.CancelRequest, state: State) -> commands.Comm
 
 
 def _adjust_quota(request: simulation_pb2.AdjustQuotaStep, state: State) -> commands.Command:
+    """Build the command that sets one adjustment rule, and keeps the rest of the quota."""
     name = validation.required_name("agent_type", request.agent_type)
     (rule,) = parse_adjustments("adjustment", [request.adjustment])
     node = quotas.current_quota_node(state, name)
@@ -139,11 +141,14 @@ def _copy_field(
     field_path: str, name: str, node: quotas_pb2.QuotaNode, source: quotas_pb2.QuotaNode
 ) -> None:
     """Copy one field of a quota or its `allowance`, clearing it if unset in `source`."""
-    parts: list[tuple[Any, Any]] = [(node, source), (node.allowance, source.allowance)]
-    for target, origin in parts:
-        if name in origin.DESCRIPTOR.fields_by_name and name not in _READ_ONLY_FIELDS:
+    target_source_pairs: list[tuple[Any, Any]] = [
+        (node, source),
+        (node.allowance, source.allowance),
+    ]
+    for target, source_part in target_source_pairs:
+        if name in source_part.DESCRIPTOR.fields_by_name and name not in _READ_ONLY_FIELDS:
             target.ClearField(name)
-            set_values = {field.name: value for field, value in origin.ListFields()}
+            set_values = {field.name: value for field, value in source_part.ListFields()}
             value = set_values.get(name)
             if hasattr(value, "MergeFrom"):  # Maps and lists cannot be assigned.
                 getattr(target, name).MergeFrom(value)

@@ -1,8 +1,8 @@
 """The Kubernetes API: the lightkube adapter. Objects are decoded JSON.
 
-lightkube supplies credentials, TLS and error decoding. This module uses the request
-layer below its typed client, whose watch has no bookmarks or read timeout and splits a line at U+0085,
-which any user can put in an annotation.
+lightkube supplies credentials, TLS and error decoding. This module uses its request layer and not its
+typed client, because that client's watch has no bookmarks or read timeout. It also splits lines at
+U+0085, which any user can put in an annotation.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Api:
             parameters = ConnectionParams(httpx2.Timeout(REQUEST_SECONDS), transport=transport)
             self._client = GenericAsyncClient(parameters, config)
         except Exception as error:  # noqa: BLE001 - lightkube does not validate the file
-            # Other errors may quote a key.
+            # The text of other errors may quote a private key from the file, so it is not shown.
             is_safe = isinstance(error, ConfigError | exceptions.ConfigError | OSError)
             problem = error if is_safe else "not a valid kubeconfig"
             raise ConfigError(
@@ -211,7 +211,8 @@ def _load_config(paths: str) -> tuple[Any, Object]:
             return KubeConfig.from_service_account().get(), {}
     cluster, user = read_current_context(paths or "~/.kube/config")
     if plugin := user.get("exec"):
-        # lightkube refuses v1, whose token is in the same place, and tells the plugin no version.
+        # lightkube rejects credential plugins of version v1, although their token is in the same
+        # field. Declare v1beta1 to lightkube, and pass the real version to the plugin, as kubectl does.
         info = {"apiVersion": plugin["apiVersion"], "kind": "ExecCredential"}
         text = msgspec.json.encode({**info, "spec": {"interactive": False}}).decode()
         plugin["env"] = [

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_EXPIRED: Final = (HTTPStatus.GONE, HTTPStatus.GATEWAY_TIMEOUT)  # 504: the version is too new.
+_EXPIRED: Final = (HTTPStatus.GONE, HTTPStatus.GATEWAY_TIMEOUT)
+"""Routine ends of a watch: its resourceVersion is too old (410) or too new (504) for the server."""
 _log = get_logger(__name__)
 
 
@@ -51,7 +52,7 @@ class Cache(Generic[T]):
         selectors = {"labelSelector": labels, "fieldSelector": fields}
         self._selectors = {name: value for name, value in selectors.items() if value}
         self._listeners: list[Callable[[str, T | None, T | None], None]] = []
-        self._version = ""
+        self._version = ""  # The resourceVersion to watch from, or "" if a list is needed.
         self.items: dict[str, T] = {}
         self.synced = asyncio.Event()
         self.problem = f"{resource.plural} are not listed yet"

@@ -24,7 +24,11 @@ _log = get_logger(__name__)
 
 
 class Recorder:
-    """Writes events in the background. Their names are derived, so instances do not duplicate them."""
+    """Writes events in the background, each at most once per `REPEAT_MS` period.
+
+    An event's name has a digest of its object, reason, message and period. `_seen` has the digests of
+    this period. Another controller instance derives the same name, so the server rejects its duplicate.
+    """
 
     def __init__(self, api: Api) -> None:
         self._api = api

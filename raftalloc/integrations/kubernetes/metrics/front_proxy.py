@@ -1,7 +1,8 @@
 """Delegated authentication and authorization, as in any aggregated API server.
 
-The API server authenticates a caller, proxies the request with its own client certificate, and names
-the caller in headers. Those headers count only on a connection with that certificate.
+The API server is the *front proxy*: it authenticates a caller, forwards the request with its own client
+certificate, and names the caller in headers. Those headers count only on a connection with that
+certificate.
 """
 
 from __future__ import annotations

@@ -105,7 +105,10 @@ class MetricsServer:
         _log.info("serving external metrics", host=self._host, port=port)
 
     async def _load_settings(self) -> None:
-        """Retry until the settings load. The previous ones, and pod scheduling, carry on meanwhile."""
+        """Load the settings that authenticate the API server as a proxy (see `front_proxy`).
+
+        Retry until that succeeds. Meanwhile any earlier settings stay in use.
+        """
         failures = 0
         while True:
             try:

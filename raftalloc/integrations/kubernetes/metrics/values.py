@@ -42,6 +42,7 @@ _REQUIREMENT: Final = re.compile(
     rf"\s*(?P<label>{_WORD})(?:\s*(?P<sign>==?|!=)\s*(?P<value>{_WORD})"
     rf"|\s+(?P<set>in|notin)\s*\(\s*(?P<values>{_WORD}(?:\s*,\s*{_WORD})*)\s*\))\s*(?:,|\Z)"
 )
+"""One requirement of a label selector, such as `quota=team` or `priority notin (low,medium)`."""
 
 
 class UnknownSeries(RaftallocError):
@@ -69,7 +70,7 @@ def parse_query(metric: str, selector: str) -> Query:
     """Parse a Kubernetes label selector. Raises `UnknownSeries` or `InvalidRequest`."""
     if metric not in LABELS:
         raise UnknownSeries(f"no metric {metric!r:.80}; use one of {', '.join(LABELS)}")
-    single: dict[str, str] = {}
+    value_by_label: dict[str, str] = {}
     priorities: tuple[str, ...] = _PRIORITIES
     for label, is_negated, values in _split_requirements(selector.strip()):
         if label not in LABELS[metric]:
@@ -77,17 +78,24 @@ def parse_query(metric: str, selector: str) -> Query:
             raise InvalidRequest("labelSelector", f"{metric} has no label {label!r:.80}", remedy)
         if label == "priority":
             named = set(map(_parse_priority, values))
+            # Keep the named priorities, or the others if the requirement is negated.
             priorities = tuple(name for name in priorities if (name in named) != is_negated)
             continue
-        first_value = single.setdefault(label, values[0])
+        first_value = value_by_label.setdefault(label, values[0])
         if is_negated or len(values) > 1 or first_value != values[0]:
             raise InvalidRequest(label, "needs exactly one value", f"use {label}=NAME")
-    if "kind" in LABELS[metric] and not quantities.is_valid_kind(single.get("kind", "")):
-        problem = f"{single['kind']!r:.80} is not a kind" if "kind" in single else "is required"
+    if "kind" in LABELS[metric] and not quantities.is_valid_kind(value_by_label.get("kind", "")):
+        problem = (
+            f"{value_by_label['kind']!r:.80} is not a kind"
+            if "kind" in value_by_label
+            else "is required"
+        )
         raise InvalidRequest("kind", problem, "select one such as cpu, gpu or api_quota.openai")
     if not priorities:
         raise InvalidRequest("priority", "excludes every priority", "remove a requirement")
-    return Query(metric, single.get("kind", ""), single.get("quota", ""), priorities)
+    return Query(
+        metric, value_by_label.get("kind", ""), value_by_label.get("quota", ""), priorities
+    )
 
 
 def _split_requirements(selector: str) -> list[tuple[str, bool, list[str]]]:
@@ -152,6 +160,7 @@ class MetricReader:
             await self._fetch_fleet_use(kind)  # A misspelled subtype must not read as no demand.
         amount = sum(total.resources.get(kind, 0) for total in selected)
         whole_units = Fraction(amount, quantities.unit_scale(kind))
+        # Kubernetes expects memory and disk in bytes.
         return whole_units * GIB if base in _BYTE_KINDS else whole_units
 
     async def _read_utilization(self, kind: str, quota: quotas_pb2.QuotaUsage | None) -> Fraction:
@@ -188,6 +197,7 @@ class MetricReader:
         return {quota.agent_type: quota for quota in response.quotas}
 
     async def _fetch_backlog(self) -> Sequence[queue_pb2.GetQueueResponse.Backlog]:
+        """Return the totals of the pending requests by quota and priority, cached briefly."""
         clock = asyncio.get_running_loop().time
         async with self._lock:
             if clock() >= self._backlog_expires:

@@ -1,4 +1,8 @@
-"""The fields of a Job that the controller keeps, and the pods that it will create."""
+"""The fields of a Job that the controller keeps, and the pods that it will create.
+
+The controller treats a Job's pods as a *group*: pods that are granted together. It can request their
+resources before they exist, from the pod template, and keep the Job suspended until the grant.
+"""
 
 from __future__ import annotations
 
@@ -35,16 +39,16 @@ class Job:
     """An unfinished Job that the controller may suspend and resume.
 
     Attributes:
-        pod: Its pod template as a gated member of its group, without a priority.
+        pod: Its pod template as a gated member of its group. `priority_class` is not applied yet.
         membership: The label and annotation that put a pod in that group.
         is_prepared: Whether the template has a group label and the scheduling gate.
         has_own_group: Whether the group consists of this Job alone.
         may_wait_gated: Whether it has neither the queue label nor a deadline, so its pods can wait
             behind their scheduling gate without the Job being suspended.
         wanted: The number of pods that it should run now.
-        finished: The completions that need no further pod.
+        finished: The successes and permanently failed indexes, which need no further pod.
         retry_seconds: The Job controller's longest delay before it replaces a failed pod.
-        awaits_termination: Whether a terminating pod is not replaced yet.
+        awaits_termination: Whether a terminating pod is replaced only once it has ended.
         has_stopped: Whether the Job controller has acted on the suspension.
         queued_after: The Unix time before which it is not requested again.
     """
@@ -80,11 +84,11 @@ def project_job(body: Object, cluster: str) -> Job | None:
     metadata = body["metadata"]
     spec = body["spec"]
     status = body.get("status", {})
-    template = spec["template"]["spec"]
+    pod_spec = spec["template"]["spec"]
     pod_metadata = spec["template"].get("metadata", {})
     conditions = true_conditions(status)
     group = pod_metadata.get("labels", {}).get(naming.GROUP_LABEL)
-    is_prepared = bool(group) and {"name": naming.GATE} in template.get("schedulingGates", ())
+    is_prepared = bool(group) and {"name": naming.GATE} in pod_spec.get("schedulingGates", ())
     has_ended = "deletionTimestamp" in metadata or conditions.intersection(_ENDING)
     if has_ended or not _is_queued(body, is_prepared=is_prepared):
         return None
@@ -94,25 +98,25 @@ def project_job(body: Object, cluster: str) -> Job | None:
     if completions is not None:
         wanted = max(0, min(wanted, completions - finished))
     elif finished:
-        wanted = 0  # A work queue starts no pod after the first success.
-    # A label value has at most 63 characters.
+        wanted = 0  # A Job without `completions` starts no pod after its first success.
+    # The group's name if the template has none. A label value has at most 63 characters.
     own_group = f"{metadata['name'][:54]}-{metadata['uid'][:8]}"
-    size = pod_metadata.get("annotations", {}).get(naming.GROUP_SIZE_ANNOTATION)
+    size_text = pod_metadata.get("annotations", {}).get(naming.GROUP_SIZE_ANNOTATION)
     membership = {
         "labels": {naming.GROUP_LABEL: group or own_group},
-        "annotations": {naming.GROUP_SIZE_ANNOTATION: size or str(wanted or 1)},
+        "annotations": {naming.GROUP_SIZE_ANNOTATION: size_text or str(wanted or 1)},
     }
-    is_labelled = naming.QUEUE_LABEL in metadata.get("labels", {})
+    has_queue_label = naming.QUEUE_LABEL in metadata.get("labels", {})
     # The Job controller doubles its delay with each failure after the first.
     doublings = min(max(status.get("failed", 0) - 1, 0), 10)
     return Job(
         pod=_project_template(body, membership, cluster),
         version=metadata["resourceVersion"],
-        priority_class=template.get("priorityClassName", ""),
+        priority_class=pod_spec.get("priorityClassName", ""),
         membership=membership,
         is_prepared=is_prepared,
         has_own_group=(group or own_group) == own_group,
-        may_wait_gated=not (is_labelled or "activeDeadlineSeconds" in spec),
+        may_wait_gated=not (has_queue_label or "activeDeadlineSeconds" in spec),
         wanted=wanted,
         finished=finished,
         completions=completions,
@@ -134,8 +138,9 @@ def true_conditions(status: Object) -> set[str]:
 def _is_queued(body: Object, *, is_prepared: bool) -> bool:
     """Return whether the controller may suspend and resume a Job.
 
-    The queue label decides. Without it, a Job of gated group members counts, unless another
-    controller owns it or another party has suspended it.
+    The queue label decides. Without it, the pod template must have a group and the gate
+    (`is_prepared`). In addition, a suspended Job must have `QUEUED_ANNOTATION`, which shows that this
+    controller suspended it, and any other Job must have no controlling owner but a CronJob.
     """
     metadata = body["metadata"]
     if (label := metadata.get("labels", {}).get(naming.QUEUE_LABEL)) is not None:
@@ -165,10 +170,11 @@ def _project_template(body: Object, membership: Object, cluster: str) -> Expecte
     """Build the gated group member that the Job's template would create."""
     template = body["spec"]["template"]
     metadata = body["metadata"]
-    written = template.get("metadata", {})
+    template_metadata = template.get("metadata", {})
+    # Keep the Job's name and UID, but use the template's labels and annotations, plus the group's.
     metadata = {
         **metadata,
-        **{key: written.get(key, {}) | added for key, added in membership.items()},
+        **{key: template_metadata.get(key, {}) | added for key, added in membership.items()},
         "ownerReferences": [{"kind": "Job", "uid": metadata["uid"], "controller": True}],
     }
     spec = {**template["spec"], "schedulingGates": [{"name": naming.GATE}]}

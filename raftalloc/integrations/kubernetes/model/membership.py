@@ -1,7 +1,10 @@
 """Record a group member's allocation where the pod's owner cannot edit it.
 
-A group's agent ID names no pod, and labels and annotations can change. Node affinity cannot once the
-gate is gone, so the record is a preferred term that matches no node.
+All allocations of a pod group have the same agent ID, so only the pod can say which one it holds. Its
+labels and annotations can be edited, but its node affinity is immutable once the gate is gone. The
+record is therefore a preferred node affinity term, which matches no node and so has no effect:
+
+    raftalloc.io/pod-uid In [UID], raftalloc.io/group In [GROUP], raftalloc.io/allocation-id In [ID]
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
 """The names that tie Kubernetes objects to allocations and nodes.
 
-They are the controller's only memory. All allocations for one Kubernetes cluster share a workflow
-ID, and an agent ID identifies a pod or a pod group.
+The controller stores nothing else, and rebuilds its view from these names after a restart. All
+allocations for one Kubernetes cluster share a workflow ID. An agent ID identifies a pod or a group:
+
+    pod/NAMESPACE/NAME/UID
+    group/NAMESPACE/GROUP/CLUSTER
 """
 
 from __future__ import annotations

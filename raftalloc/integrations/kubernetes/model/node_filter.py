@@ -123,6 +123,7 @@ def parse_selector(node_selector: Mapping[str, str], terms: Iterable[Object]) ->
 def _parse_term(term: Object) -> tuple[Requirement, ...]:
     expressions = [
         *term.get("matchExpressions", ()),
+        # The only field that Kubernetes can match is the node's name.
         *({**field, "key": NAME_ATTRIBUTE} for field in term.get("matchFields", ())),
     ]
     if not expressions:
@@ -172,21 +173,22 @@ def parse_tolerations(tolerations: Iterable[Object]) -> tuple[Toleration, ...]:
 def translate_tolerations(
     tolerations: Collection[Toleration], known: Iterable[Taint]
 ) -> list[Terms.Toleration]:
-    """Return raftalloc's tolerations.
+    """Translate a pod's tolerations to raftalloc's, each of which names one key and effect.
 
-    It cannot match on the effect alone or take more than 16, so such tolerations are resolved
-    against the `known` taints of the current nodes.
+    A toleration without an effect becomes one per effect. raftalloc cannot match on the effect alone
+    or take more than 16 tolerations. In those cases, the result instead names each of the `known`
+    taints of the current nodes that the pod tolerates.
     """
     if Toleration("", None, "") in tolerations:
         return [Terms.Toleration()]  # It tolerates everything.
     tolerations = [toleration for toleration in tolerations if toleration.key not in CORDON_TAINTS]
-    named = {
+    names_and_values = {
         (Taint(toleration.key, "", effect).name, toleration.value)
         for toleration in tolerations
         for effect in ([toleration.effect] if toleration.effect else _EFFECTS)
     }
-    if len(named) > TAINTS_MAX or not all(toleration.key for toleration in tolerations):
-        named = {
+    if len(names_and_values) > TAINTS_MAX or not all(toleration.key for toleration in tolerations):
+        names_and_values = {
             (taint.name, toleration.value)
             for taint in known
             for toleration in tolerations
@@ -194,5 +196,5 @@ def translate_tolerations(
         }
     return [
         Terms.Toleration(key=name, values=[] if value is None else [value])
-        for name, value in sorted(named, key=repr)
+        for name, value in sorted(names_and_values, key=repr)
     ]

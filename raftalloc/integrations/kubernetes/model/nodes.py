@@ -47,7 +47,9 @@ class Node:
 
     Attributes:
         labels: Its labels, and its name under `NAME_ATTRIBUTE`.
+        allocatable: The amounts that pods can use, in canonical units by kind, rounded down.
         gpu_resource: The name of its GPU resource, or "".
+        taints: Its taints, except those that stand for a cordon.
         cordon_reason: The reason why it is cordoned, or "".
         cordon_taints: The taints that a pod must tolerate to run there anyway.
         offers: `allocatable` without rounding, in thousandths by Kubernetes resource.
@@ -130,10 +132,12 @@ def build_registration(
         node: The node.
         cluster: The Kubernetes cluster's name.
         taken: The amounts that pods use without an allocation.
-        markers: The `NodeSelector.marker` of each selector that matches the node.
+        markers: The attributes that stand for the complex selectors which match the node (see
+            `node_filter`).
         selected: The label keys that waiting pods select on, which go first if not all fit.
     """
     capacity = Counter(node.allocatable) - taken
+    # The `gpu` capacity counts slices too (see `to_amounts`), and is registered as a device list.
     # Each slice is a device whose model is its resource name. The remaining GPUs are whole.
     slices = {name: capacity[resource_kind(name) or ""] // DEVICE_UNITS for name in node.gpu_slices}
     whole = capacity.pop(GPU, 0) // DEVICE_UNITS - sum(slices.values())
@@ -150,7 +154,8 @@ def build_registration(
     hard = {taint.name: taint.value for taint in node.taints if taint.effect != SOFT_EFFECT}
     soft = {taint.name: taint.value for taint in node.taints if taint.effect == SOFT_EFFECT}
     return fleet_pb2.NodeValues(
-        capacity=capacity or {POD_SLOTS: 1},  # A node needs some capacity. No pod fits in this.
+        # A node needs some capacity. No pod fits in a thousandth of a pod slot.
+        capacity=capacity or {POD_SLOTS: 1},
         devices=list(islice(devices, DEVICES_PER_NODE_MAX)),
         attributes=dict(islice(attributes.items(), ATTRIBUTES_MAX)),
         # Dropping a hard taint would admit pods that it should repel, so too many become one catch-all.

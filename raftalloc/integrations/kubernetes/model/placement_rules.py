@@ -59,7 +59,10 @@ def has_preferences(metadata: Object, spec: Object) -> bool:
 
 
 def repelled_pods(namespace: str, spec: Object) -> tuple[PodSelector, ...]:
-    """Return the selectors of the required anti-affinity, which binds the other pods too."""
+    """Return selectors for the pods that this pod's required anti-affinity keeps away.
+
+    A `namespaceSelector` is not evaluated, and is assumed to match every namespace.
+    """
     return tuple(
         PodSelector(
             () if "namespaceSelector" in term else tuple(term.get("namespaces") or [namespace]),

@@ -1,4 +1,14 @@
-"""The fields of a pod that the controller keeps."""
+"""The fields of a pod that the controller keeps.
+
+A *managed* pod passes through three stages:
+
+    gated     `gated` is set            It has the scheduling gate, and waits for a grant.
+    ungated   `allocation_id` is set    The gate is gone, and it waits for kube-scheduler.
+    bound     `node` is set too         It has a node.
+
+Unmanaged pods are kept as well, because they use the capacity of nodes. A *group* is a set of pods that
+are granted together. Annotations request the resources of providers, such as an API quota.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +45,14 @@ _PRIORITY_FLOORS: Final = (
     (1_000, types_pb2.PRIORITY_HIGH),
     (0, types_pb2.PRIORITY_MEDIUM),
 )
+"""The lowest Kubernetes priority value of each raftalloc priority. Negative values are low."""
 _PROVIDER_KINDS: Final = [kind for kind in BASE_KINDS if kind_scope(kind) == PROVIDER]
 _OTHER_ANNOTATIONS: Final = (
     naming.GROUP_SIZE_ANNOTATION,
     naming.ALLOCATION_ANNOTATION,
     naming.TOKEN_ANNOTATION,
 )
+"""The pod annotations in raftalloc's domain that do not request a resource."""
 _WHOLE_NUMBER: Final = re.compile(r"[0-9]{1,18}")
 
 
@@ -77,11 +89,12 @@ class Pod:
     Attributes:
         agent: The agent ID of the pod's own request.
         group: The agent ID of its group, or "".
-        version: The resourceVersion while the pod is unbound. Later changes to it are irrelevant.
+        version: The resourceVersion, or "" once the pod is bound and its version is irrelevant.
         owner: The UID of the controlling object, such as a Job, or "".
         resources: The effective requests and annotated amounts, by kind.
         rounding: The bytes by which its memory and its disk were rounded up.
         problem: The error in an annotation, or "".
+        gated: Its requirements while it has the controller's gate, and otherwise None.
         allocation_id: The allocation that the pod was ungated for, or 0.
         unschedulable: The scheduler's reason for not binding the ungated pod, or "".
         requests: The effective requests without rounding, in thousandths by Kubernetes resource.
@@ -139,7 +152,10 @@ class Pod:
         return {"apiVersion": "v1", "kind": "Pod", **names}
 
     def owns(self, allocation: types_pb2.Allocation) -> bool:
-        """Return whether the pod was ungated for this allocation. Annotations can be copied."""
+        """Return whether the pod was ungated for this allocation.
+
+        The agent ID must match too, because the annotation may be a copy of another pod's.
+        """
         is_named = allocation.id == self.allocation_id != 0
         return is_named and allocation.agent_id in (self.agent, self.group)
 
@@ -162,7 +178,8 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
     is_gated = naming.GATE in gates
     is_deleting = "deletionTimestamp" in metadata
     labels = metadata.get("labels", {})
-    # Labels and annotations can be edited, so an ungated group member's own record takes precedence.
+    # Labels and annotations can be edited. An ungated member's group and allocation therefore come
+    # from its node affinity (see `membership`) or from its last version, if either has them.
     recorded: dict[str, str] = {}
     allocation_id = 0
     if not gates:
@@ -223,7 +240,7 @@ def project_pod(body: Object, cluster: str, known: Pod | None = None) -> Pod | N
 
 
 def _remembered_membership(uid: str, known: Pod | None) -> dict[str, str]:
-    """Keep a running member in its group, although its spec has no record of that."""
+    """Return the group and allocation of the pod's last version, if it was an ungated member."""
     group = known and naming.parse_agent(known.group)
     if known and group and known.uid == uid and known.allocation_id:
         return {
@@ -260,16 +277,19 @@ def effective_requests(spec: Object, status: Object) -> Counter[str]:
         return wanted | used  # The larger amount of each resource.
 
     # Sidecars run until the pod ends. Other init containers run one at a time, beside earlier sidecars.
+    # For each resource, `|` takes the larger amount and `+` the sum.
     running: Counter[str] = Counter()
-    peak: Counter[str] = Counter()
+    init_peak: Counter[str] = Counter()
     for container in spec.get("initContainers", ()):
         if container.get("restartPolicy") == "Always":
             running += current(container)
         else:
-            peak |= running + _requests(container)
+            init_peak |= running + _requests(container)
     for container in spec["containers"]:
         running += current(container)
-    total = Counter({**(running | peak), **_requests(spec)})  # Pod-level requests take precedence.
+    total = Counter(
+        {**(running | init_peak), **_requests(spec)}
+    )  # Pod-level requests take precedence.
     return total + parse_resource_list(spec.get("overhead"))
 
 
@@ -346,7 +366,10 @@ def _priority_class(value: int) -> types_pb2.Priority.ValueType:
 
 
 def subpriority(value: int) -> int:
-    """Return a priority value's distance from the start of its class, or from 0 if negative."""
+    """Return the part of a Kubernetes priority that orders pods within one raftalloc priority.
+
+    For example, 1,200 is high with subpriority 200, and -5 is low with subpriority -5.
+    """
     return value - next((floor for floor, _ in _PRIORITY_FLOORS if value >= floor), 0)
 
 

@@ -1,4 +1,8 @@
-"""Convert Kubernetes resource names and quantities to kinds and canonical units."""
+"""Convert Kubernetes resource names and quantities to kinds and canonical units.
+
+A canonical unit is raftalloc's integer unit of an amount: a MiB of memory or disk, and otherwise a
+thousandth. For example, `cpu: 500m` becomes 500, and `memory: 1Gi` becomes 1024.
+"""
 
 from __future__ import annotations
 
@@ -83,12 +87,17 @@ def is_gpu_slice(name: str) -> bool:
 
 
 def to_amounts(thousandths: Mapping[str, int], *, round_down: bool = False) -> dict[str, int]:
-    """Return the positive amounts by kind, in canonical units. Capacity rounds down."""
+    """Return the positive amounts by kind, in canonical units.
+
+    Amounts round up, unless `round_down` is set, as it is for capacity. A GPU slice counts both as
+    its own kind and as `gpu`.
+    """
     amounts: Counter[str] = Counter()
     for name, value in thousandths.items():
         if kind := resource_kind(name):
             # Kubernetes counts memory and disk in bytes, and raftalloc's whole unit for them is a GiB.
             whole_unit = GIB if base_kind(kind) in ("memory", "disk") else 1
+            # `value` is in thousandths, and `unit_scale` is the canonical units per whole unit.
             units, remainder = divmod(value * unit_scale(kind), 1000 * whole_unit)
             rounded = units + 1 if remainder and not round_down else units
             amounts[kind] += min(rounded, AMOUNT_MAX)

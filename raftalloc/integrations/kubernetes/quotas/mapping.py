@@ -1,4 +1,7 @@
-"""Translate between the `hard` limits of a ResourceQuota and the limits of a raftalloc quota."""
+"""Translate between the `hard` limits of a ResourceQuota and the limits of a raftalloc quota.
+
+For example, `requests.cpu: "2"` and `pods: "10"` correspond to `{"cpu": 2000, "allocations": 10}`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import quotas_pb2
 
 ALLOCATIONS: Final = "allocations"
-"""Stands among the kinds for `allocations_max`, the limit that corresponds to the number of pods."""
+"""The key in `Limits` for a quota's `allocations_max`, which corresponds to the number of pods."""
 Limits = dict[str, int]
 """Canonical units by kind, for the kinds that both systems know."""
 
@@ -38,7 +41,8 @@ def import_limits(
 ) -> Limits:
     """Return the tightest limits of several ResourceQuotas. The GPUs of all vendors add up.
 
-    `rounding` has the bytes by which pods are charged more than Kubernetes counts, by kind.
+    `rounding` is added to the limits. It has the bytes, by kind, that raftalloc charges beyond what
+    Kubernetes counts, because it rounds each pod up to a MiB.
     """
     tightest: dict[str, Fraction] = {}
     for hard in hard_limits:
@@ -80,7 +84,7 @@ def is_same_hard(first: Mapping[str, str], second: Mapping[str, str]) -> bool:
 
 
 def configured_limits(quota: quotas_pb2.QuotaUsage | None) -> Limits:
-    """Return a quota's own settings."""
+    """Return the limits that are set on the quota itself, without adjustments or bursts."""
     if quota is None:
         return {}
     limits = {
@@ -100,6 +104,7 @@ def effective_limits(ancestry: Iterable[quotas_pb2.QuotaUsage]) -> Limits:
         limits = configured_limits(quota)
         for usage in quota.kinds:
             if usage.kind in limits:
+                # `limit_now` is set while an adjustment rule has changed the limit.
                 limit = usage.limit_now if usage.HasField("limit_now") else usage.limit
                 limits[usage.kind] = limit * max(quota.allowance.burst, _NO_BURST) // _NO_BURST
         for kind, limit in limits.items():

@@ -1,4 +1,8 @@
-"""The differences between the usage that a ResourceQuota counts and that raftalloc charges."""
+"""The differences between the usage that a ResourceQuota counts and that raftalloc charges.
+
+`sync` adds these *margins* to the limits that it copies, so that the copy does not turn away a pod
+that the original limit allows.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +35,9 @@ async def measure_margins(view: View) -> defaultdict[str, Margins]:
     await view.synced()
     margins: defaultdict[str, Margins] = defaultdict(Margins)
     pods = [pod for pod in view.pods.items.values() if pod.is_managed and not pod.has_succeeded]
-    # A Job counts at its full size whether or not its pods exist, so skip those that do.
-    singles = ((pod, 1) for pod in pods if not view.jobs.owner_of(pod))
-    for pod, count in chain(singles, view.jobs.all_expected()):
+    # `all_expected` counts each Job at its full size, so leave out the existing pods of Jobs.
+    pods_outside_jobs = ((pod, 1) for pod in pods if not view.jobs.owner_of(pod))
+    for pod, count in chain(pods_outside_jobs, view.jobs.all_expected()):
         for kind, added in zip(("memory", "disk"), pod.rounding, strict=True):
             margins[pod.namespace].rounding[kind] += count * added
     for pod in pods:

@@ -1,7 +1,12 @@
 """Keep a namespace's ResourceQuotas and its raftalloc quota in step, in one direction.
 
 The namespace's label `raftalloc.io/quota-owner` names the side whose limits count. The other side is
-overwritten. A ResourceQuota that this module published is never read as a source.
+overwritten:
+
+    kubernetes   *import*: the namespace's ResourceQuotas set the limits of its raftalloc quota
+    raftalloc    *export*: the quota's limits are *published* as one ResourceQuota
+
+A published ResourceQuota is never read as a source.
 
 Limits are raised by *margins*, for the usage that only the overwritten side counts (see `margins`).
 """
@@ -76,7 +81,12 @@ def _project_resource_quota(body: Object) -> _ResourceQuota:
 
 
 class QuotaSync:
-    """A controller component. A namespace's quota has the namespace's name."""
+    """A controller component. A namespace's quota has the namespace's name.
+
+    Namespaces and ResourceQuotas are watched, and a change adds its namespace to `_queue`. The
+    raftalloc side is polled: `_poller` refreshes `_tree` and `_margins`, and then adds every namespace
+    that has an owner. For each queued namespace, `_reconcile` compares the sides and writes any change.
+    """
 
     def __init__(self, view: View, recorder: Recorder) -> None:
         api = view.api
@@ -97,7 +107,7 @@ class QuotaSync:
 
     async def run(self) -> None:
         """Work until cancelled."""
-        self._poller.add(_ROOT)
+        self._poller.add(_ROOT)  # The poller's only key, which each poll schedules again.
         await run_components([self._namespaces, self._resource_quotas, self._queue, self._poller])
 
     def _on_resource_quota(
@@ -168,14 +178,16 @@ class QuotaSync:
         if limits == quota_mapping.configured_limits(self._tree.get(name)):
             return
         try:
-            node, known = await prepare_update(self._client.quotas, name, {})
-            if known is None or known.implicit:
-                node.parent = _DEFAULT  # Its pods stay under the limits that they had before.
+            node, existing = await prepare_update(self._client.quotas, name, {})
+            if existing is None or existing.implicit:
+                # Without a configured quota, the default quota limited these pods. Keep it so.
+                node.parent = _DEFAULT
             quota_mapping.replace_limits(node, limits)
             await self._client.quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
             request = quotas_pb2.GetQuotaUsageRequest(agent_type=name)
             applied = (await self._client.quotas.get_quota_usage(request)).quota
         except (Rejected, InvalidRequest, Forbidden) as error:
+            # A concurrent change needs no event. The work queue retries after any of these errors.
             if not (isinstance(error, Rejected) and error.code == "QUOTA_CHANGED"):
                 self._record(name, "QuotaRejected", f"cannot set the quota {name}: {error}")
             raise
@@ -192,6 +204,7 @@ class QuotaSync:
         await self._publish(name, quota_mapping.effective_limits(self._ancestry(name)))
 
     def _ancestry(self, name: str) -> Iterator[quotas_pb2.QuotaUsage]:
+        """Yield the namespace's quota, or the default quota if it has none, and then its ancestors."""
         quota = self._tree.get(name) or self._tree.get(_DEFAULT)
         while quota is not None:
             yield quota
