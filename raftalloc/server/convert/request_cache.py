@@ -49,7 +49,8 @@ LIST_BYTES_MAX: Final = 1 << 17
 class CommandList:
     """A list of Allocate commands in columnar form.
 
-    `distinct` has one command for each combination of the fields that access control checks.
+    `distinct` has one command for each combination of agent type, pool, priority and `protected`.
+    A columnar batch is authorized by checking only these commands.
     """
 
     agent_types: Sequence[str]
