@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import zlib
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter, parse_header, read_backup
+from raftalloc.storage.backups import (
+    COMPRESSION_LEVEL,
+    FORMAT,
+    BackupHeader,
+    BackupWriter,
+    parse_header,
+    read_backup,
+)
 
 HEADER = BackupHeader(FORMAT, "group", 7, "ab" * 32, 10, 1_000, "0.1")
 
@@ -99,8 +107,9 @@ def test_truncated_file_is_rejected(tmp_path: Path, cut: int):
 def test_missing_frame_is_detected(tmp_path: Path):
     path = write_backup(tmp_path / "b")
     data = path.read_bytes()
-    at = data.index(b"\x92\xa5state") - 8
-    size = len(b"\x92\xa5state\xc4\x05state") + 8
+    payload = zlib.compress(b"\x92\xa5state\xc4\x05state", COMPRESSION_LEVEL)
+    at = data.index(payload) - 8
+    size = len(payload) + 8
     path.write_bytes(data[:at] + data[at + size :])
     with pytest.raises(DataDirectoryError, match="digest mismatch"):
         list(read_backup(path))
