@@ -222,13 +222,11 @@ def parse_columnar(
             check(command)
     except (ValueError, DecodeError, InvalidRequest, Forbidden):
         return None
+    if parsed_forms.needs_row_checks:
+        return None
     templates = parsed_forms.columns
-    # `Writer.submit` skips its per-command checks for columns. Non-preemptible (`protected`)
-    # requests and named reservations need those checks, so they go row by row.
     if not (
-        templates.is_all_default("protected")
-        and templates.is_all_default("reservation")
-        and all_in_range(operations, RENEW, templates.count)
+        all_in_range(operations, RENEW, templates.count)
         and _is_valid_idempotency(session, sequence)
         and _is_valid_acknowledgement(acknowledged, sequence)
     ):

@@ -23,8 +23,10 @@ from raftalloc.client.batching.columns import serialize_form
 from raftalloc.core import work
 from raftalloc.core.encoding.blocks import COMMANDS, RecordColumns, records_to_columns
 from raftalloc.core.model import commands
+from raftalloc.core.model.required_rules import required_rules
 from raftalloc.core.model.rules import RULES_3
 from raftalloc.core.quota.agent_types import match_agent_type
+from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
@@ -50,12 +52,14 @@ class CommandList:
     """A list of Allocate commands in columnar form.
 
     `distinct` has one command for each combination of agent type, pool, priority and `protected`.
-    A columnar batch is authorized by checking only these commands.
+    A columnar batch is authorized by checking only these commands. That is not enough for a list
+    with `needs_row_checks`, so it must be converted row by row.
     """
 
     agent_types: Sequence[str]
     columns: RecordColumns
     distinct: Sequence[commands.Allocate]
+    needs_row_checks: bool
 
 
 class RequestCache:
@@ -111,7 +115,16 @@ class RequestCache:
             for command in allocates
         }
         agent_types = [command.agent_type for command in allocates]
-        return CommandList(agent_types, columns, list(by_checked_fields.values()))
+        needs_row_checks = any(map(self._needs_row_checks, allocates))
+        return CommandList(agent_types, columns, list(by_checked_fields.values()), needs_row_checks)
+
+    def _needs_row_checks(self, command: commands.Allocate) -> bool:
+        """Return whether a command needs the checks that `Writer.submit` skips for columns."""
+        if command.protected or command.reservation or command.reservation_id:
+            return True  # Its authorization depends on further fields.
+        if self._state is None or self._state.rules_version == RULES_VERSION:
+            return False
+        return required_rules(command) > self._state.rules_version
 
     def parse_command(self, request: allocator_pb2.AllocateRequest) -> commands.Allocate:
         """Convert a request that has no idempotency field. Raises InvalidRequest."""

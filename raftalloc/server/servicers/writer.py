@@ -144,7 +144,7 @@ class Writer:
     async def submit(self, envelopes: Sequence[CommandEnvelope], call: Call) -> ProposalResult:
         """Submit commands and return their outcomes, including rejections. Raises Forbidden."""
         # Decoding a columnar batch would be slow. Its parser has checked the distinct requests,
-        # and it holds only version 1 commands.
+        # and diverts a batch that needs more; see `CommandList`.
         if not isinstance(envelopes, CommandColumns):
             state = self._engine.state
             for each in envelopes:
