@@ -54,18 +54,20 @@ def ensure_workload(state: State) -> Generator[Event, None, None]:
 def build_grant(
     state: State, queued: Queued, placement: Placement, member: int, waited_ms: int
 ) -> Granted:
-    """Build the `Granted` event for one member."""
+    """Build the `Granted` event for one member. `member` is its 0-based number within the request."""
+    # A placement has an end of its own if a reservation imposes one. 0 means no end.
     end_ms = placement.end_ms or end_time_ms(state, queued)
     if queued.reservation_id:
         window_end = state.reservations.by_id[queued.reservation_id].event.end_ms
         end_ms = earlier_deadline(end_ms, window_end)
+    # A lease expires unless it is renewed, and at the latest when the run ends.
     expires_ms = state.now_ms + queued.lease_ttl_ms if queued.lease_ttl_ms else 0
     role = role_request(queued, placement.role)
     if expires_ms and end_ms:
         expires_ms = min(expires_ms, end_ms)
     demand = role.demand
     models = role.gpu_models
-    if placement.alternative:
+    if placement.alternative:  # 0 is the primary demand.
         chosen = queued.terms.alternatives[placement.alternative - 1]
         demand = chosen.demand
         models = chosen.gpu_models
@@ -95,7 +97,7 @@ def build_grant(
         node_id=node_id,
         suppliers=suppliers,
         devices=tuple((str(device), amount) for device, amount in placement.devices),
-        token=state.token + 1,
+        token=state.token + 1,  # The next fencing token.
         expires_ms=expires_ms,
         ends_ms=end_ms,
         lease_ttl_ms=queued.lease_ttl_ms,

@@ -26,6 +26,7 @@ _PROJECTIONS_MAX = 32
 """Maximum projections cached per search. Every candidate start reuses them."""
 
 EarlierStarts = tuple[PlannedStart, ...]
+"""The plans that a search must respect. They are earlier in the queue order, not necessarily in time."""
 
 
 class ReleaseForecast:
@@ -46,6 +47,7 @@ class ReleaseForecast:
 
     def schedule(self, *, victims: bool) -> ReleaseSchedule:
         """Return the schedule. `victims` treats preemption deadlines as end times."""
+        # Without victims, both schedules are the same, so build only one.
         victims = victims and bool(self.state.allocations.victims)
         if victims not in self._schedules:
             self._schedules[victims] = ReleaseSchedule(self.state, victims=victims)
@@ -62,10 +64,13 @@ def known_ends(forecast: ReleaseForecast, ahead: EarlierStarts) -> Column:
     """Return the sorted future times at which capacity is released."""
     state = forecast.state
     ends = forecast.end_times()
-    others = [reservation.event.end_ms for reservation in state.reservations.by_id.values()]
-    others += [planned.event.end_ms for planned in ahead]
-    more = _sorted_unique(np.array([at_ms for at_ms in others if at_ms > state.now_ms], np.int64))
-    # Merge instead of sorting again. The appended 0 is compared with times past the last end.
+    other_ends = [reservation.event.end_ms for reservation in state.reservations.by_id.values()]
+    other_ends += [planned.event.end_ms for planned in ahead]
+    more = _sorted_unique(
+        np.array([at_ms for at_ms in other_ends if at_ms > state.now_ms], np.int64)
+    )
+    # Merge instead of sorting again. A time past the last end gets the index `len(ends)`, so append a
+    # 0, which equals no future time.
     indexes = np.searchsorted(ends, more)
     is_new = np.append(ends, 0)[indexes] != more
     return np.insert(ends, indexes[is_new], more[is_new])
@@ -91,6 +96,7 @@ class IntervalCapacity:
         self._claim_starts = dict.fromkeys(
             planned.event.start_ms for planned in ahead if planned.is_claim
         )
+        # Projections by time. They are only read: `free_during` narrows a fresh one in place.
         self._cache: dict[int, tuple[Column, Column]] = {}
 
     def free_during(self, start_ms: int, end_ms: int) -> FreeCapacity:
@@ -136,7 +142,8 @@ class IntervalCapacity:
             amounts, device_units = self._awaited_totals
             capacity.free += amounts
             capacity.device_free += device_units
-            # Best fit then prefers the nodes on which the least has yet to end.
+            # Best fit takes the lowest score. Scoring by the awaited amounts instead of the free ones
+            # makes it prefer the nodes on which the least has yet to end.
             capacity.score = score_rows(amounts, capacity.weights)
         return capacity
 
@@ -173,12 +180,12 @@ def open_ended_rows(state: State, since_ms: int, request_id: int) -> Column:
 
 
 def _total_resources(state: State, rows: Column) -> tuple[Column, Column]:
-    """Total the allocations' resources as `(rows, kinds)` and `(rows, devices)`."""
+    """Total the allocations in `rows` by supplier, as `(fleet rows, kinds)` and `(fleet rows, devices)`."""
     work.spend(len(rows) // 5)
     columns = state.allocations.table.columns
     amounts = np.zeros_like(state.fleet.matrix.free)
     units = np.zeros_like(state.fleet.device_free)
-    # Each row has a fixed number of entries for kinds, of which the first `kind_count` are in use.
+    # Each allocation has a fixed number of entries for kinds, of which the first `kind_count` are in use.
     used = np.arange(columns["kinds"].shape[1]) < columns["kind_count"][rows, None]
     cells = columns["suppliers"][rows][used], columns["kinds"][rows][used]
     np.add.at(amounts, cells, columns["amounts"][rows][used])

@@ -35,7 +35,12 @@ _NO_ROWS: Column = np.zeros(0, np.int64)
 
 
 class QuotaForecast:
-    """Quota usage at `at_ms`, when the allocations in rows `ended` are gone."""
+    """Quota usage at `at_ms`, when the allocations in rows `ended` are gone.
+
+    If `ended` is omitted, nothing counts as released, not even the reservations that end by then. In the
+    methods, `others` are the charges assumed to be in force at `at_ms`, on top of that usage. A `row` is a
+    quota, a `column` is a resource kind or `_COUNT`, and a `chain` is the quotas from a leaf to the root.
+    """
 
     def __init__(self, state: State, at_ms: int, ended: Column = _NO_ROWS) -> None:
         self._state = state
@@ -62,6 +67,7 @@ class QuotaForecast:
         with_new = list(self.rules(planned, [*others, *new]))
         if all(rule.free >= rule.requested for rule in with_new):
             return None
+        # Both lists have the same rules in the same order, because those depend only on `planned`.
         for before, after in zip(self.rules(planned, others), with_new, strict=True):
             if after.free < min(after.requested, before.free):
                 return before
@@ -73,8 +79,9 @@ class QuotaForecast:
         chain = list(state.quotas.chain(state.quotas.charged_row(charge.agent_type)))
 
         def change(row: int, column: int, agent: Agent | None) -> int:
+            """Return what upcoming reservations, releases and `others` add to today's usage."""
             booked = checks.booked_during(state, charge, self._at_ms, row, column, agent)
-            return booked + self._change(row, column, others, agent)
+            return booked + self._subtree_change(row, column, others, agent)
 
         def position(rule: Shortfall) -> int:
             """Order limits from the leaf up, and all other rules after them."""
@@ -98,11 +105,11 @@ class QuotaForecast:
         """Yield the headroom under each borrowing bound, on a copy of the loads with the changes."""
         state = self._state
         if next(state.quotas.lending.bounds(chain, column), None) is None:
-            return
+            return  # No bound applies, which saves the copy.
         lending = copy(state.quotas.lending)
         load = lending.load.copy()
         lending.load = load
-        for leaf, amount in self._changes(column, others):
+        for leaf, amount in self._changes_by_quota(column, others):
             change = amount
             for row in state.quotas.chain(leaf):
                 before = load.item(row, column)
@@ -115,15 +122,15 @@ class QuotaForecast:
 
         yield from lending.bounds(chain, column, booked)
 
-    def _change(
+    def _subtree_change(
         self, row: int, column: int, others: Sequence[Charge], agent: Agent | None = None
     ) -> int:
         """Return the change in a subtree's usage, or in one agent's part of it."""
-        changes = self._changes(column, others, agent)
+        changes = self._changes_by_quota(column, others, agent)
         quotas = self._state.quotas
         return sum(amount for leaf, amount in changes if quotas.in_subtree(leaf, row))
 
-    def _changes(
+    def _changes_by_quota(
         self, column: int, others: Sequence[Charge], agent: Agent | None = None
     ) -> Iterator[tuple[int, int]]:
         """Yield `(quota row, change in usage)` for the releases and for `others`."""
@@ -161,6 +168,7 @@ class QuotaForecast:
 
 
 def _total(charge: Charge, column: int) -> int:
+    """Return a charge's amount in one column, over all its members."""
     if column == _COUNT:
         return charge.members
     return charge.multiple * dict(charge.parts).get(column, 0)
@@ -189,7 +197,10 @@ def active_charges(state: State, plans: Iterable[PlannedStart], at_ms: int) -> l
 
 
 def bounded_quotas(state: State, agent_type: str) -> list[int]:
-    """Return the rows on an agent type's quota path that may bound its usage."""
+    """Return the rows on an agent type's quota path that may bound its usage, leaf first.
+
+    Those are the quotas with a limit, or with a spec, which may hold further rules.
+    """
     quotas = state.quotas
     chain = quotas.chain(quotas.charged_row(agent_type))
     return [row for row in chain if row in quotas.specs or quotas.limit[row].min() < NO_LIMIT]
@@ -218,7 +229,8 @@ def find_conflict(
             for other, other_charge in charges
             if other is not plan and other.is_active(start_ms)
         ]
-        # The first forecast counts no releases, which usually saves a pass over all allocations.
+        # Releases only add headroom, so check without them first. That usually finds no conflict, and
+        # saves a pass over all allocations.
         if QuotaForecast(state, start_ms).conflict(planned, others, new):
             forecast = QuotaForecast(state, start_ms, allocations_released_by(state, start_ms))
             if shortfall := forecast.conflict(planned, others, new):

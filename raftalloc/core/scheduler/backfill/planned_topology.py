@@ -51,16 +51,19 @@ def exclude_planned_domains(
     """
     if not (plans or state.planned_starts.claims) or not state.queue.buckets.topology_request_count:
         return None
+    # Every allocation carries these labels in addition to its own.
     implied_values = (queued.agent_id, queued.agent_type, queued.workflow_id)
     labels = (*queued.terms.labels, *zip(IMPLIED_LABELS, implied_values, strict=True))
     narrowed: FreeCapacity | None = None
     for plan in (*plans, *_claims_ahead(state, queued)):
         if 0 < queued.duration_ms <= plan.event.start_ms - state.now_ms:
-            continue
+            continue  # It ends before the plan starts.
         owner = state.queue.requests[plan.event.request_id].queued
         tenant = current_tenant(state, owner)
         for rule in repelling_rules(owner.terms):
+            # A rule counts only the allocations within its owner's tenant.
             if rule.label in labels and in_tenant(state, tenant, queued.agent_type):
+                # A domain number for each fleet row, negative where the attribute is missing.
                 domains = state.fleet.domains(rule.key)
                 rows = [row for row in map(state.fleet.row, plan.amounts) if row >= 0]
                 excluded = np.isin(domains, domains[rows]) & (domains >= 0) & state.fleet.is_node

@@ -73,6 +73,7 @@ def plan_starts_ahead(
 
     A request that takes the turn of another (`in_place_of`) overtakes only what that one would.
     """
+    # The duration is that of the request that will run, and the rank that of the one whose turn it is.
     duration_ms = queued.duration_ms
     queued = in_place_of or queued
     if not state.queue.requests:
@@ -92,6 +93,7 @@ def plan_starts_ahead(
             events.append(event)
         if isinstance(event, Promised):
             new_starts.append(build_planned_start(event))
+    # Short work may pass a hold, but not a planned start, so first convert the holds that it would delay.
     if 0 < duration_ms <= short_run_ms(state):
         events += _close_holds(forecast, queued, state.now_ms + duration_ms, new_starts)
         # A hold that was planned and then closed in this call keeps only its last event.
@@ -127,7 +129,10 @@ def _search_outcome(
 def _close_holds(
     forecast: ReleaseForecast, queued: Queued, end_ms: int, new_starts: list[PlannedStart]
 ) -> Iterator[Promised]:
-    """Turn a hold into a planned start if short work until `end_ms` would now delay its request."""
+    """Turn a hold into a planned start if known end times alone let its request start before `end_ms`.
+
+    `end_ms` is when the short request `queued` would end. Each new plan is appended to `new_starts`.
+    """
     state = forecast.state
     plans = state.planned_starts.by_id | {plan.event.request_id: plan for plan in new_starts}
     for request_id, plan in sorted(plans.items()):
@@ -157,12 +162,14 @@ def _unplanned_ahead(
     if not depth or not _can_plan(state):
         return
     key = _order_key(state)
-    # Skip the scan if every protected head had a plan and the order has not changed since. A change
-    # to a watched quota's share empties `watched`.
+    # Skip the scan if every protected head had a plan and the order has not changed since. The key
+    # does not cover shares. For those, the end of this function lists the pending requests' quotas in
+    # `watched`, and a change to the usage of any of them empties it.
     if state.caches.backfill_key == key and (
         state.caches.shares.watched or not _shares_matter(state)
     ):
         return
+    # Claims do not count towards `PLANNED_STARTS_MAX`.
     exempt_count = len(plans.claims) if state.rules.firm_claims else 0
     for head in _blocked_ahead(state, queued, depth):
         plan_count = len(plans.by_id) - exempt_count + len(new_starts)
@@ -184,7 +191,7 @@ def _unplanned_ahead(
 def unplanned_heads(
     state: State, slots_within: Callable[[int], Iterable[int]]
 ) -> Iterator[tuple[Queued, list[int] | None]]:
-    """Yield the bucket heads that may need a plan if overtaken.
+    """Yield the bucket heads that may need a plan if overtaken, for the fast path's `plan_guard`.
 
     Each comes with the quota rows that the overtaking request must be under, or None for any.
     `slots_within` lists the buckets that a scan to some depth may reach.
@@ -204,6 +211,7 @@ def unplanned_heads(
         head = state.queue.requests[buckets.at(slot).head].queued
         if not _needs_plan(state, head.request_id) or _is_throttled(state, head):
             continue
+        # Use the blocker that admission recorded. A bucket without one needs a quota check.
         if buckets.status[slot] == QUOTA:
             yield head, [buckets.quota_row.item(slot)]
         elif buckets.status[slot] == CAPACITY or _quota_allows(state, head):
@@ -221,7 +229,8 @@ def lacks_end_times(state: State) -> bool:
 def always_counts(state: State, slot: int) -> bool:
     """Return whether a bucket counts towards the backfill depth, however the usage changes.
 
-    `_blocked_ahead` passes over the other buckets in some states, or finds them at another rank.
+    `_blocked_ahead` passes over the other buckets in some states, or finds them at another rank. The
+    fast path uses this to bound how far a scan can reach.
     """
     head = state.queue.requests[state.queue.buckets.at(slot).head]
     queued = head.queued
@@ -265,7 +274,7 @@ def _needs_plan(state: State, request_id: int) -> bool:
     pending = state.queue.requests[request_id]
     plan = state.planned_starts.by_id.get(request_id)
     if pending.next_plan_ms > state.now_ms or ranking.is_overdue(state, pending):
-        return False
+        return False  # It must wait to retry, or `overdue.unplanned` selects it instead.
     if state.queue.settings.backfill == NO_BACKFILL:
         return plan is None or overdue.is_outdated(state, plan)
     return plan is None and request_id not in state.caches.unplannable
@@ -282,12 +291,13 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
     """Yield the first `depth` bucket heads ahead of `queued` that have a plan or lack capacity.
 
     With the rule `planned_quota`, also yield up to `depth` *quota rivals* on the way: heads that are
-    blocked by a quota on the path of `queued`.
+    blocked by a quota on the path of `queued`. Heads without a plan are skipped if they are throttled, or
+    overdue, since `overdue.unplanned` selects those.
     """
     buckets = state.queue.buckets
     requests = state.queue.requests
     quotas = state.quotas
-    count = 0
+    protected_count = 0
     rank = ranking.QueueRank(state, queued)
     quota_rivals_left = depth if state.rules.planned_quota else 0
     quota_path = list(quotas.chain(quotas.charged_row(queued.agent_type)))
@@ -298,7 +308,7 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
             return
         if head.queued.request_id not in state.planned_starts.by_id:
             if buckets.status[slot] == QUOTA and not _quota_was_freed(state, slot):
-                # The recorded blocker still holds, which saves the quota check below.
+                # The recorded blocker still holds, so a head that is no rival needs no quota check.
                 is_rival = quota_rivals_left and buckets.quota_row.item(slot) in quota_path
                 if not is_rival:
                     continue
@@ -312,8 +322,8 @@ def _blocked_ahead(state: State, queued: Queued, depth: int) -> Iterator[Queued]
                     yield head.queued
                 continue
         yield head.queued
-        count += 1
-        if count == depth:
+        protected_count += 1
+        if protected_count == depth:
             return
 
 

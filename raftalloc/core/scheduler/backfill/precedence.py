@@ -48,7 +48,7 @@ def may_pass(state: State, queued: Queued, plan: PlannedStart) -> bool:
     settings = state.queue.settings
     owner = state.queue.requests[plan.event.request_id].queued
     if owner.protected:
-        return False
+        return False  # It can never be preempted.
     if settings.preemption == LOWER_PRIORITY and has_higher_grade(queued, owner):
         return True
     if settings.reclaim == NO_RECLAIM or not state.quotas.lending.active:
@@ -67,9 +67,9 @@ def could_evict(state: State, preemptor: Queued, victim: Queued) -> bool:
         return False
     if settings.reclaim != NO_RECLAIM and state.quotas.lending.active:
         if _is_within_nominal(state, victim, preemptor):
-            return False
+            return False  # The victim uses its own share, which priority does not override.
         if _is_within_nominal(state, preemptor, victim):
-            return True
+            return True  # The preemptor would reclaim its own share.
     if settings.preemption == LOWER_PRIORITY and has_higher_grade(preemptor, victim):
         return True
     return (
@@ -86,17 +86,18 @@ def _has_lower_share(state: State, preemptor: Queued, victim: Queued) -> bool:
     if preemptor_row == victim_row:
         return False
     work.spend(100)
+    # The overlay takes trial charges without changing the state.
     overlay = BorrowingOverlay(state)
     # Compare the two sibling quotas below the nearest common ancestor.
     split = common_prefix_length(overlay.path(preemptor_row), overlay.path(victim_row))
     preemptor_side = overlay.path(preemptor_row)[split]
     victim_side = overlay.path(victim_row)[split]
-    without_victim = overlay.share(victim_side)
+    victim_share_before = overlay.share(victim_side)
     for row, queued in ((preemptor_row, preemptor), (victim_row, victim)):
         amounts = state.kinds.columns(_minimum_demand(queued)).items()
         overlay.charge(row, list(amounts), +1)
     return is_fair_preemption(
-        overlay.share(preemptor_side), overlay.share(victim_side), without_victim
+        overlay.share(preemptor_side), overlay.share(victim_side), victim_share_before
     )
 
 

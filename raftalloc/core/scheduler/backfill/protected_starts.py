@@ -4,7 +4,8 @@ A request respects:
 
 - Every other request's *claim*, which keeps what victims free for their preemptor.
 - The other plans of the requests that rank ahead of it.
-- The *wait holds* of migrations and reservations, unless it outranks one that is not a claim.
+- The *wait holds*, which keep capacity for migrations and reservations. It may pass a hold whose wait it
+  outranks, unless that hold is a claim.
 
 With the rule `firm_claims`, there are two exceptions. A request that has a claim respects only other
 requests' claims, and `precedence` lets some requests pass an overdue hold.
@@ -40,6 +41,7 @@ class ProtectedStarts:
         self._state = state
         self._queued = queued
         self._extra_starts = extra_starts
+        # Computed on first use, because many requests meet no plan.
         self._rank: QueueRank | None = None
         self._by_node: dict[str, list[PlannedStart]] = {}
 

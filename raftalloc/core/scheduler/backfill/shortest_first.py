@@ -59,12 +59,14 @@ def find_shorter(
     placements = try_start(state, queued, compile_pending(state, queued))
     if isinstance(placements, Blocked):
         return None
+    # A gang is judged by its first member. The node is -1 if the placement has none.
     node = placements[0].node
     if node < 0 or not _is_backfill(state, queued, state.fleet.ids[node]):
         return None
     shorter = np.flatnonzero(buckets.filter_fitting(state.fleet.matrix.free[node], slots))
     work.spend(len(shorter) // 10)
-    # Truncate before filtering, because the candidates differ between replicas.
+    # Truncate before filtering. `candidates` comes from cached blockers, which differ between replicas,
+    # and all replicas must consider the same heads.
     order = np.lexsort((buckets.head[shorter], buckets.duration_ms[shorter]))
     shorter = shorter[order][:HEADS_MAX]
     for slot in work.counted(shorter[candidates[shorter]].tolist()):

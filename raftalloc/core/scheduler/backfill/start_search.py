@@ -14,6 +14,18 @@ freed resources for the request until it expires. Three measures keep holds usef
 - A request's next hold is twice as long, so one of them eventually outlasts any finite run time.
 - Only the head of a bucket has a plan, so its hold also covers the overdue members and requests
   behind it. Otherwise each of those would wait for another set of allocations to end.
+
+A start that relies only on known end times is *certain*, and one that awaits allocations is *hoped
+for*. The certain one wins if it is less than a hold's length later, and before the request's deadline.
+For example, at 9:00 and with holds of one hour, a certain start at 11:00 beats one hoped for at 10:30,
+but loses to one hoped for at 9:00.
+
+The rule `planned_quota` has four effects here:
+
+- Quota is forecast for each start time. Without the rule, only options that have quota now are planned.
+- Topology rules count only the allocations that remain at the start time.
+- An elastic gang is planned with its minimum size, in a hold or under a bounded quota.
+- The search continues beyond `SCAN_MAX` start times.
 """
 
 from __future__ import annotations
@@ -108,7 +120,7 @@ def earliest_start(
         # A more certain start is worth waiting for, but not for longer than a hold would last.
         return certain.start_ms < min(hoped_ms + hold_ms, queued.deadline_ms)
 
-    for awaited in _awaitable(state, pending):
+    for awaited in _awaited_sets(state, pending):
         if best and is_soon_enough(best, state.now_ms):
             break
         start = _Search(forecast, pending, ahead, awaited).run()
@@ -150,7 +162,7 @@ def _hold_on_throttled_nodes(
     state = forecast.state
     if not state.fleet.throttled:
         return None
-    awaited = _all_awaitable(state, pending)
+    awaited = _awaitable_rows(state, pending)
     start = _Search(forecast, pending, ahead, awaited, awaits_throttled=True).run()
     return _to_hold(state, pending, start) if start else None
 
@@ -162,9 +174,10 @@ def _cover_bucket(
     first: Start,
     count: int,
 ) -> Start:
-    """Extend the first start of a bucket into a hold for as many of `count` as will fit."""
+    """Extend the start of a bucket's head into a hold for up to `count` starts of the same size."""
     state = forecast.state
-    search = _Search(forecast, pending, ahead, _all_awaitable(state, pending))
+    search = _Search(forecast, pending, ahead, _awaitable_rows(state, pending))
+    # One start is `first.members` members: a whole gang, or else a single member.
     members = min(count, MEMBERS_MAX // first.members) * first.members
     placements = search.add_members(first, members, first.start_ms + state.queue.hold_ms(pending))
     if len(placements) <= first.members:
@@ -174,20 +187,22 @@ def _cover_bucket(
     return _to_hold(state, pending, start)
 
 
-def _all_awaitable(state: State, pending: PendingRequest) -> Column:
+def _awaitable_rows(state: State, pending: PendingRequest) -> Column:
     """Return the rows of the open-ended allocations that are not known to outlast a hold."""
-    # Allocations granted before `long_running_ms` have outlasted a hold. A request that has had
-    # none uses the time learned from the holds of other requests.
-    is_first = pending.long_running_ms == NOT_OVERDUE_YET
-    since_ms = state.queue.long_running_ms if is_first else pending.long_running_ms
-    if pending.started:  # Each member that starts renews the hold, which may thus never expire.
+    # `long_running_ms` is a timestamp: allocations granted before it have outlasted a hold. Until a
+    # request has its own, it uses the queue's, which comes from the holds of other requests.
+    is_first_search = pending.long_running_ms == NOT_OVERDUE_YET
+    since_ms = state.queue.long_running_ms if is_first_search else pending.long_running_ms
+    if pending.started:
+        # Each member that starts renews the hold, which may thus never expire and advance the
+        # timestamp. Leave out the allocations that are older than one hold instead.
         since_ms = max(since_ms, state.now_ms - state.queue.hold_ms(pending))
     return open_ended_rows(state, since_ms, pending.queued.request_id)
 
 
-def _awaitable(state: State, pending: PendingRequest) -> Iterator[Column]:
-    """Yield the allocations that a hold may wait for: first only recent ones, then all."""
-    rows = _all_awaitable(state, pending)
+def _awaited_sets(state: State, pending: PendingRequest) -> Iterator[Column]:
+    """Yield the rows to await in each search: those younger than one hold, then all `_awaitable_rows`."""
+    rows = _awaitable_rows(state, pending)
     request_id = pending.queued.request_id
     recent = open_ended_rows(state, state.now_ms - state.queue.hold_ms(pending), request_id)
     if 0 < len(recent) < len(rows):
@@ -228,7 +243,10 @@ def _has_capacity_now(state: State, option: Queued, demand: Demand, members: int
 
 
 def _is_narrow(state: State, demand: Demand, start: Start) -> bool:
-    """Return whether a hold takes at most a quarter of its request's nodes, and no provider."""
+    """Return whether a hold takes at most a quarter of the nodes that its request could use.
+
+    A hold that includes a provider is never narrow.
+    """
     if not state.rules.bounded_holds or demand.provider_parts:
         return False
     held_nodes = dict.fromkeys(placement.node for placement in start.placements)
@@ -242,7 +260,11 @@ def _best_fit(demand: Demand) -> Demand:
 
 
 class _Search:
-    """One search, which assumes that the open-ended allocations in rows `awaited` have ended."""
+    """One search, which assumes that the open-ended allocations in rows `awaited` have ended.
+
+    It respects the plans `ahead`. With `awaits_throttled`, it also assumes that a throttled node recovers
+    once it has more free capacity than now.
+    """
 
     def __init__(
         self,
@@ -290,18 +312,20 @@ class _Search:
             for end_ms in self._possible_ends(option, at_ms):
                 has_quota = partial(self._has_quota, option, demand, at_ms, end_ms, self._ahead)
                 capacity = self._capacity.free_during(at_ms, end_ms)
-                # The capacity is fresh, so first subtract all members placed so far.
-                newly_placed: list[Placement] | None = placements
-                while newly_placed is not None:
-                    for placement in newly_placed:
+                # Add one start per round, until quota or capacity runs out (`_place` returns None).
+                # `capacity` is fresh, so the first round subtracts all members placed so far, and each
+                # later round only those that the previous one added.
+                to_subtract: list[Placement] | None = placements
+                while to_subtract is not None:
+                    for placement in to_subtract:
                         capacity.take(demand, placement)
                     total = len(placements) + first.members
                     if total > members:
                         return placements
                     if not has_quota(total):
                         break
-                    newly_placed = self._place(capacity, option, demand, at_ms, first.members)
-                    placements += newly_placed or ()
+                    to_subtract = self._place(capacity, option, demand, at_ms, first.members)
+                    placements += to_subtract or ()
         return placements
 
     def _plan_option(self, option: Queued, demand: Demand) -> Start | None:
@@ -310,6 +334,7 @@ class _Search:
         times = self._times
         if self._is_hold:
             demand = _best_fit(demand)
+        # Let placement consider throttled nodes. `_place` excludes those that have not recovered.
         if self._throttled:
             roles = tuple(
                 (replace(role, throttleable=False), count) for role, count in demand.roles
@@ -327,6 +352,7 @@ class _Search:
         if self._lacks_budget(option, demand):
             return None
 
+        # This ignores the plans ahead, and checks a single instant, to give a lower bound for the scan.
         def may_fit(index: int) -> bool:
             at_ms = times.item(index)
             return self._has_quota(option, demand, at_ms, at_ms + 1, ()) and has_capacity(at_ms)

@@ -31,17 +31,19 @@ def may_enable_plan(state: State, rows: Column) -> Mask:
     ending = rows[may_enable]
     if not len(ending):
         return may_enable
+    # Skip any cached request that has left the queue.
     unplannable = filter(None, map(requests.get, state.caches.unplannable))
     slots = np.array([pending.slot for pending in unplannable])
     if not len(slots) or buckets.provider_needs(slots).any():
         return may_enable  # The check below covers only the demand on nodes.
     nodes, node_indexes = np.unique(columns["node"][ending], return_inverse=True)
     free = _long_term_free(state, nodes, ending)
+    # For each node: whether one member of some unplannable request would fit.
     fits = np.zeros(len(nodes), np.bool_)
     for need in work.counted(buckets.node_needs(slots), 5 + len(nodes) // 50):
         kinds = np.flatnonzero(need)
         fits |= (free[:, kinds] >= need[kinds]).all(axis=1)
-    fits &= nodes >= 0
+    fits &= nodes >= 0  # -1 stands for the allocations without a node.
     # Keep only those on a node where some unplannable request could then fit.
     may_enable[may_enable] = fits[node_indexes]
     return may_enable
@@ -54,13 +56,17 @@ def _is_open_ended(state: State, rows: Column) -> Mask:
 
 
 def _long_term_free(state: State, nodes: Column, ending: Column) -> Column:
-    """Bound the `(nodes, kinds)` capacity left by the open-ended allocations not in `ending`."""
+    """Return an upper bound on the `(nodes, kinds)` capacity that can become free.
+
+    Only the open-ended allocations outside `ending` are assumed to stay. `nodes` must be sorted.
+    """
     allocations = state.allocations
     gone = dict.fromkeys(ending.tolist())
     on_nodes = map(allocations.supplier_index.rows, work.counted(nodes.tolist(), 5))
     rows = np.array(
         [row for node_rows in on_nodes for row in node_rows if row not in gone], np.int64
     )
+    # A draw uses a reservation's capacity. Leaving draws out keeps the result an upper bound.
     is_draw = allocations.table.columns["reservation_id"][rows] != 0
     _, kinds, amounts, suppliers, _ = allocations.all_parts(
         rows[_is_open_ended(state, rows) & ~is_draw]

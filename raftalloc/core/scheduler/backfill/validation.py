@@ -39,6 +39,7 @@ def drop_missed_starts(state: State) -> Iterator[Event]:
     """Drop expired holds, and starts that were missed because of a quota or an earlier request."""
     for request_id, planned in state.planned_starts.by_id.items():
         pending = state.queue.requests[request_id]
+        # A change of the queue settings can end a request's right to a hold.
         is_disabled = planned.is_overdue_hold and not overdue.may_hold(state, pending)
         is_late = planned.missed_ms <= state.now_ms
         is_missed = is_late and not _is_claim_in_progress(state, request_id)
@@ -52,6 +53,7 @@ def _is_claim_in_progress(state: State, request_id: int) -> bool:
     Its victims may have yet to end, or its members to start. Only a *firm* claim, one under the rule
     `firm_claims`, is kept meanwhile.
     """
+    # Work is left if freed capacity has yet to be offered to the queue, or a timer is due.
     return state.has_firm_claim(request_id) and (
         state.freed.any() or state.deadlines.due(state.now_ms) is not None
     )
@@ -67,8 +69,9 @@ def _may_supply(state: State, queued: Queued, row: int, planned: PlannedStart) -
         roles_on_node = [
             role for role, count in demand.roles if node_id in list(islice(nodes, count))
         ]
+        # A request without roles has a single demand.
         return all(eligible_nodes(state, needed)[row] for needed in roles_on_node or [demand])
-    kinds = planned.amounts[node_id]
+    kinds = planned.amounts[node_id]  # The row is a provider.
     return all(row in usable_providers(state, demand, state.kinds.column(kind)) for kind in kinds)
 
 
@@ -111,6 +114,7 @@ def _will_have_capacity(state: State, planned: PlannedStart, node_id: str, row: 
         if at_ms > start_ms and (not event.end_ms or at_ms < event.end_ms)
     ]
     for at_ms in (start_ms, *during_run):
+        # Only a claim may count on victims leaving at their preemption deadlines.
         free, device_free = timeline.project_row_cached(state, row, at_ms, victims=planned.is_claim)
         for kind, amount in planned.amounts[node_id].items():
             if free.item(state.kinds.column(kind)) < amount:

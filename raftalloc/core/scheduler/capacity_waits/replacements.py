@@ -33,7 +33,7 @@ def build_replacement_request(state: State, row: int) -> Replacement:
     labels = decode_labels(names.text(allocations.get(row, "labels")))
     return Replacement(
         allocation_id=allocations.get(row, "id"),
-        request_id=state.next_id,
+        request_id=state.next_id,  # The ID that the replacement would get.
         count=1,
         gang=False,
         agent_id=names.text(allocations.get(row, "agent")),
@@ -50,7 +50,7 @@ def build_replacement_request(state: State, row: int) -> Replacement:
         lease_ttl_ms=allocations.get(row, "lease_ttl_ms"),
         policy=saved.policy,
         reservation_id=0,
-        deadline_ms=state.now_ms,
+        deadline_ms=state.now_ms,  # It never waits in the queue.
         protected=bool(allocations.get(row, "protected")),
         terms=replace(saved.terms, labels=labels) if labels else saved.terms,
         tenant=allocation_tenant(state, row),
@@ -102,7 +102,8 @@ def competes(state: State, row: int, deadline_ms: int) -> bool:
     if get(row, "preempt_ms") or get(row, "replacement") or get(row, "replaces"):
         return False  # It is a victim, or already part of a migration.
     if 0 < deadline_ms <= state.now_ms:
-        return False
+        return False  # Its time to leave is already up.
+    # One that ends by itself before the deadline, or else within a grace period, needs no place.
     leave_by_ms = deadline_ms or state.now_ms + state.queue.settings.grace_ms
     ends_in_time = 0 < get(row, "ends_ms") <= leave_by_ms
     return not ends_in_time

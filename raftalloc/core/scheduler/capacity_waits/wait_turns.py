@@ -3,6 +3,8 @@
 Timers fire before the queue is served, so a wait would otherwise take freed capacity ahead of every
 request. If a rival may want the same capacity, the wait instead gets a hold for `DELAY_MS`. That
 keeps out lower priorities, and the wait then takes what its rivals have left.
+
+A *rival* is a pending request that outranks the wait, or a wait of higher priority.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ def give_way(
     `need` describes the owner's wait, and `slots` are the places found for it, one per node.
     """
     old = state.waits.by_id.get(need.owner_id)
-    # Too many waits exist to begin another.
+    # Giving way needs a wait. If no more may begin, the owner takes the capacity now.
     if old is None and not waits.may_begin(state, need.priority):
         return None
     if old is not None and old.claim_id:
@@ -65,6 +67,7 @@ def _can_rival_start(state: State, priority: int, slots: list[waits.Slot]) -> bo
     work.spend(10 + len(rivals) // 10)
     order = np.lexsort((buckets.head[rivals], -buckets.priority[rivals]))
     rivals = rivals[order][:RIVALS_MAX]
+    # The resource kinds that the slots would take.
     kinds = {
         state.kinds.names[column]: None for _, placement in slots for column in placement.suppliers
     }

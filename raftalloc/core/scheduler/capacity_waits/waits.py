@@ -41,11 +41,15 @@ WAITS_MAX: Final = 128
 HORIZON_MS: Final = 4 * HOUR_MS
 """How far ahead a hold looks, both for a window and for the end of the work in its way."""
 HORIZONS_MS: Final = (0, 60_000, 240_000, 900_000, HOUR_MS, HORIZON_MS)
+"""The horizons that `keep_waiting` tries, ascending."""
 REVIEW_MS_MIN: Final = 900_000
 """A hold stays in place for this long, or for as long as its owner has already waited."""
 
 Slot = tuple[Vector, Placement]
-"""The resources and placement of one node. The node is -1 while an elastic pool has yet to add it."""
+"""The resources and placement of one node. This is unrelated to a queue bucket's slot.
+
+The node is -1 while an elastic pool has yet to add it.
+"""
 
 
 def is_current(state: State, wait: CapacityAwaited) -> bool:
@@ -146,7 +150,8 @@ def keep_waiting(
 ) -> Iterator[CapacityAwaited]:
     """Begin or review a wait, which is of no use after `until_ms`.
 
-    `place` returns all its slots, or none, supposing that some allocation rows have ended.
+    `place` takes the allocation rows that are assumed to have ended. It returns all the slots that the
+    owner needs, or an empty list.
     """
     old = state.waits.by_id.get(need.owner_id)
     if old is None and not may_begin(state, need.priority):
@@ -158,13 +163,15 @@ def keep_waiting(
     def attempt(horizon_ms: int) -> list[Slot]:
         return place(expected_to_end(state, horizon_ms, until_ms))
 
+    # A longer horizon frees at least as much, so test the longest and then bisect for the shortest.
     if attempt(horizons_ms[-1]):
         first = bisect_left(horizons_ms, True, key=lambda span_ms: bool(attempt(span_ms)))
         waited_ms = state.now_ms - old.since_ms if old else 0
         term_ms = max(REVIEW_MS_MIN, waited_ms)
         yield with_hold(state, need, attempt(horizons_ms[first]), state.now_ms + term_ms)
     elif old is None or old.suppliers or (old.demand, old.end_ms) != (need.demand, need.end_ms):
-        # No room is expected within any horizon, so record the wait without a hold.
+        # No room is expected within any horizon, so record the wait without a hold. That is needed
+        # only if the wait is new, loses its hold, or has a different need.
         yield replace(need, since_ms=state.now_ms)
 
 
@@ -182,6 +189,7 @@ def _stays_in_place(state: State, old: CapacityAwaited, need: CapacityAwaited) -
     if not _has_ready_suppliers(state, state.waits.holds[old.owner_id]):
         return False
     if old.claim_id:
+        # A claim is not reviewed while it has victims.
         return old.claim_id in state.allocations.victims
     return state.now_ms < old.review_ms and old.end_ms == need.end_ms
 
@@ -191,6 +199,7 @@ def expected_to_end(state: State, horizon_ms: int, until_ms: int) -> Column:
     rows = state.allocations.live_rows()
     columns = state.allocations.table.columns
     work.spend(30 + len(rows) // 50)
+    # An allocation in a reservation returns its capacity to that reservation.
     rows = rows[columns["reservation_id"][rows] == 0]
     ends = release_times(state, rows, victims=True)
     is_young = (ends == FOREVER_MS) & (state.now_ms - columns["granted_ms"][rows] < horizon_ms)
@@ -208,6 +217,7 @@ def with_hold(
     if not demand:
         # The owner needs whole nodes. They can differ, so take the largest amount of each kind.
         ascending = sorted(pair for resources, _ in slots for pair in resources)
+        # `dict` keeps each kind's last amount, which is its largest.
         demand = tuple(dict(ascending).items())
     nodes: list[str] = []
     suppliers: list[str] = []
@@ -215,6 +225,7 @@ def with_hold(
     for _, placement in work.counted(slots, 5):
         node_id, supplier_ids, device_units = placement_ids(state, demand, placement)
         nodes.append(node_id)
+        # A kind that this placement has no supplier for is assigned to the node.
         suppliers += [supplier_id or node_id for supplier_id in supplier_ids]
         if need.demand:
             devices += device_units
@@ -224,6 +235,7 @@ def with_hold(
         nodes=tuple(nodes),
         suppliers=tuple(suppliers),
         devices=tuple(devices),
+        # The time counts from the first of consecutive holds.
         since_ms=old.since_ms if old and old.suppliers else state.now_ms,
         review_ms=review_ms,
     )

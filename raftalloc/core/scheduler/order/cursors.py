@@ -27,8 +27,12 @@ from raftalloc.core.state.queue.buckets import UNKNOWN, QueueBucket
 from raftalloc.core.state.root import State
 
 _FOREVER = 1 << 62
-_MIXED_BLOCKERS = Blocked(UNKNOWN, 1)
-"""Marks a bucket whose requests have different blockers. Any release retries it."""
+"""The duration by which a request without one is compared."""
+_NO_SINGLE_BLOCKER = Blocked(UNKNOWN, members=1)
+"""The result for a bucket whose requests may be blocked for different reasons. Any release retries it.
+
+That includes a bucket whose cursor has reached the end. `members` is only a placeholder here.
+"""
 
 
 @dataclass(slots=True)
@@ -69,6 +73,7 @@ class BucketCursors:
         Return the blocker of the whole bucket, or None to keep trying it.
         """
         cursor = self._cursors.get(bucket.slot)
+        # A bucket gets a cursor only once its head is blocked and a later request may fit.
         if cursor is None:
             if blocker is None:
                 return None
@@ -96,7 +101,10 @@ class BucketCursors:
     def _probe_shortest_run(
         self, bucket: QueueBucket, queued: Queued, demand: Demand, blocker: Blocked
     ) -> Blocked | None:
-        """Return the blocker of the whole bucket, or None if a 1 ms request would fit."""
+        """Return the blocker of the whole bucket, or None if another of its requests may fit.
+
+        The probe is `queued` shortened to 1 ms. If that is blocked, so is every duration.
+        """
         state = self._state
         duration_matters = state.reservations.any_upcoming() or state.has_plans or state.has_budgets
         if len(bucket.requests) == 1 or not duration_matters:
@@ -104,7 +112,8 @@ class BucketCursors:
         claims = state.planned_starts.claims
         claimants = (request_id for request_id in claims if request_id in bucket.requests)
         if queued.request_id not in claims and any(map(state.has_firm_claim, claimants)):
-            # Another request here has victims. It may use what they free, but the probe may not.
+            # Another request here has a claim on what its victims free. It may use that capacity, but
+            # the probe may not, so the probe would prove nothing.
             return None
         probe = try_start(state, replace(queued, duration_ms=1), demand)
         if not isinstance(probe, Blocked):
@@ -114,7 +123,7 @@ class BucketCursors:
             and probe.quota_row == blocker.quota_row
             and probe.held_for == blocker.held_for
         )
-        return blocker if has_same_cause else _MIXED_BLOCKERS
+        return blocker if has_same_cause else _NO_SINGLE_BLOCKER
 
     def _new_cursor(self, bucket: QueueBucket, queued: Queued) -> _Cursor:
         remaining = iter(
@@ -135,7 +144,7 @@ class BucketCursors:
                 cursor.request_id = request_id
                 self._state.queue.buckets.set_candidate(cursor.bucket.slot, request_id)
                 return None
-        return _MIXED_BLOCKERS
+        return _NO_SINGLE_BLOCKER
 
 
 def _duration_ms(queued: Queued) -> int:

@@ -111,6 +111,7 @@ def unplanned(
     deferred = slots & (buckets.next_plan_ms > state.now_ms)
     slots &= ~deferred
     pending = queue.requests.get(overtaker.request_id) if overtaker else None
+    # The overtaker may be new, and so not pending. One that is overdue passes only older heads.
     if pending and ranking.priority_class(state, pending.queued.priority, pending) == OVERDUE:
         slots &= buckets.head < pending.queued.request_id  # Arrival orders the overdue class.
     plans = state.planned_starts.by_id
@@ -119,8 +120,9 @@ def unplanned(
         slot = queue.requests[request_id].slot
         if slots[slot] and buckets.head[slot] == request_id:
             slots[slot] = is_outdated(state, plan) or _is_review_due(state, plan)
+    # Any search may fail, so start only as many as could still fail within the limit.
     searches_left = FAILURES_MAX - np.count_nonzero(deferred)
-    passed_over = 0
+    skipped_count = 0
     while searches_left > 0:
         _apply_plan_limits(state, slots, [*plans.values(), *new_starts])
         head = _least_recently_tried(state, slots)
@@ -128,8 +130,8 @@ def unplanned(
             return
         slots[head.slot] = False
         if must_wait_for_turn(state, head.queued, new_starts):
-            passed_over += 1
-            if passed_over >= PLANS_MAX:  # Bound the scan: consider only older requests from now.
+            skipped_count += 1
+            if skipped_count >= PLANS_MAX:  # Bound the scan: consider only older requests from now.
                 slots &= buckets.head < head.queued.request_id
             continue
         searches_left -= 1
@@ -156,15 +158,16 @@ def is_outdated(state: State, plan: PlannedStart) -> bool:
     pending = state.queue.requests[plan.event.request_id]
     if plan.is_claim:
         return False
-    if not plan.amounts:
+    if not plan.amounts:  # The plan keeps only quota.
         return any(options_within_quota(state, pending.queued))
-    # The first attempt to plan a hold sets `long_running_ms`.
+    # The first search that may give a hold sets `long_running_ms`. If it is unset, the plan is older.
     return pending.long_running_ms == NOT_OVERDUE_YET
 
 
 def _is_review_due(state: State, plan: PlannedStart) -> bool:
     """Return whether to look for an earlier start. Allocations often end before their end time."""
     event = plan.event
+    # A search that leaves the plan in place records its own time in `next_plan_ms`.
     searched_ms = state.queue.requests[event.request_id].next_plan_ms
     return not plan.is_claim and searched_ms + REVIEW_INTERVAL_MS <= state.now_ms < event.start_ms
 
@@ -198,6 +201,7 @@ def must_wait_for_turn(state: State, queued: Queued, new_starts: Sequence[Planne
     ]
     if not planned:
         return False
+    # Reaching the limit in any one requested kind is enough.
     for column, _ in demand.node_parts:
         kind = state.kinds.names[column]
         planned_amount = sum(amounts.get(kind, 0) for amounts in planned)
@@ -225,9 +229,10 @@ def _apply_plan_limits(state: State, slots: SlotMask, plans: list[PlannedStart])
     request_ids = sorted({plan.event.request_id: None for plan in plans if not plan.is_claim})
     planned = (queue.requests[request_id] for request_id in request_ids)
     owners = [pending for pending in planned if is_overdue(state, pending)]
+    # The owner that reaches a limit keeps its slot, so that its own plan can still be reviewed.
     if len(owners) >= PLANS_MAX:
         slots &= buckets.head <= owners[PLANS_MAX - 1].queued.request_id
-    counts: dict[int, int] = {}
+    counts: dict[int, int] = {}  # Plans by agent type.
     for owner in owners:
         agent_type = buckets.agent_type.item(owner.slot)
         counts[agent_type] = counts.get(agent_type, 0) + 1

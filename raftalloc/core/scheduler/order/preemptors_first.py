@@ -54,7 +54,8 @@ def find_preemptor(
         return None
     rivals = np.flatnonzero(slots)
     work.spend(len(rivals) // 10)
-    # Truncate before filtering, because the candidates differ between replicas.
+    # Truncate before filtering. `candidates` comes from cached blockers, which differ between replicas,
+    # and all replicas must consider the same heads.
     order = np.lexsort(
         (buckets.head[rivals], -buckets.subpriority[rivals], -buckets.priority[rivals])
     )

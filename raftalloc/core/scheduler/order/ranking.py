@@ -10,15 +10,16 @@
 A request's class starts at its priority, or at `CRITICAL` under `fair_share` and `fair_tree`. It
 rises by one per `ageing_ms` waited (an `Aged` event), up to `OVERDUE`, one above `CRITICAL`.
 Overdue requests are ordered by arrival alone. This bounds starvation: after `(5 - priority) *
-ageing_ms`, no later request ranks ahead.
+ageing_ms`, no later request ranks ahead. `fifo` is implemented by starting every request in the class
+`OVERDUE`. Protection from starvation needs more than that class: see `is_overdue`.
 
 Where priorities count, a higher subpriority goes first within a class, before shares do.
 
 Alike requests wait in a queue *bucket*. Its *head* is its first request, and its *slot* is its
-index in the bucket arrays. Only the head is aged, and its *level* is the classes that it has gained.
-Its successor catches up when it reaches the front. A bucket ranks as its *candidate*: the head, unless
-`cursors` has moved on. Shares belong to *requesters*: an agent type and, under hierarchical DRF, the
-request's dominant kind.
+index in the bucket arrays. A *level* is the number of classes gained by ageing. Only the head gets
+`Aged` events, and its successor catches up when it reaches the front. A bucket's arrival is that of its
+*candidate*: the head, unless `cursors` has moved on. Shares belong to *requesters*: an agent type and,
+under hierarchical DRF, the request's dominant kind.
 
 A requeued victim never ranks ahead of its pending preemptor (`Queued.behind`), or it would take
 back the capacity that it has just freed.
@@ -28,6 +29,9 @@ The order is computed in three forms, and a change to the policy must update all
     of buckets, for admission and backfill   `next_slot`, `take_in_order`, `slots_in_order`
     of all requests, for queries             `sort_keys`, `ordered_request_ids`, `position`
     of two requests                          `QueueRank`, `is_ahead`
+
+They differ for a request behind its bucket's head. The first and last forms give it the head's level.
+Queries give it the level that its own wait has earned, which it will have once it is the head.
 """
 
 from __future__ import annotations
@@ -80,7 +84,9 @@ def depends_on_blocked_slots(state: State) -> bool:
     """Return whether leaving blocked buckets out of a mask can reorder the rest.
 
     `next_slot` compares a victim that follows its preemptor only with the next best bucket, which may
-    be another such victim.
+    be another such victim. For example, three buckets rank V1, V2, R by their own class and share. V1
+    and V2 are victims, and following their preemptors would give R, V1, V2. With all three, V1 is compared
+    only with V2, and goes first. With V2 left out, V1 is compared with R, and R goes first.
     """
     if state.queue.buckets.requeued_count < 2:
         return False
@@ -103,14 +109,17 @@ def take_in_order(state: State, slots: SlotMask) -> Iterator[int]:
             return
         yield slot
     for slot in _sorted_slots(state, slots):
+        # The sort ignores that a victim follows its preemptor. At a victim, `next_slot` therefore chooses,
+        # and may choose other slots first. The caller clears each, so the victim's turn comes eventually.
         while slots[slot]:
             if _pending_preemptor(state, slot) is None:
                 yield slot
             else:
-                yield next_slot(state, slots)  # The sort ignores that a victim must follow.
+                yield next_slot(state, slots)
 
 
 def _sorted_slots(state: State, slots: SlotMask) -> list[int]:
+    """Sort the selected slots by class, rank within the class, and arrival."""
     selected = np.flatnonzero(slots)
     classes = slot_classes(state)[selected]
     ranks = np.where(classes < OVERDUE, _ranks_in_class(state, slots, selected), 0)
@@ -135,6 +144,7 @@ def _share_ranks(state: State, mask: SlotMask, slots: Column) -> Column:
     """Return the fair-share rank of each of `slots`, all of which `mask` selects."""
     if not state.queue.uses_shares():
         return np.zeros(len(slots), np.int64)
+    # Many slots have the same requester, so rank each distinct requester once.
     numbers = requester_numbers(state, mask)[slots]
     counts = np.bincount(numbers)
     distinct = np.flatnonzero(counts)
@@ -174,6 +184,7 @@ def _top_ranked(state: State, slots: SlotMask) -> SlotMask:
     work.spend(20 + len(slots) // 50)
     if state.queue.settings.order == FIFO:
         return slots
+    # Unselected slots get class 0, which is below every priority.
     classes = np.where(slots, slot_classes(state), 0)
     highest = classes.item(classes.argmax())
     slots = classes == highest
@@ -204,7 +215,7 @@ def slots_in_order(state: State, count: int) -> Iterator[int]:
         remaining = remaining & ~front
         tied = np.flatnonzero(front)
         request_ids = buckets.candidate[tied]
-        # Drop the requests beyond `count` before sorting the slots.
+        # Sort only the oldest `count + 1` of the tied slots, since no more are needed.
         if len(tied) > count:
             tied = tied[request_ids <= np.sort(request_ids)[count]]
             request_ids = buckets.candidate[tied]
@@ -248,6 +259,7 @@ def decode_requester(state: State, number: int) -> drf.Requester:
 def _cache_dominant_kinds(state: State, slots: SlotMask) -> None:
     """Fill in the cached dominant kind of these slots."""
     buckets = state.queue.buckets
+    # The dominant kind depends on the fleet's capacity. A value of -1 means not computed.
     if buckets.dominant_version != state.fleet.version:
         buckets.dominant[:] = -1
         buckets.dominant_version = state.fleet.version
@@ -267,9 +279,11 @@ def _tiers(state: State) -> Column:
     work.spend(50 + len(rows) // 50)
     levels = fields.level
     if queue.settings.ageing_ms:
+        # Only heads get `Aged` events, so derive each request's level from its own wait.
         levels = np.maximum(levels, (state.now_ms - fields.queued_ms) // queue.settings.ageing_ms)
     classes = _classes(state, queue.buckets.priority[fields.slot], levels)
     tiers = _ranks_in_class(state, queue.buckets.occupied(), fields.slot)
+    # Arrival alone orders the overdue class.
     tiers[classes == OVERDUE] = 0
     # tier = rank - class * RANKS_PER_CLASS, so `divmod` recovers `(-class, rank)`.
     tiers -= classes * RANKS_PER_CLASS
@@ -277,6 +291,7 @@ def _tiers(state: State) -> Column:
     # A preemptor has a lower ID than its requeued victim, so one ascending pass settles chains.
     for request_id in work.counted(sorted(requeued), 1):
         row = rows[request_id]
+        # If the preemptor has left the queue, the victim keeps its own tier.
         preemptor_row = rows.get(fields.behind.item(row), row)
         tiers[row] = max(tiers[row], tiers[preemptor_row])
     return tiers
@@ -366,6 +381,8 @@ def _effective_rank(state: State, queued: Queued) -> tuple[_Urgency, drf.Request
         queued = preemptor.queued
         preemptor_urgency = _urgency(state, queued)
         preemptor_key = requester_key(state, queued)
+        # Shares are compared even where they do not order the queue. That is harmless: they select
+        # only `requester`, which `QueueRank.is_behind` then ignores.
         has_lower_share = _compare_shares(state, requester, preemptor_key) < 0
         if preemptor_urgency < urgency or (preemptor_urgency == urgency and has_lower_share):
             urgency = preemptor_urgency
@@ -403,7 +420,10 @@ def is_overdue(state: State, pending: PendingRequest) -> bool:
 
 
 def outranks_wait(state: State, queued: Queued, priority: int) -> bool:
-    """Return whether a request goes before a waiting migration or reservation of this priority."""
+    """Return whether a request goes before a waiting migration or reservation of this priority.
+
+    Ageing counts only at equal priority, where an overdue request goes first.
+    """
     pending = state.queue.requests.get(queued.request_id)
     if pending is not None and queued.priority == priority:
         return is_overdue(state, pending)

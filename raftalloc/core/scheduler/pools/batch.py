@@ -29,10 +29,10 @@ class Batch:
         pools: Indexes of the node templates that could serve them, oldest pool first.
         gang_size: Members that must start together.
         apart: Whether each member needs its own node.
-        together: Members that must share a node.
+        together: Members that must share a node: the gang size if packed on one node, or else 1.
         one_per_pool: Whether each member needs its own topology domain. All new nodes of a pool
             are in one domain, so a pool can then take only one member.
-        since_ms: When they began to wait, or 0 if that is unknown.
+        since_ms: When the members began to wait, or 0 if that is unknown.
         shares: Under a spread rule, the pools and members of each domain.
     """
 

@@ -5,8 +5,14 @@ providers allow, and each batch uses up its part of those. For example, 100 pend
 count as 8 if their quota has 8 cores left.
 
 Requests are taken by queue *bucket* (alike requests, the first of which is the *head*), in the order
-of priority and arrival. One with alternatives counts with the first for which some pool has
-room. An elastic gang counts with its minimum, because it starts as soon as that many members fit.
+of priority and arrival. A bucket counts with the first of its *options*, the primary demand or an
+alternative, that has quota and for which some pool has room. A gang with roles instead gives a batch for
+each role that has room. An elastic gang counts with its minimum, because it starts as soon as that many
+members fit.
+
+The result is a series of `Batch` objects: a number of identical members, the pools that could serve
+them, and their layout, such as one per node (`apart`) or several on one node (`together`). `batch`
+defines the fields, and `sizes` packs the batches onto nodes.
 """
 
 from __future__ import annotations
@@ -88,7 +94,8 @@ class PendingDemand:
     def _unbooked_reservations(self) -> Iterator[Batch]:
         """Yield the reservations that failed to book, and that start within a pool's startup time.
 
-        One that names an elastic pool is left out: it is booked without a node if that can grow.
+        A reservation that names a pool is left out. If that pool can grow, the reservation is booked
+        without a node, and `sizes` counts it.
         """
         state = self._state
         for template in work.counted(state.templates.by_id.values(), 2):
@@ -98,7 +105,7 @@ class PendingDemand:
                 continue
             demand = compile_reserved(state, event, event.demand)
             assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
-            if demand.node_parts and self._supply(demand, event.nodes) == event.nodes:
+            if demand.node_parts and self._within_providers(demand, event.nodes) == event.nodes:
                 pools = self._suitable_pools(demand)
                 startup_ms = np.array([self._templates.pools[index].startup_ms for index in pools])
                 pools = pools[startup_ms >= start_ms - state.now_ms]
@@ -110,6 +117,7 @@ class PendingDemand:
         state = self._state
         allocations = self._state.allocations
         fleet = self._state.fleet
+        # Ordered set of the allocations on draining nodes, and of those that wait to migrate.
         rows = {
             row: None
             for node in fleet.drains
@@ -151,6 +159,7 @@ class PendingDemand:
                     break
                 if self._state.rules.adaptive_scaling:
                     # Leave out the members that existing nodes will start before a new node could.
+                    # They are expected to start with this option, so later options leave them out too.
                     members -= self._turnover.take(head, demand, members)
                 if not members:
                     break
@@ -159,6 +168,7 @@ class PendingDemand:
                     break
 
     def _roles(self, queued: Queued, gangs: int, since_ms: int) -> Iterator[Batch]:
+        """Yield a separate batch for each role of `gangs` alike gangs."""
         for role, demand in known_parts(self._state, queued):
             if batch := self._select(role, demand, gangs * role.count, since_ms):
                 yield batch
@@ -177,22 +187,34 @@ class PendingDemand:
         if option.gang:
             # Count each gang with its minimum size.
             members = members // option.count * required_members(self._state, option)
-        members = min(self._within_quota(option, demand, members), self._supply(demand, members))
+        members = min(
+            self._within_quota(option, demand, members), self._within_providers(demand, members)
+        )
         batch = self._with_layout(option, Batch(demand, members, pools, since_ms=since_ms))
+        # A spread rule decides how many members each topology domain takes.
         if rule := balancing_rule(self._state, demand.spec):
             batch = replace(batch, shares=self._balancer.split(batch, rule))
-            return self._accept(option, batch, sum(count for _, count in batch.shares), 0)
+            return self._accept_or_refuse(
+                option, batch, sum(count for _, count in batch.shares), existing=0
+            )
         room = int(batch.room(self._state, self._census.spare(batch.pools)).sum())
         existing = 0
         if room < batch.gang_size <= members and batch.together == 1:
-            # The gang is too large for new nodes alone, so it must also use existing ones.
+            # The gang is too large for new nodes alone, so it must also use existing ones. The batch
+            # shrinks to the rest of this one gang, and any further gangs are not counted for now.
             existing = min(self._room_on_existing_nodes(batch), batch.gang_size - 1)
             rest = batch.gang_size - existing
             batch = replace(batch, members=rest, gang_size=rest)
-        return self._accept(option, batch, batch.startable(room), existing)
+        return self._accept_or_refuse(option, batch, batch.startable(room), existing)
 
-    def _accept(self, option: Queued, batch: Batch, members: int, existing: int) -> Batch | None:
-        """Set aside quota and providers for `members` on new nodes and `existing` on old ones."""
+    def _accept_or_refuse(
+        self, option: Queued, batch: Batch, members: int, existing: int
+    ) -> Batch | None:
+        """Return the batch with `members` on new nodes, or None if that is 0.
+
+        Quota and providers are set aside for those, and for `existing` members on existing nodes. A gang
+        that is refused may still keep its pools' idle nodes (`NodeCensus.keep_for_gang`).
+        """
         if not members:
             if option.gang:
                 self._census.keep_for_gang(self._templates.members_per_node(batch.demand) > 0)
@@ -240,6 +262,7 @@ class PendingDemand:
                     spread=(rule,) if isinstance(rule, Spread) else (),
                     affinity=(rule,) if isinstance(rule, Affinity) else (),
                 )
+                # Count the peers as eligible even if they are not, since they stand in for the new node.
                 eligible = eligible_nodes(state, demand) | peers
                 only_rule = replace(demand, spec=spec)
                 filters = topology_filters(state, FreeCapacity(state), only_rule, eligible)
@@ -266,6 +289,7 @@ class PendingDemand:
             apart=bool(keys),
             one_per_pool=any(keys),  # An empty key stands for the node itself.
         )
+        # Strict packing keeps a gang in one domain of `gang_key`, or on one node if there is no key.
         if spec.gang_layout != GANG_STRICT_PACK:
             return batch
         if spec.gang_key:  # Pools may lie in different domains, so use only one.
@@ -291,6 +315,7 @@ class PendingDemand:
             mask &= state.fleet.constraint_mask((Constraint(spec.gang_key, IN, (domain or "",)),))
         rows = np.flatnonzero(mask)
         per_node = members_per_node(state, capacity, batch.demand, rows)
+        # Under an exclusive key, each domain with room takes one member. The scarcest key decides.
         counts = [
             len(np.unique(state.fleet.domains(key)[rows[per_node > 0]]))
             for key in _exclusive_keys(spec)
@@ -316,19 +341,20 @@ class PendingDemand:
             charged = self._charged[rule.row, rule.column, agent]
             # `rule.requested` is for all `members`, so scale it to the headroom that is left.
             fitting = (rule.free - charged) * members // rule.requested
-            # The quota check has passed for the first members, if only by bursting.
+            # If no earlier batch has used this quota, count at least one start. The caller's quota
+            # check has allowed that, possibly as a burst beyond the headroom.
             at_least = 0 if charged else required_members(state, option)
             allowed = min(allowed, max(fitting, at_least))
         return allowed
 
-    def _supply(self, demand: Demand, members: int) -> int:
+    def _within_providers(self, demand: Demand, members: int) -> int:
         """Return how many of `members` fit the provider capacity that earlier batches have left."""
         for column, amount in demand.provider_parts:
             rows = work.counted(ready_providers(self._state, demand, column), 3)
-            members = min(members, sum(self._free(row, column) // amount for row in rows))
+            members = min(members, sum(self._provider_free(row, column) // amount for row in rows))
         return members
 
-    def _free(self, row: int, column: int) -> int:
+    def _provider_free(self, row: int, column: int) -> int:
         return max(self._state.fleet.matrix.free.item(row, column) - self._supplied[row, column], 0)
 
     def _set_aside(self, option: Queued, demand: Demand, members: int) -> None:
@@ -343,13 +369,13 @@ class PendingDemand:
         for column, amount in demand.provider_parts:
             left = members
             for row in ready_providers(self._state, demand, column):
-                taken = min(left, self._free(row, column) // amount)
+                taken = min(left, self._provider_free(row, column) // amount)
                 self._supplied[row, column] += taken * amount
                 left -= taken
 
 
 def _exclusive_keys(spec: PlacementSpec) -> list[str]:
-    """Return the topology keys of which no two members may share a domain."""
+    """Return the topology keys, such as a rack, in which all members must differ. "" is the node."""
     keys = [spec.gang_key] if spec.gang_layout == GANG_STRICT_SPREAD else []
     return keys + [
         rule.key

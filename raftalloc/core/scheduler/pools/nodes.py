@@ -31,7 +31,7 @@ from raftalloc.core.state.reservations.table import Reservation
 from raftalloc.core.state.root import State
 
 GANG_RETRIES: Final = 3
-"""Failed attempts through which an incomplete gang keeps the machines that have arrived."""
+"""An incomplete gang keeps the machines that have arrived until its pool has failed more often than this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +97,7 @@ class NodeCensus:
 
     @cached_property
     def _is_retrying(self) -> Mask:
+        # By pool: whether it is in a backoff, within `GANG_RETRIES` failures.
         pools = self._state.pools
         now_ms = self._state.now_ms
         is_retrying = [
@@ -114,10 +115,12 @@ class NodeCensus:
         return np.isin(self._spare_in, pools)
 
     def _count(self, index: int) -> None:
+        """Fill in one pool's counts, and its entries in the arrays."""
         state = self._state
         fleet = self._state.fleet
         pool = self._pools[index]
         rows = pool_nodes(state, pool.name)
+        # Managed machines are those that the service ordered, as opposed to nodes added by hand.
         managed = work.counted(state.pools.managed_in(pool.name), 1)
         unregistered = [machine for machine in managed if fleet.row(machine.node_id) < 0]
         ready = [row for row in rows if fleet.is_ready[row]]
@@ -132,6 +135,7 @@ class NodeCensus:
         self._counts[index] = counts
         self._spare_in[empty] = index
         self._unused[index] = counts.ordered + len(empty)
+        # A backoff after failed orders can allow fewer than the pool's maximum does.
         orders = min(pool.max_nodes - counts.total, state.pools.orders_allowed(pool, state.now_ms))
         self._spare[index] = max(orders, 0) + self._unused[index]
 

@@ -4,8 +4,8 @@ Each criterion breaks the ties of the one before:
 
 1. No failed order since the work began to wait, or else the earliest failure.
 2. The highest configured preference.
-3. The lowest price of the nodes needed. This is skipped if some pool has no price, unless the work
-   would leave that pool's GPUs idle. Such a pool then follows those with a price.
+3. The lowest price of the nodes needed. This is skipped if some pool has no price. The exception is an
+   unpriced GPU pool for work that needs no GPU, which just follows the pools that have a price.
 4. The fewest GPUs in total, and then per node.
 5. The smallest total size.
 6. The oldest pool.
@@ -68,6 +68,7 @@ class PoolRanking:
         gpus = self._gpus[pools]
         is_priced = self._is_priced[pools]
         wastes_gpus = (gpus > 0) & (not demand.gpu)
+        # The criteria of the module docstring, in order. Lower values go first.
         keys: list[Column | Mask] = [self.failed_ms(pools, since_ms), -self._preferences[pools]]
         if (is_priced | wastes_gpus).all():
             keys += [~is_priced, nodes * self._prices[pools]]

@@ -67,6 +67,7 @@ def compute_pool_sizes(state: State, names: Sequence[str]) -> dict[str, PoolSize
     census = NodeCensus(state)
     packing = _Packing(state, census)
     batches = PendingDemand(state, census).batches()
+    # Largest first. The second sort is stable, so size then breaks its ties.
     requests = sorted(batches, key=lambda batch: -_relative_size(state, batch))
     if state.rules.adaptive_scaling:
         # Otherwise work that fits anywhere would take the nodes that were ordered for work that does not.
@@ -132,6 +133,7 @@ class _Packing:
         spare_nodes = self._census.spare(batch.pools)
         packed_nodes = self.nodes_used[batch.pools]
         room_on_packed = np.zeros(len(packed_nodes), np.int64)
+        # In the other pools, the room left on packed nodes is ignored.
         for position in np.flatnonzero(packed_nodes)[-USED_POOLS_TRIED:].tolist():
             room_on_packed[position] = self._packers[batch.pools.item(position)].room_on_used_nodes(
                 batch.demand, batch.members, apart=batch.apart, together=batch.together
@@ -147,6 +149,7 @@ class _Packing:
             )
             allotted = self._fill(batch, room_without_order, members_left)
             room = allotted + self._fill(batch, room - allotted, members_left - int(allotted.sum()))
+        # Pack each pool up to its room. Without an allotment, the first pools in the batch fill first.
         for position in np.flatnonzero(room):
             if not members_left:
                 break
@@ -166,6 +169,7 @@ class _Packing:
         taken = np.zeros(len(room), np.int64)
         if members and room.any():
             order = batch.rank(self._state, self._census, members)
+            # For example, rooms of 3, 4 and 5 for 6 members give totals of 3, 6, 6, and so 3, 3, 0.
             running_total = np.minimum(room[order].cumsum(), members)
             taken[order] = np.diff(running_total, prepend=0)
         return taken
