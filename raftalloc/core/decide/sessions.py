@@ -1,5 +1,7 @@
 """Open and close idempotency sessions.
 
+A session stores the *outcomes* of a client's calls, so that a retried call is not applied twice.
+
 Clients that crash or predate `CloseSession` leave their sessions behind until they expire. So that
 these cannot lock anyone out, opening a session in a full table evicts another (with the rule
 `session_eviction`; without it, the new one is rejected). That is safe: calls on an evicted session
@@ -25,13 +27,14 @@ EVICTION_CANDIDATES = 64
 
 
 def open_session(state: State, origin: Origin) -> Decision:
-    """Open a session for the caller."""
+    """Open a session for the caller. The outcome carries its ID."""
     sessions = state.sessions
     is_full = len(sessions.sessions) >= SESSIONS_MAX
     if is_full and not state.rules.session_eviction:
         numbers = (("limit", SESSIONS_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "session", "sessions", numbers)
     own_limit = state.access.principal_limits(origin.principal).sessions
+    # A limit of 0 means none. A principal at its own limit is rejected before anything is evicted.
     if 0 < own_limit <= sessions.session_counts[origin.principal]:
         numbers = (("limit", own_limit),)
         return Rejection(rejections.PRINCIPAL_LIMIT, "session", "sessions", numbers)
@@ -51,8 +54,9 @@ def _choose_victim(sessions: Sessions) -> Session:
     least_recent_first = work.counted(sessions.sessions.values(), 1)
     owned = (session for session in least_recent_first if session.principal == principal)
     candidates = list(islice(owned, EVICTION_CANDIDATES))
-    unused = [session for session in candidates if not session.outcomes]
-    return (unused or candidates)[0]
+    # Prefer a session whose eviction loses no outcome that a retry might ask for.
+    without_outcomes = [session for session in candidates if not session.outcomes]
+    return (without_outcomes or candidates)[0]
 
 
 def close_session(state: State, command: CloseSession, origin: Origin) -> Decision:

@@ -1,4 +1,8 @@
-"""End allocations without their owners: at an operator's request, or on a lost node."""
+"""End allocations without their owners: at an operator's request, or on a lost node.
+
+A migrating allocation has a *replacement*: a second allocation, on the node to which it is moving.
+A lookup of a row returns -1 if there is no such live allocation.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,9 @@ from raftalloc.core.state.root import State
 def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
     """End an allocation, and its replacement if it is migrating. The server checks the role.
 
-    The ID of a pending request or a reservation cancels it as its owner could.
+    The ID of a pending request or a reservation cancels it as its owner could. A request whose members
+    have partly started can share its ID with an allocation. `pending_only` then selects the members that
+    still wait.
     """
     allocations = state.allocations
     row = allocations.row(command.allocation_id)
@@ -39,6 +45,7 @@ def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
     replacement = allocations.row(allocations.get(row, "replacement"))
     if replacement >= 0:
         yield from undo_migration(state, command.allocation_id, replacement)
+    # `Terminated` only records who asked and why. The event that follows it ends the allocation.
     ended = build_ended_event(state, row, TERMINATED)
     yield Terminated(
         ended.allocation_id,
@@ -49,18 +56,19 @@ def terminate(state: State, command: Terminate, origin: Origin) -> Decision:
         ended.node_id,
     )
     yield ended
-    return Outcome(DONE, command.allocation_id, 1)
+    return Outcome(DONE, command.allocation_id, count=1)
 
 
 def _cancel_for_owner(state: State, command: Terminate, origin: Origin) -> Decision:
     """Cancel a pending request or a reservation in its owner's name."""
     subject_id = command.allocation_id
     pending = state.queue.requests.get(subject_id)
+    # Either is the event that created the subject, which names its owner.
     event = pending.queued if pending else state.find_reservation(subject_id)
     if event is None:
         return not_live_rejection(state, subject_id)
     yield Terminated(
-        subject_id, origin.principal, command.reason, event.agent_id, event.workflow_id, ""
+        subject_id, origin.principal, command.reason, event.agent_id, event.workflow_id, node_id=""
     )
     owner = Origin(event.principal)
     if pending:
@@ -69,9 +77,10 @@ def _cancel_for_owner(state: State, command: Terminate, origin: Origin) -> Decis
 
 
 def end_lost_allocations(state: State, node_id: str) -> Iterator[Event]:
-    """End the allocations on a node or provider whose lost-node timeout has passed."""
+    """End the allocations on a node or provider whose lost-node timeout has passed, or that a pool retires."""
     allocations = state.allocations
     for allocation_id in allocations.ids_on_supplier(state.fleet.row(node_id)):
         row = allocations.row(allocation_id)
+        # A migrating allocation lives on in its replacement, so it is not lost.
         has_moved = allocations.row(allocations.get(row, "replacement")) >= 0
         yield build_ended_event(state, row, MIGRATED if has_moved else NODE_LOST)

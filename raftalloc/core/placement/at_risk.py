@@ -4,6 +4,9 @@ A reservation is *at risk* while one of its resources has no supplier. A *wait* 
 reservation that competes for freed capacity. Both are retried when a suitable row frees something.
 The fast path (`core.fastpath`) cannot do that, so it leaves releases on `watched_rows` to the ordinary
 handlers. The masks may therefore include too many rows, but never too few.
+
+That is why they compare with a row's total capacity and not with what is free: they must stay valid
+while allocations come and go.
 """
 
 from __future__ import annotations
@@ -40,9 +43,10 @@ def find_awaited_rows(state: State) -> Mask:
     awaited = np.zeros(len(capacity), np.bool_)
     for reservation_id in work.counted(state.reservations.at_risk, 15 + len(capacity) // 200):
         event = state.reservations.by_id[reservation_id].event
+        # One node must be large enough for all missing node kinds, but a provider only for one kind.
         node_masks = []
         for (kind, amount), supplier in zip(event.demand, event.suppliers, strict=True):
-            if supplier:
+            if supplier:  # An empty ID marks a resource without a supplier.
                 continue
             is_enough = capacity[:, state.kinds.column(kind)] >= amount
             if kind_scope(kind) == NODE:
@@ -61,6 +65,7 @@ def watched_rows(state: State) -> Mask:
     fleet = state.fleet
     waits = state.waits
     watched = awaited_rows(state).copy()
+    # Waits with the same requirements watch the same rows, so compute each combination once.
     shapes = dict.fromkeys((wait.demand, wait.constraints) for wait in waits.by_id.values())
     for demand, constraints in work.counted(shapes, 15 + len(watched) // 200):
         capacity = fleet.matrix.capacity

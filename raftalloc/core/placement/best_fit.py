@@ -31,10 +31,13 @@ from raftalloc.core.state.reservations.spare_capacity import NO_SPARE
 from raftalloc.core.state.root import State
 
 _ALL_KINDS: Final = np.ones(KINDS_MAX, np.bool_)
+"""Tells the search to check every kind that it is given, since only node kinds are passed here."""
 
 
 def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: int) -> int | None:
     """Return the best node that may last until `end_ms`, -1 if none can, or None if unsupported.
+
+    An `end_ms` of 0 means no end. After None, the caller falls back to the search by masks.
 
     The search ignores planned starts. It sees reservations only through the spare capacity table (see
     `timeline`), which may lack some rows. So the caller must verify the node.
@@ -43,13 +46,14 @@ def best_fit_node(state: State, capacity: FreeCapacity, demand: Demand, end_ms: 
         return None
     fleet = state.fleet
     spare = NO_SPARE
+    # `planned_starts` is None if the caller wants no checks against the future, reservations included.
     if capacity.planned_starts is not None and state.reservations.any_upcoming():
         if capacity.free is not fleet.matrix.free or state.planned_starts.claims:
             # The table describes the live state, not a modified copy or what a preemptor's victims free.
             return None
         spare = spare_table(state).arrays
     number = filter_number(state, demand)
-    if number < 0:
+    if number < 0:  # The table of filters is full.
         return None
     work.spend(5 + len(fleet.ids) // 100)
     nodes = NodeArrays(
@@ -76,9 +80,9 @@ def filter_key(state: State, demand: Demand) -> Hashable:
         demand.constraints,
         demand.spec.tolerations,
         demand.admitted,
-        demand.throttleable and bool(state.fleet.throttled),
+        demand.throttleable and bool(state.fleet.throttled),  # Irrelevant if none is throttled.
         pool,
-        pool in state.pools.by_name,
+        pool in state.pools.by_name,  # Only a defined pool restricts the providers.
     )
 
 
@@ -101,12 +105,14 @@ def _rank_nodes(state: State, demand: Demand) -> tuple[Octets, int]:
     if demand.throttleable:
         is_open = is_open & ~fleet.is_throttled
     tiers = np.where(is_open, np.uint8(0), np.uint8(CLOSED))
+    # Elastic nodes are those that the autoscaler added. Avoiding them lets their pools shrink.
     prefers_fixed = state.rules.adaptive_scaling and fleet.is_elastic.any()
     if not (prefers_fixed or fleet.has_taints(soft=True)):
         return tiers, 1
     taints = fleet.count_untolerated_taints(demand.spec.tolerations, soft=True)
     # Fewer untolerated soft taints rank first. Among equals, fixed nodes precede elastic ones.
     ranks = 2 * taints + fleet.is_elastic if prefers_fixed else taints
+    # Renumber the ranks without gaps: ranks 0, 2 and 5 become tiers 0, 1 and 2.
     distinct_ranks, tiers[is_open] = np.unique(ranks[is_open], return_inverse=True)
     assert len(distinct_ranks) <= CLOSED, "nodes have more soft taints than the API accepts"
     return tiers, len(distinct_ranks)

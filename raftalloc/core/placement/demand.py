@@ -15,7 +15,7 @@ from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)
-"""Policies that depend on the typical workload."""
+"""Policies that depend on the most frequent live demands, the *typical workload* of `fragmentation`."""
 
 
 @dataclass(frozen=True)
@@ -26,14 +26,16 @@ class Demand:
         resources: The requested amounts by kind name.
         node_parts: The parts that one node must supply together.
         provider_parts: The cluster-wide parts, each of which comes from one provider.
-        gpu: Thousandths of a device, or 0 for none.
+        gpu: Thousandths of a device, or 0 for none. The amount is also among `node_parts`.
         models: The acceptable GPU models, or empty for any.
+        policy: The scorer that ranks nodes, unless `spec` combines several.
+        spec: The request's other placement terms, such as pool, tolerations and topology rules.
         throttleable: Whether to avoid nodes that are throttled by their load.
-        admitted: The dedicated pools that the member may use.
+        admitted: The pools, among those dedicated to certain quotas, that the member may use.
         tenant: The tenant whose allocations the topology rules count.
         unplaced_parts: Node parts that need only quota, because an external scheduler picks the node.
         roles: If a gang's members differ, every demand and its number of members, starting with
-            this one.
+            this one. Otherwise empty.
     """
 
     resources: Vector
@@ -151,6 +153,7 @@ def compile_demand(
         admitted=admitted,
         tenant=tenant,
     )
+    # An external scheduler picks the node and its GPUs, so those parts need no capacity here.
     if spec.unplaced:
         compiled = replace(compiled, node_parts=(), gpu=0, unplaced_parts=compiled.node_parts)
     if len(state.caches.demands) >= CACHE_MAX:

@@ -5,6 +5,9 @@ device and uses best fit. Larger amounts take the lowest-numbered devices that a
 
 For example, four devices have 1000, 600, 400 and 1000 units free. A request for 500 takes device 1,
 and one for 2000 takes devices 0 and 3. A request for 3000 does not fit, although 3000 are free.
+
+`device_free` is the free units by node and device, shape `(rows, devices)`. `models` is a mask of the
+same shape, true where a device exists and has an acceptable model.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ def fits_devices(device_free: Column, models: Mask, gpu: int) -> Mask:
 def _count_per_row(mask: Mask) -> Column:
     """Count the true cells of each row, eight at a time: NumPy is slow to reduce short rows."""
     cells: NDArray[np.generic] = mask
+    # A boolean is one byte with at most one bit set, so the bit count of a 64-bit word counts eight cells.
     if mask.shape[1] % 8 == 0 and mask.flags.c_contiguous:
         cells = np.bitwise_count(mask.view(np.uint64))
     counts = np.zeros(len(mask), np.int64)
@@ -58,6 +62,7 @@ def device_shortfall(device_free: Column, models: Mask, gpu: int) -> Column:
 
     Nodes with too few matching devices get `INFEASIBLE`.
     """
+    # A member needs `count` devices, so the cheapest are the `count` that lack the fewest units.
     per_device, count = split_gpu(gpu)
     if count > device_free.shape[1]:
         return np.full(len(device_free), INFEASIBLE, np.int64)
@@ -73,7 +78,8 @@ def choose_devices(free: NDArray[np.int64], models: Mask, gpu: int) -> Devices |
         units if is_model else 0
         for units, is_model in zip(free.tolist(), models.tolist(), strict=True)
     ]
-    picked = unpack_devices(pick_devices(usable, 0, gpu))
+    no_exclusions = 0  # Devices of other models already appear to have nothing free.
+    picked = unpack_devices(pick_devices(usable, no_exclusions, gpu))
     if not picked:
         return None
     per_device = min(gpu, DEVICE_UNITS)

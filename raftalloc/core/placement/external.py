@@ -29,8 +29,15 @@ from raftalloc.core.state.root import State
 def ensure_unplaced_node(state: State) -> Iterator[Event]:
     """Yield the events that register the placeholder node, if it does not exist."""
     if state.fleet.row(UNPLACED) < 0:
-        # A static node (not a provider), without capacity, devices or attributes.
-        yield NodeRegistered(UNPLACED, False, (), (), (), True, taints=((UNPLACED, ""),))
+        yield NodeRegistered(
+            UNPLACED,
+            provider=False,
+            capacity=(),
+            devices=(),
+            attributes=(),
+            static=True,  # It sends no heartbeats.
+            taints=((UNPLACED, ""),),
+        )
         yield NodeStateChanged(UNPLACED, CORDONED)
 
 
@@ -42,7 +49,10 @@ def remove_unplaced_node(state: State) -> Iterator[Event]:
 
 
 def in_workflow(state: State, rows: Column, principal: int, workflow: int) -> Mask:
-    """Select the allocations of a principal and workflow (as string IDs), except those from reservations."""
+    """Select the allocation `rows` of a principal and workflow, both given as IDs in `state.strings`.
+
+    Allocations from a reservation are left out, because their capacity would return to the reservation.
+    """
     columns = state.allocations.table.columns
     mask: Mask = (columns["principal"][rows] == principal) & (columns["workflow"][rows] == workflow)
     mask &= columns["reservation_id"][rows] == 0
@@ -54,7 +64,7 @@ def free_without(
 ) -> tuple[Column, Column]:
     """Return a node's minimum free capacity until `end_ms` (0 for no end) without the allocation `rows`.
 
-    The arrays have shapes `(kinds,)` and `(devices,)`.
+    `node` is a fleet row. The arrays have shapes `(kinds,)` and `(devices,)`.
     """
     fleet = state.fleet
     allocations = state.allocations
@@ -65,11 +75,13 @@ def free_without(
             has_ended = 0 < end_ms <= start_ms
             if not has_ended:
                 points.append((start_ms, free_then, devices_then))
+    # Stack the points into new arrays, with one entry per point, that are safe to modify.
     times, free, device_free = map(np.array, zip(*points, strict=True))
     for row in work.counted(rows, 10):
-        ends_ms = allocations.get(row, "ends_ms")
-        # Points after the allocation's own end already count its capacity as free.
-        is_live = times < ends_ms if ends_ms else slice(None)
+        own_end_ms = allocations.get(row, "ends_ms")
+        # Points after the allocation's own end already count its capacity as free. Without an end,
+        # it is live at all points.
+        is_live = times < own_end_ms if own_end_ms else slice(None)
         for kind, amount, supplier in allocations.parts(row):
             if supplier == node:
                 free[is_live, kind] += amount

@@ -41,7 +41,10 @@ def node_filters(
 def feasible_nodes(
     state: State, capacity: FreeCapacity, demand: Demand, eligible: Mask | None = None
 ) -> Mask:
-    """Return a `(rows,)` mask of nodes that can fit one member now."""
+    """Return a `(rows,)` mask of nodes that can fit one member now.
+
+    `eligible` replaces the result of `eligible_nodes`, if the caller has its own.
+    """
     work.spend(30 + len(capacity.score) // 64)
     if eligible is None:
         eligible = eligible_nodes(state, demand)
@@ -58,7 +61,7 @@ def _eligibility_filters(state: State, demand: Demand) -> Iterator[tuple[str, Ma
     if demand.spec.pool:
         pool_constraint = demand.constraints_and_pool[-1]
         yield "pool", fleet.constraint_mask((pool_constraint,))
-    if state.pools.by_tenant:
+    if state.pools.by_tenant:  # Some pool is dedicated to certain quotas.
         yield "dedicated", fleet.access_mask(demand.admitted)
     yield "constraint", fleet.constraint_mask(demand.constraints)
     untolerated = fleet.count_untolerated_taints(demand.spec.tolerations)
@@ -84,7 +87,8 @@ def _usage_filters(
 def max_members_when_empty(state: State, demand: Demand) -> int:
     """Count the members that an empty fleet could hold, including cordoned and lost nodes.
 
-    Elastic pools count at their maximum size. The count is exact because members are identical.
+    Elastic pools count at their maximum size. Members are identical, so the counts of single nodes add
+    up. Topology rules and gang layouts are ignored.
     """
     key = (demand.resources, demand.models, demand.constraints, demand.spec, demand.admitted)
     cached = state.caches.member_counts.get(key)
@@ -117,14 +121,14 @@ def matching_nodes(state: State, demand: Demand) -> Mask:
 
 
 def members_when_empty(state: State, demand: Demand, rows: Column) -> Column:
-    """Return the number of members that each of these nodes could hold."""
+    """Return the number of members that each of these nodes could hold if nothing ran on it."""
     fleet = state.fleet
     members = np.full(len(rows), UNLIMITED_MEMBERS, np.int64)
     for column, amount in demand.node_parts:
         members = np.minimum(members, fleet.matrix.capacity[rows, column] // amount)
     if demand.gpu:
         devices = fleet.model_mask(demand.models)[rows].sum(axis=1)
-        if demand.gpu < DEVICE_UNITS:
+        if demand.gpu < DEVICE_UNITS:  # A fraction cannot span two devices.
             members = np.minimum(members, devices * (DEVICE_UNITS // demand.gpu))
         else:
             members = np.minimum(members, devices // (demand.gpu // DEVICE_UNITS))

@@ -78,8 +78,8 @@ class _DemandCache:
 
     Attributes:
         after: Fragmentation after placing a member.
-        level: Free units on the device that the member would use.
-        version: The row's change counter when the values were computed.
+        level: Free units, before placement, on the device that a fractional member would use.
+        version: The row's change counter when the values were computed, or -1 if they never were.
     """
 
     after: Column
@@ -91,6 +91,7 @@ class FragmentationModel:
     """A compiled workload and the cached fragmentation of each node under it.
 
     Attributes:
+        key: The `model_key` for which it was built.
         columns: The kind columns that GPU demands use, apart from the GPU itself.
         current: `(rows,)` each node's fragmentation, as of its change counter in `current_version`.
         cache: The results of placing a member, by demand.
@@ -155,6 +156,7 @@ class FragmentationModel:
         module's example, that is 1300 * 1 - 1000 * 0.5 = 800.
         """
         work.spend(100 + devices.size // 8)
+        # An overcommitted device counts as full.
         devices = np.maximum(devices, 0)
         fragmented: Column = devices.sum(axis=0) * self._total_frequency
         if not self._shapes:
@@ -164,6 +166,7 @@ class FragmentationModel:
         has_size = devices[:, None, :] >= self._sizes  # (devices, sizes, rows)
         device_counts = np.add.reduce(has_size, axis=0, dtype=np.int32)  # (sizes, rows)
         fits = device_counts[self._size_index_of_shape] >= self._devices  # (shapes, rows)
+        # A shape must also fit the node's other resources, such as CPU and memory.
         for column, requested in zip(free, self._requested, strict=True):
             fits &= column >= requested
         # For each size and row, total the frequency of the shapes that fit and the units that they
@@ -207,6 +210,7 @@ def _requested_amounts(shapes: list[_Shape], columns: int) -> Column:
 
 def model_key(state: State) -> tuple[int, ...]:
     """Return a key that changes whenever the `FragmentationModel` must be rebuilt."""
+    # The epoch identifies the typical workload. The rest are the dimensions of the fleet's arrays.
     return state.demand_mix.epoch, len(state.kinds), *state.fleet.device_free.shape
 
 
@@ -228,11 +232,11 @@ def fragmentation_delta(
     """
     memo = capacity.fragmentation_memo
     placed = capacity.members_by_node
-    if memo is None or placed is None:
+    if memo is None or placed is None:  # Not a gang, or its first member.
         return _compute_delta(state, capacity, demand, rows)
     # While a gang is placed, a row changes only when it receives a member.
     key = (demand.node_parts, demand.gpu, demand.models)
-    if key not in memo:  # Three values per row, unpacked below. -1 is never computed.
+    if key not in memo:  # No member count equals -1, so all rows start stale.
         memo[key] = np.full((3, len(placed)), -1, np.int64)
     delta, level, placed_when_computed = memo[key]
     stale = rows[placed_when_computed[rows] != placed[rows]]
@@ -249,6 +253,7 @@ def _compute_delta(
     model = get_fragmentation_model(state)
     versions = state.fleet.matrix.row_versions
     cached = model.cache_entry(demand)
+    # The caches are shared, so refresh them from the live state, even if `capacity` is a copy.
     stale = rows[cached.version[rows] < versions[rows]]
     if len(stale):
         after, cached.level[stale] = _measure_after(
@@ -342,7 +347,10 @@ def _free_after(
 def _measure_after(
     state: State, model: FragmentationModel, capacity: FreeCapacity, demand: Demand, rows: Column
 ) -> tuple[Column, Column]:
-    """Return each row's fragmentation with one more member, and the level of a fraction's device."""
+    """Return each row's fragmentation with one more member, and the level of the device that it takes.
+
+    The level is 0 unless the member needs a fraction of a GPU.
+    """
     free = _free_after(model, capacity, demand, rows)
     devices = _gather_device_free(capacity, rows)
     zeros = np.zeros(len(rows), np.int64)
@@ -362,7 +370,8 @@ def _measure_after_fraction(
 ) -> tuple[Column, Column]:
     """Return the lowest fragmentation over the devices that fit, and that device's level.
 
-    All rows are evaluated in one pass, and equally free devices are tried once.
+    `devices` and `models` are `(devices, rows)`. All rows are evaluated in one pass, and equally free
+    devices are tried once.
     """
     # There is one trial for each row and distinct level that is high enough. For 400 units, a node
     # with levels 300, 600, 600 and 1000 has two: one device at 600, and the one at 1000.
@@ -372,6 +381,8 @@ def _measure_after_fraction(
     is_tried[1:] &= levels[1:] != levels[:-1]
     sorted_positions, trial_rows = is_tried.nonzero()
     trial_levels = levels[sorted_positions, trial_rows]
+    # Give each trial its own copy of its node, and charge the first device at the trial's level.
+    # That device's model does not matter, because `measure` sees only levels.
     trial_devices = devices.take(trial_rows, axis=1)
     chosen_devices = (trial_devices == trial_levels).argmax(axis=0)
     trial_devices[chosen_devices, np.arange(len(trial_rows))] -= gpu
@@ -391,6 +402,7 @@ def typical_shapes(state: State) -> tuple[TypicalDemand, ...]:
     replica.
     """
     table = state.allocations.table
+    # An unused row of the table has no kinds, and none from `high_water` on is in use.
     live = np.flatnonzero(table.columns["kind_count"][: table.high_water])
     kinds = table.columns["kinds"][live].astype(np.uint64)
     amounts = table.columns["amounts"][live].astype(np.uint64)
@@ -402,7 +414,7 @@ def typical_shapes(state: State) -> tuple[TypicalDemand, ...]:
     _, first_indexes, counts = np.unique(hashes, return_index=True, return_counts=True)
     example_rows = live[first_indexes]
     shapes = [
-        TypicalDemand(_demand(state, row), count)
+        TypicalDemand(_demand_of_allocation(state, row), count)
         for row, count in _most_frequent(example_rows.tolist(), counts.tolist())
     ]
     shapes.sort(key=lambda shape: (-shape.count, shape.demand))
@@ -416,7 +428,7 @@ def _most_frequent(rows: list[int], counts: list[int]) -> list[tuple[int, int]]:
     return [(row, count) for row, count in zip(rows, counts, strict=True) if count >= threshold]
 
 
-def _demand(state: State, row: int) -> Vector:
+def _demand_of_allocation(state: State, row: int) -> Vector:
     return tuple(
         (state.kinds.names[kind], amount) for kind, amount, _ in state.allocations.parts(row)
     )

@@ -35,6 +35,7 @@ class Placement:
     role: int = 0
 
     def supplier_id(self, state: State, column: int) -> str:
+        """Return the ID of a kind's supplier, or the placeholder node if an external scheduler picks it."""
         return state.fleet.ids[self.suppliers[column]] if column in self.suppliers else UNPLACED
 
 
@@ -45,13 +46,16 @@ class FreeCapacity:
         free: `(rows, kinds)` free amounts.
         device_free: `(rows, devices)` free thousandths of each GPU.
         score: `(rows,)` the sum of `free` by `weights`, by which `best_fit` ranks nodes.
-        planned_starts: The starts that a placement must not delay. None turns off the checks against
-            both these and reservations, usually because the arrays already account for them.
+        weights: `(kinds,)` 2^48 divided by the fleet's capacity, which makes kinds comparable.
+        planned_starts: The starts that a placement must not delay. With `NO_PLANNED_STARTS`, only
+            reservations are checked. None turns off both checks, usually because the arrays already
+            account for them.
         is_end_imposed: Whether the member's end comes from a reservation and not from the request.
             The member must then also leave capacity for planned starts after that end.
-        planned: The amounts tentatively placed, by column.
+        planned: The total that `take` has subtracted, by column. It is unrelated to planned starts.
         members_by_node: `(rows,)` the members tentatively placed, or None if there are none.
-        label_counts: Allocations by row for some labels, which override the live counts.
+        label_counts: Allocations by row for some labels, which override the live counts in topology
+            rules. Preemption and backfill set them to describe a future fleet.
         fragmentation_memo: Fragmentation results by demand. Set it only on a copy that changes
             through `take` alone, because results are reused until their row gets another member.
     """
@@ -83,10 +87,10 @@ class FreeCapacity:
         self.fragmentation_memo: dict[object, Column] | None = None
 
     def copy(self) -> FreeCapacity:
-        """Return a copy that is safe to modify."""
+        """Return a copy that is safe to `take` from. It shares `label_counts`, and has no memo."""
         clone = object.__new__(FreeCapacity)
         clone.planned_starts = self.planned_starts
-        clone.free = self.free.copy(order="F")
+        clone.free = self.free.copy(order="F")  # Column-major, like the original.
         clone.score = self.score.copy()
         clone.is_end_imposed = self.is_end_imposed
         clone.weights = self.weights

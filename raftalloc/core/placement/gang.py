@@ -9,7 +9,7 @@ attribute value, or a single node if no key is given.
     strict_pack    exactly one domain
     strict_spread  a different domain for every member
 
-A domain's capacity is the number of members that fit now. The request's policy selects nodes within
+A domain's *spare* capacity is the number of members that fit now. The request's policy selects nodes within
 it. Choosing a domain costs O(rows), and each member needs one placement. Members are placed on a
 copy of the free capacity, so a gang that fails takes nothing.
 
@@ -54,6 +54,7 @@ def place_gang(
             return None
     planner = _GangPlanner(state, demand)
     capacity = capacity.copy()
+    # This copy changes only through `take`, so scores can be reused from one member to the next.
     capacity.fragmentation_memo = {}
     placements: list[Placement] = []
     while len(placements) < members:
@@ -71,6 +72,7 @@ class _GangPlanner:
     """Chooses the domain for each member of one gang.
 
     Attributes:
+        layout: One of the layouts above. Under `any`, the arrays stay empty.
         domains: `(rows,)` each node's domain number, or -1 if it has none.
         members: `(domains,)` the number of members placed so far.
         closed: `(domains,)` whether a placement has failed there.
@@ -78,7 +80,7 @@ class _GangPlanner:
     """
 
     def __init__(self, state: State, demand: Demand) -> None:
-        """Number the domains by their earliest registered node, which breaks ties."""
+        """Number the domains by their earliest registered node, so that ties go to the oldest."""
         self.state = state
         self.demand = demand
         self.layout = demand.spec.gang_layout
@@ -106,7 +108,11 @@ class _GangPlanner:
     def place_next(
         self, capacity: FreeCapacity, remaining: int, needed: int, end_ms: int
     ) -> Placement | None:
-        """Place the next of `remaining` members, of which `needed` are mandatory."""
+        """Place the next of `remaining` members, of which `needed` are mandatory.
+
+        `needed` is 0 or less once an elastic gang has its minimum. The caller must `take` the result
+        from `capacity` before it calls again.
+        """
         if self.layout == GANG_ANY:
             return place(self.state, capacity, self.demand, end_ms)
         while True:
@@ -118,9 +124,10 @@ class _GangPlanner:
                 self.members[domain] += 1
                 self._last_node = placement.node
                 return placement
-            # A future reservation or a topology rule makes this domain unusable.
+            # The domain has room now, but a reservation or planned start needs it, or no provider is left.
             self.closed[domain] = True
             self.chosen = -1
+            # A strict pack cannot change its domain once it has a member.
             if self.layout == GANG_STRICT_PACK and self.members.any():
                 return None
 
@@ -154,6 +161,8 @@ class _GangPlanner:
         if len(large_enough):
             self.chosen = int(large_enough[spare[large_enough].argmin()])
             return self.chosen
+        # No domain holds all the rest. `pack` continues elsewhere when the largest is full, but a
+        # strict pack must reach its minimum there.
         largest = int(open_domains[spare[open_domains].argmax()])
         if strict and spare[largest] < needed:
             return -1

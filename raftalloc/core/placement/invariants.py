@@ -23,13 +23,14 @@ def check_reservation_caches(state: State) -> Iterator[str]:
         return
     if not np.array_equal(awaited_rows(state), find_awaited_rows(state)):
         yield "the cached rows that could serve a reservation at risk are stale"
-    if not state.reservations.any_upcoming():
+    if not state.reservations.any_upcoming():  # The other caches concern future starts.
         return
     yield from _check_quota_peaks(state)
     yield from _check_spare_capacity(state)
 
 
 def _check_quota_peaks(state: State) -> Iterator[str]:
+    """Check the peak of every *cell*: one quota and one resource kind."""
     bookings = state.reservations.bookings
     quotas = state.quotas
     all_cells = np.ones(quotas.used.shape, np.bool_)
@@ -46,10 +47,12 @@ def _check_spare_capacity(state: State) -> Iterator[str]:
     spare = timeline.spare_table(state)
     arrays = spare.arrays
     booked = timeline.booked_rows(state)
+    # `rows` names each point's fleet row, and `counts` is the number of points that each row claims.
     rows_of_used_points = arrays.rows[arrays.times < FOREVER_MS]
     points_per_row = np.bincount(rows_of_used_points, minlength=len(arrays.counts))
     if not np.array_equal(points_per_row, arrays.counts):
         yield "the spare capacity table has points that belong to no row"
+    # Also visit rows that have points but no upcoming reservation, to catch leftovers.
     filled = np.flatnonzero(arrays.counts).tolist()
     for row in work.counted(dict.fromkeys([*booked, *filled])):
         if row in spare.missing:  # Marked as out of date, and recomputed when it is next read.

@@ -3,6 +3,8 @@
 Counts are cached per label and tenant, with each row's change counter. A lookup recounts only the
 nodes whose counter has moved, unless a scan of all allocations is cheaper. An *implied* label, such
 as the agent, is a column of the allocation table. All others are in the label index.
+
+An empty `tenant` stands for all tenants.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from raftalloc.core.state.quotas.tenancy import tenant_rows
 from raftalloc.core.state.root import State
 
 _LABELS_MAX = 64
+"""The number of cached `(label, tenant)` pairs at which the cache is emptied."""
 _WALK_COST = 32
 """Cost of visiting an allocation through its node, relative to a scan of the whole table."""
 
@@ -26,8 +29,10 @@ def count_by_node(state: State, label: Label, tenant: str = "") -> Column:
     cache = state.label_index.node_counts
     versions = state.fleet.matrix.row_versions
     cached = cache.get((label, tenant))
+    # An entry is unusable if the fleet's arrays have grown since.
     if cached is not None and len(cached.versions) == len(versions):
         stale = np.flatnonzero(cached.versions != versions)
+        # `total` is all allocations on a node, labeled or not. It is kept only for this estimate.
         visits = int(cached.total[stale].sum()) + len(stale)
         if visits * _WALK_COST <= state.live_count():
             _recount_nodes(state, label, tenant, cached, stale)
@@ -46,6 +51,7 @@ def _recount_nodes(
 ) -> None:
     """Bring the cached counts of some nodes up to date."""
     for node in nodes.tolist():
+        # An allocation counts on its node only, and not on its providers.
         rows = state.allocations.supplier_index.rows(node) if state.fleet.is_node[node] else []
         work.spend(10 + len(rows))
         cached.matching[node] = _count_matches(state, label, tenant, rows)
@@ -59,8 +65,8 @@ def rows_with_label(state: State, label: Label, tenant: str = "") -> Column:
     if key not in IMPLIED_LABELS:
         return tenant_rows(state, tenant, np.array(state.label_index.rows(label), np.int64))
     table = state.allocations.table
-    number = state.strings.find(value)
-    has_value = table.columns[key][: table.high_water] == number
+    string_id = state.strings.find(value)
+    has_value = table.columns[key][: table.high_water] == string_id
     is_live = table.columns["kind_count"][: table.high_water] > 0
     return tenant_rows(state, tenant, np.flatnonzero(has_value & is_live))
 
@@ -77,6 +83,6 @@ def _count_matches(state: State, label: Label, tenant: str, rows: list[int]) -> 
 
 
 def _count_rows(state: State, rows: Column) -> Column:
-    """Count the allocation `rows` on each node."""
+    """Count the allocation `rows` on each node. One that uses only providers has node -1."""
     nodes = state.allocations.table.columns["node"][rows]
     return np.bincount(nodes[nodes >= 0], minlength=len(state.fleet.matrix.row_versions))

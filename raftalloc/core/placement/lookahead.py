@@ -14,6 +14,12 @@ For example, an idle node has 8 CPUs, and a reservation books 4 of them from 11:
 Horizons come from the *spare capacity table* (see `timeline`), which caches each row's free capacity
 at each of its reservation starts. A *claim* is the planned start of a preemptor, which counts on the
 capacity of its victims. *Tentative* members are those placed so far on a copy of the free capacity.
+
+Three tests recur:
+
+    capacity.free is fleet.matrix.free            the live state, without tentative changes
+    capacity.planned_starts is NO_PLANNED_STARTS  only reservations need checking
+    capacity.planned_starts is None               the caller has accounted for the future; check nothing
 """
 
 from __future__ import annotations
@@ -58,11 +64,13 @@ def exclude_booked(
 def booked_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Column:
     """Return a read-only bound on the end of a member on each feasible node, shape `(rows,)`.
 
-    No later end passes `fit_for_duration`. Planned starts can rule out earlier ones as well.
+    The bound is the node's horizon, or `FOREVER_MS` if none is known. No later end passes
+    `fit_for_duration`. An earlier end can still fail it, for example because of a planned start.
     """
     spare = spare_table(state)
     fleet = state.fleet
     is_live = capacity.free is fleet.matrix.free and capacity.device_free is fleet.device_free
+    # The cache key below covers neither tentative changes nor claims.
     if not is_live or state.planned_starts.claims:
         return _find_horizons(state, capacity, demand)
     # Cache the last result: the search for how long a request can run before a reservation repeats it.
@@ -92,6 +100,7 @@ def _find_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Colu
         is_short |= free < amount
     horizons = np.full(len(arrays.counts), FOREVER_MS)
     if demand.gpu:
+        # This overwrites `horizons`, so it must precede the minimum below.
         _limit_by_devices(state, capacity, demand, horizons)
     short_points = is_short.nonzero()[0]
     np.minimum.at(horizons, rows.take(short_points), arrays.times.take(short_points))
@@ -127,7 +136,8 @@ def _limit_by_devices(
     device_horizons = np.ascontiguousarray(is_usable.T) * FOREVER_MS
     flat_indexes = devices * len(horizons) + rows.take(points)
     np.minimum.at(device_horizons.reshape(-1), flat_indexes, arrays.times.take(points))
-    # A member that needs n devices can stay until the n-th latest of their horizons.
+    # A member that needs n devices can stay until the n-th latest of their horizons. With horizons of
+    # 11:00, 12:00 and forever, two devices last until 12:00.
     needed = min(demand.gpu // units, width)
     for _ in range(needed - 1):
         device_horizons = _drop_column_maxima(device_horizons)
@@ -150,7 +160,9 @@ def exclude_planned(
 ) -> None:
     """Clear the nodes in `mask` on which one planned start alone leaves too little.
 
-    Like `exclude_booked`, this only saves `fit_for_duration` calls.
+    Like `exclude_booked`, this only saves `fit_for_duration` calls, so it may skip any plan. It skips
+    those on few suppliers, and claims, whose victims free capacity that it does not count. With
+    combined scorers it does nothing, because fewer candidates could change the choice.
     """
     protected = capacity.planned_starts
     fleet = state.fleet
@@ -161,7 +173,8 @@ def exclude_planned(
         ends_before_plan = 0 < end_ms <= event.start_ms
         if plan.is_claim or len(plan.amounts) < EXCLUDED_MIN or ends_before_plan:
             continue
-        # Protected plans can only be looked up by supplier, and any of this plan's will do.
+        # Skip a plan that this request may delay. The plans that it must respect can be looked up only
+        # by supplier, and any one of this plan's suppliers will do.
         supplier_id = next(iter(plan.amounts))
         if not any(other is plan for other in protected.on_supplier(supplier_id)):
             continue
@@ -173,7 +186,7 @@ def exclude_planned(
             kind = state.kinds.names[column]
             planned = np.array([amounts.get(kind, 0) for amounts in plan.amounts.values()])
             is_short = most_free[rows, column] - planned < amount
-            mask[rows[is_short & (rows >= 0)]] = False
+            mask[rows[is_short & (rows >= 0)]] = False  # A removed supplier has row -1.
 
 
 def fit_for_duration(
@@ -188,6 +201,7 @@ def fit_for_duration(
     if capacity.planned_starts is not NO_PLANNED_STARTS or is_booked:
         if not demand.gpu:
             return () if _fits_until(state, capacity, row, demand, end_ms) else None
+        # From here on, `device_free` is what stays free for the whole run.
         free, device_free = free_until(state, capacity, row, end_ms)
         if any(free[column] < amount for column, amount in demand.node_parts):
             return None
@@ -211,6 +225,7 @@ def _fits_until(
         if not state.reservations.any_upcoming_on(node_id):
             return True
         times, free, _ = booked_profile(state, row)
+        # `free` has one entry per reservation start. If none precedes the end, the member fits.
         before_end = free[: times.searchsorted(end_ms or FOREVER_MS)]
         return all(
             min(before_end[:, column].tolist(), default=amount) >= amount
@@ -225,6 +240,8 @@ def _fits_until(
     for free_then, _, active, has_ended in _points_to_check(state, capacity, row, end_ms):
         for column, kind, amount, taken in needs:
             remaining = free_then.item(column) - amount
+            # `has_ended` occurs only at a claim that starts after the member's end. Earlier tentative
+            # members are gone by then, but this one must still leave the claim its capacity.
             if not has_ended:
                 remaining -= taken
             for planned in active:

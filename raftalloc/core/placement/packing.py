@@ -24,8 +24,9 @@ from raftalloc.core.state.root import State
 class TemplatePacker:
     """Packs members onto at most `nodes_max` empty copies of a pool's template, by first fit.
 
-    With `apart`, each member needs a node of its own. A node takes members only in multiples of
-    `together`.
+    With `apart`, the members of one call each need a different node, which they may share with those of
+    other calls. A node takes members only in multiples of `together`, the size of a gang that must stay
+    on one node.
     """
 
     def __init__(self, state: State, pool: PoolSet, nodes_max: int) -> None:
@@ -33,15 +34,16 @@ class TemplatePacker:
         self._pool = pool
         self._nodes_max = max(nodes_max, 0)
         self._capacity = state.kinds.columns(pool.capacity)
+        # For each kind column, the free amount on each used node.
         self._free = {column: np.zeros(0, np.int64) for column in self._capacity}
         self.nodes_used = 0
 
     def add(self, demand: Demand, members: int, *, apart: bool = False, together: int = 1) -> int:
         """Pack up to `members`, and return the number packed."""
-        per_node = self._per_node(demand, members, apart, together)
+        per_node = self._members_per_empty_node(demand, members, apart, together)
         if not per_node:
             return 0
-        room_by_node = self._slots(demand, per_node, together)
+        room_by_node = self._room_by_node(demand, per_node, together)
         missing = max(members - int(room_by_node.sum()), 0)
         nodes_needed = -(-missing // per_node)  # Rounded up.
         added = min(nodes_needed, self._nodes_max - self.nodes_used)
@@ -50,8 +52,9 @@ class TemplatePacker:
             room_by_node = np.append(room_by_node, np.full(added, per_node))
             for column, amount in self._capacity.items():
                 self._free[column] = np.append(self._free[column], np.full(added, amount))
-        # Fill the nodes in order until the running total reaches `members`.
-        rows = np.flatnonzero(room_by_node)[:members]
+        # Fill the nodes in order until the running total reaches `members`. For 5 members and room for
+        # [2, 2, 2], the totals are [2, 4, 5] and the nodes take [2, 2, 1].
+        rows = np.flatnonzero(room_by_node)[:members]  # Each takes at least one.
         running_total = np.minimum(room_by_node[rows].cumsum(), members)
         taken = np.diff(running_total, prepend=0)
         for column, amount in self._padded_parts(demand):
@@ -62,10 +65,10 @@ class TemplatePacker:
         self, demand: Demand, members: int, *, apart: bool = False, together: int = 1
     ) -> int:
         """Return how many of `members` would fit without another node."""
-        per_node = self._per_node(demand, members, apart, together)
+        per_node = self._members_per_empty_node(demand, members, apart, together)
         if not per_node:
             return 0
-        room_by_node = self._slots(demand, per_node, together)
+        room_by_node = self._room_by_node(demand, per_node, together)
         return min(int(room_by_node.sum()), members)
 
     def largest_load(self) -> Vector:
@@ -76,14 +79,16 @@ class TemplatePacker:
             for column, amount in self._capacity.items()
         )
 
-    def _per_node(self, demand: Demand, members: int, apart: bool, together: int) -> int:
+    def _members_per_empty_node(
+        self, demand: Demand, members: int, apart: bool, together: int
+    ) -> int:
         """Return the most of `members` that an empty node would take."""
         per_node = members_per_template(self._state, self._pool, demand)
         allowed = 1 if apart else members
         return min(per_node, allowed) // together * together
 
-    def _slots(self, demand: Demand, per_node: int, together: int) -> Column:
-        """Return the number of members that each used node could still hold."""
+    def _room_by_node(self, demand: Demand, per_node: int, together: int) -> Column:
+        """Return the number of members that each used node could still hold, at most `per_node`."""
         work.spend(50 + self.nodes_used // 100)
         room_by_node = np.full(self.nodes_used, per_node, np.int64)
         for column, amount in self._padded_parts(demand):

@@ -56,7 +56,7 @@ def place(
             return None
         suppliers[column] = row
     if not demand.node_parts:
-        return Placement(-1, suppliers, ())
+        return Placement(node=-1, suppliers=suppliers, devices=())
     # The compiled search needs no masks, and its choice rarely fails the exact check. It returns -1
     # if no node fits, and None if it does not support the demand.
     node = None
@@ -67,6 +67,7 @@ def place(
         return None
     if node is not None:
         devices = fit_for_duration(state, capacity, node, demand, end_ms)
+    # Search in full if there was no compiled search, or its node failed the exact check.
     if node is None or devices is None:
         node, devices = _search_masks(state, capacity, demand, end_ms, allowed_nodes)
         if node < 0:
@@ -95,6 +96,7 @@ def _search_masks(
             return row, devices
         mask[row] = False
         failures += 1
+        # Repeated failures suggest a large planned start. Drop the nodes that it needs all at once.
         if failures == EXCLUDED_MIN:
             exclude_planned(state, capacity, demand, end_ms, mask)
 
@@ -107,6 +109,7 @@ def choose_node(state: State, capacity: FreeCapacity, demand: Demand, mask: Mask
     violations = count_soft_violations(state, capacity, demand, rows)
     if violations is not None:
         rows = rows[violations == violations.min()]
+    # `managed` holds the nodes that the autoscaler has ordered.
     if state.pools.managed and state.rules.adaptive_scaling:
         is_elastic = state.fleet.is_elastic[rows]
         if not is_elastic.all():  # Prefer fixed nodes, so that elastic pools can shrink.
@@ -125,6 +128,7 @@ def choose_provider(
     for row in usable_providers(state, demand, column):
         if not state.fleet.is_ready[row] or capacity.free[row, column] < amount:
             continue
+        # Judge a provider by the least that it has free during the run, not by what is free now.
         free_by_kind, _ = free_until(state, capacity, row, end_ms)
         free = int(free_by_kind[column])
         if free < amount:

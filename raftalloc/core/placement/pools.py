@@ -3,6 +3,9 @@
 An elastic pool orders nodes up to its `max_nodes`. Its *template* describes such a node: capacity,
 devices and attributes. A request that fits no existing node can still wait if it fits a template,
 so this module counts members on future nodes as `filters` does on existing ones.
+
+A node that a pool added is *ordered* or *managed*; any other is *fixed*. A *dedicated* pool is open only
+to the demands that list it in `admitted`, and all other pools are *shared*.
 """
 
 from __future__ import annotations
@@ -51,6 +54,7 @@ def ready_providers(state: State, demand: Demand, column: int) -> list[int]:
 
 
 def template_attributes(pool: PoolSet) -> dict[str, str]:
+    """Return the attributes of a pool's new nodes, which include the pool's name."""
     return {**dict(pool.attributes), POOL_ATTRIBUTE: pool.name}
 
 
@@ -58,9 +62,12 @@ class NodeTemplates:
     """The templates of all elastic pools, oldest first, as arrays of shape `(pools,)`.
 
     Attributes:
+        pools: The definitions, in the order of the arrays.
+        indexes: Each pool's position, by name.
         capacity: A new node's amount of each kind column.
         growth: The number of nodes that each pool can still add before it reaches its maximum.
         orders_max: The number that it could add if it first removed all the nodes that it ordered.
+            With `max_nodes` 10, 2 fixed nodes and 5 ordered ones, `growth` is 3 and this is 8.
         is_ordered: A `(rows,)` mask of the nodes that a pool ordered, as opposed to fixed ones.
     """
 
@@ -74,7 +81,7 @@ class NodeTemplates:
         self.orders_max = self.growth.copy()
         self.is_ordered = np.zeros(len(state.fleet.is_node), np.bool_)
         rows = map(state.fleet.row, work.counted(state.pools.managed, 1))
-        self.is_ordered[[row for row in rows if row >= 0]] = True
+        self.is_ordered[[row for row in rows if row >= 0]] = True  # -1: not registered.
         for index, pool in enumerate(work.counted(self.pools, 10)):
             for column, amount in state.kinds.columns(pool.capacity).items():
                 if column not in self.capacity:
@@ -104,6 +111,7 @@ class NodeTemplates:
         admitted = [self.indexes[name] for name in demand.admitted if name in self.indexes]
         mask[admitted] = True
         if demand.spec.pool:
+            # A pool that is not elastic has no index, and then no template matches.
             named_index = self.indexes.get(demand.spec.pool, -1)
             mask &= np.arange(len(mask)) == named_index
         if demand.constraints:
@@ -114,6 +122,7 @@ class NodeTemplates:
     def members_per_node(self, demand: Demand) -> Column:
         """Count the members that a new node of each pool could hold."""
         work.spend(10 + len(self.pools) // 100)
+        # The demand needs no node, or needs a kind that no template has.
         if not demand.node_parts or any(kind not in self.capacity for kind, _ in demand.node_parts):
             return np.zeros(len(self.pools), np.int64)
         members = np.where(self.matching(demand), _MEMBERS_MAX, 0)
@@ -140,7 +149,10 @@ class NodeTemplates:
 
 
 def node_templates(state: State) -> NodeTemplates:
-    """Return the templates at their machines' real size, cached until the fleet or a pool changes."""
+    """Return the templates, cached until the fleet or a pool changes.
+
+    Once a pool has seen one of its machines boot, that machine replaces the template that it states.
+    """
     if state.caches.node_templates is None:
         pools = map(state.pools.as_registered, work.counted(state.pools.elastic(), 5))
         state.caches.node_templates = NodeTemplates(state, list(pools))
@@ -164,7 +176,8 @@ def members_after_scaling(state: State, demand: Demand, rows: Column, members: C
     """Count the members that fit on existing and future nodes together.
 
     `members` gives the count for each existing node in `rows`. The pools either keep their ordered
-    nodes or replace them with new ones, whichever holds more.
+    nodes or replace them with new ones, whichever holds more. Replacing can win if the template is
+    larger than the nodes that were ordered earlier.
     """
     templates = node_templates(state)
     per_node = templates.members_per_node(demand)
@@ -187,6 +200,7 @@ def pool_nodes(state: State, name: str) -> list[int]:
 def growth_left(state: State, pool: PoolSet) -> int:
     """Return how many more nodes an elastic pool may have once its retired ones are gone."""
     managed = work.counted(state.pools.managed_in(pool.name), 1)
+    # A retired node is being removed, but counts among the pool's nodes while it is still registered.
     retired = sum(node.stage == REMOVING and state.fleet.row(node.node_id) >= 0 for node in managed)
     return max(pool.max_nodes - len(pool_nodes(state, pool.name)) + retired, 0)
 
@@ -195,7 +209,8 @@ def reserved_on_new_node(state: State, booking: ReservationMade) -> Vector:
     """Return the node resources that a reservation needs of a new node.
 
     Machines can turn out smaller than their pool's template states. A whole node that was booked at
-    the stated size then needs only the real size.
+    the stated size then needs only the real size. For example, if the template states 64 GiB and its
+    machines report 62, a whole node booked at 64 needs 62. Other reservations need what they booked.
     """
     pool = state.pools.by_name.get(booking.pool) if booking.whole_node else None
     real = dict(state.pools.as_registered(pool).capacity) if pool else {}
@@ -213,14 +228,15 @@ def reserved_on_new_node(state: State, booking: ReservationMade) -> Vector:
 def awaits_new_domain(state: State, demand: Demand, key: str) -> bool:
     """Return whether an ordered node will open a new topology domain for the attribute `key`.
 
-    The node must suit the demand, and its pool must not be backing off after a failed order.
+    That is so if no registered node has its template's value for `key`, as with the first node in a
+    zone. The node must suit the demand, and its pool must not be backing off after a failed order.
     """
     if not (state.rules.adaptive_scaling and state.pools.ordering and key):
         return False
     templates = node_templates(state)
     fleet = state.fleet
     per_node = templates.members_per_node(demand)
-    for name in work.counted(state.pools.ordering, 5):
+    for name in work.counted(state.pools.ordering, 5):  # The pools with open orders.
         index = templates.indexes[name]
         value = templates.attributes[index].get(key)
         if per_node[index] and value is not None and name not in state.pools.backoffs:

@@ -3,7 +3,9 @@
 `window_capacity` reduces the window to each row's minimum free capacity. Whatever fits in that
 minimum fits at every moment of the window, so `place_reservation` can use the ordinary filters and
 best fit, without looking ahead. `charged_at` and `agent_usage_of` give the matching quota usage.
-A *draw* is an allocation granted from a reservation.
+
+A reservation is *open* once its window has begun. A *draw* is an allocation granted from it, and a
+*booking* is its amount of one kind or device on one row.
 """
 
 from __future__ import annotations
@@ -56,8 +58,9 @@ def window_capacity(
 ) -> FreeCapacity:
     """Return a copy of the capacity that is free throughout a window.
 
-    `moving_id` is the reservation being relocated, whose current booking is ignored. So are the
-    allocation rows in `ended`. The bookings in `expected` count as made.
+    `moving_id` is the reservation being relocated (0 for none), whose current booking is ignored. So
+    are the allocation rows in `ended`. `expected` holds bookings that do not exist yet but count as
+    made: the later occurrences of recurring reservations that take precedence.
     """
     capacity = FreeCapacity(state)
     capacity.free, capacity.device_free = min_free_during(
@@ -75,12 +78,15 @@ def place_reservation(
     taken: Sequence[int] = (),
     eligible: Mask | None = None,
 ) -> Placement | None:
-    """Find the best fit in a `window_capacity`, avoiding the node rows in `taken`."""
+    """Find the best fit in a `window_capacity`, avoiding the node rows in `taken`.
+
+    `eligible` replaces the usual mask of ready nodes that match the demand.
+    """
     suppliers = reserve_providers(state, capacity, demand)
     if suppliers is None:
         return None
     if not demand.node_parts:
-        return Placement(-1, suppliers, ())
+        return Placement(node=-1, suppliers=suppliers, devices=())
     candidates = feasible_nodes(state, capacity, demand, eligible)
     candidates[list(taken)] = False
     row = choose_node(state, capacity, demand, candidates)
@@ -110,10 +116,11 @@ def suits_whole(state: State, demand: Demand) -> Mask:
     If the demand names GPU models, a node must have GPUs, and all of them must match.
     """
     fleet = state.fleet
+    # A row without any capacity has nothing to reserve.
     mask: Mask = fleet.matrix.capacity.max(axis=1, initial=0) > 0
     if demand.models:
         matching = fleet.model_mask(demand.models)
-        installed = fleet.model_mask(())
+        installed = fleet.model_mask(())  # No models means any model.
         mask &= matching.any(axis=1)
         mask &= (matching == installed).all(axis=1)
     return mask
@@ -122,7 +129,7 @@ def suits_whole(state: State, demand: Demand) -> Mask:
 def reserve_providers(
     state: State, capacity: FreeCapacity, demand: Demand
 ) -> dict[int, int] | None:
-    """Return the tightest provider row for each cluster-wide kind, or None if one has none."""
+    """Return the tightest provider row for each cluster-wide kind, or None if some kind fits on none."""
     suppliers: dict[int, int] = {}
     for column, amount in demand.provider_parts:
         free = capacity.free[:, column]
@@ -158,6 +165,7 @@ def _credit_draws_left_behind(state: State, capacity: FreeCapacity, reservation_
         node = allocations.get(row, "node")
         for kind, amount, supplier in state.supplied_parts(row):
             name = state.kinds.names[kind]
+            # Only a reserved kind that runs on another supplier than the reservation's was left behind.
             if name in reservation.held and state.fleet.ids[supplier] != reservation.supplier(name):
                 capacity.free[supplier, kind] += amount
         for device in allocations.devices(row):
@@ -168,15 +176,21 @@ def _credit_draws_left_behind(state: State, capacity: FreeCapacity, reservation_
 def charged_at(
     state: State, quota: int, column: int, at_ms: int, ended: Column | None = None
 ) -> int:
-    """Return a quota's usage that remains at `at_ms`, without the allocation rows in `ended`."""
+    """Return how much of a quota's current charge for a kind remains at `at_ms`.
+
+    The charge covers the allocations and open reservations of its subtree. Reservations that open
+    later are not added. The allocation rows in `ended` count as gone.
+    """
     allocations = state.allocations
     booked = state.reservations.bookings.columns
     work.spend(100 + allocations.table.high_water // 10)
+    # Ignore preemption deadlines (`victims=False`), because a preemption can still be cancelled.
     is_gone = release_times(state, slice(allocations.table.high_water), victims=False) <= at_ms
     if ended is not None:
         is_gone[ended] = True
     # Total by quota what is freed by then: ended allocations, and open reservations that close.
     freed = np.zeros(len(state.quotas.parents), np.int64)
+    # A migration is charged once, to its original. `charged_rows` drops the replacement.
     gone_rows = state.charged_rows(np.flatnonzero(is_gone))
     rows, kinds, amounts, _, _ = allocations.all_parts(gone_rows)
     amounts_of_kind = np.where(kinds == column, amounts, 0)
@@ -191,7 +205,7 @@ def charged_at(
 
 
 def agent_usage_of(state: State, agent_id: str, agent_type: str, column: int, rows: Column) -> int:
-    """Return one agent's usage of a kind among some allocation rows."""
+    """Return one agent's usage of a kind among some allocation rows, counting a migration once."""
     columns = state.allocations.table.columns
     work.spend(30 + len(rows) // 20)
     is_own = columns["agent"][rows] == state.strings.find(agent_id)

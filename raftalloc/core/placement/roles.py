@@ -2,8 +2,8 @@
 
 This is bin packing, so the search is a heuristic: a result always fits, but a gang that could fit
 may be missed. The role with the least spare capacity goes first. Each order is tried with the
-request's policy, and then with each role spread over the nodes. If both fail, the role that failed
-moves to the front.
+request's layout, and then with each role spread out, which leaves room beside its members. If both
+fail, the role that failed in the second attempt moves to the front.
 
 For example, two nodes have 8 and 4 CPUs free, and a gang has two members of 2 CPUs and one of 8.
 Six small members would fit but only one large one, so the large one goes first.
@@ -31,13 +31,14 @@ def place_roles(
 ) -> list[Placement] | None:
     """Return a placement for every member, in member order, or None."""
     spare = [_spare_thousandths(state, capacity, role, count) for role, count in demand.roles]
-    if min(spare) < 0:
+    if min(spare) < 0:  # Some role does not fit even alone.
         return None
     order = sorted(range(len(spare)), key=spare.__getitem__)
     for _ in range(min(len(order), ORDERS_MAX)):
         for spreads in (False, True):
             placed = _place_in_order(state, capacity.copy(), demand, order, end_ms, spreads=spreads)
             if len(placed) == len(order):
+                # Members are numbered role by role, in the request's order and not that of placement.
                 return [member for number in sorted(placed) for member in placed[number]]
         if not placed:  # The first role fails even alone, so no other order can help.
             break
@@ -54,29 +55,34 @@ def blocking_role(state: State, demand: Demand, members: int) -> tuple[Demand, i
     for role, count in demand.roles:
         capacity = FreeCapacity(state)
         # Blame a role only for what is short now: None turns off the checks against reservations and
-        # planned starts, so the end time (0 for none) does not matter.
+        # planned starts, so the end time does not matter.
         capacity.planned_starts = None
-        if place_gang(state, capacity, role, count, count, 0) is None:
+        if place_gang(state, capacity, role, count, min_members=count, end_ms=0) is None:
             return role, count
     return demand, members
 
 
 def count_placeable(state: State, capacity: FreeCapacity, demand: Demand) -> int:
-    """Count the members without an end time that fit together now: all, or else as many as fit in role order."""
-    if placements := place_roles(state, capacity, demand, 0):
+    """Count the members that fit together now, assuming that they never end.
+
+    If the whole gang does not fit, each role in turn takes as many members as it can.
+    """
+    if placements := place_roles(state, capacity, demand, end_ms=0):
         return len(placements)
     capacity = capacity.copy()
     placed = 0
     for role, count in demand.roles:
-        # Up to `count` members, at least 1, with no end time.
-        for placement in place_gang(state, capacity, role, count, 1, 0) or ():
+        for placement in place_gang(state, capacity, role, count, min_members=1, end_ms=0) or ():
             capacity.take(role, placement)
             placed += 1
     return placed
 
 
 def _spare_thousandths(state: State, capacity: FreeCapacity, role: Demand, count: int) -> int:
-    """Return how many more members than `count` would fit, in thousandths of `count`."""
+    """Return how many more members than `count` would fit, in thousandths of `count`.
+
+    With room for 6 of 2 members, that is 2000. It is negative if they do not all fit.
+    """
     if not role.node_parts:
         return 0  # Providers are not counted here. Rank the role as if it fitted exactly.
     nodes = np.flatnonzero(feasible_nodes(state, capacity, role))
@@ -99,7 +105,7 @@ def _place_in_order(
         role, count = demand.roles[number]
         if spreads and role.node_parts:
             role = replace(role, spec=replace(role.spec, gang_layout=GANG_SPREAD))
-        placements = place_gang(state, capacity, role, count, count, end_ms)
+        placements = place_gang(state, capacity, role, count, min_members=count, end_ms=end_ms)
         if placements is None:
             break
         for placement in placements:

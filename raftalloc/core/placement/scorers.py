@@ -7,11 +7,14 @@ Costs are exact int64 values, so all replicas agree.
     first_fit    constant
     spread       highest utilization of any kind after placement, granted or measured
     balanced     mean deviation of utilization across the node's kinds
-    fgd          added GPU fragmentation, scored 0..100 (Weng et al., USENIX ATC'23)
+    fgd          added GPU fragmentation, in 100 steps (Weng et al., USENIX ATC'23)
     least_waste  added GPU fragmentation plus added stranded capacity
 
 When a placement spec combines scorers, each is normalized to 0..2^20 over the feasible nodes and
 then weighted.
+
+*Measured* load is what a node reports, as opposed to the amounts granted on it. `fragmentation` and
+`stranding` define those two kinds of waste. A device's *level* is its free units.
 """
 
 from __future__ import annotations
@@ -69,6 +72,7 @@ _SIGMOID = (
     2249958, 2369163, 2500964, 2648770, 2817573, 3015106, 3254328, 3559526, 3985224, 4705403,
 )  # fmt: skip
 _STEPS = np.array([*(-gain for gain in reversed(_SIGMOID)), 0, *_SIGMOID], np.int64)
+"""All 99 thresholds, ascending. The score is the number of them that a gain reaches: 50 for no gain."""
 
 
 def score_nodes(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
@@ -134,7 +138,8 @@ def _balanced(state: State, capacity: FreeCapacity, demand: Demand, rows: Column
     utilizations = list(_utilization_after(state, capacity, demand, rows))
     kind_count = reduce(np.add, (has_kind.astype(np.int64) for _, has_kind in utilizations))
     total = reduce(np.add, (share for share, _ in utilizations))
-    # Scale deviations by the number of kinds to stay in integers, then divide by it twice.
+    # For n kinds, the mean of |share - total / n| is sum(|share * n - total|) / n^2, which stays in
+    # integers. Utilizations of 20% and 60% give 20%.
     deviations = reduce(
         np.add, (np.abs(share * kind_count - total) * has_kind for share, has_kind in utilizations)
     )
@@ -145,21 +150,25 @@ def _balanced(state: State, capacity: FreeCapacity, demand: Demand, rows: Column
 
 def _fgd(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     delta, _ = fragmentation_delta(state, capacity, demand, rows)
+    # `delta` is the fragmentation that the member adds, so its negation is the amount removed.
     gain = -delta >> (FREQUENCY_BITS - _GAIN_BITS)
     score = np.searchsorted(_STEPS, gain, side="right").astype(np.int64)
-    return -score
+    return -score  # FGD prefers the highest score, 0 to 99, but the lowest cost wins here.
 
 
 def _least_waste(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
+    """Rank by the waste that a member adds, in coarse steps, and then by the fullest GPU."""
+    # `level` is the free units on the device that a fractional GPU would take, and otherwise 0.
     delta, level = fragmentation_delta(state, capacity, demand, rows)
     # Convert to stranding's unit, a share of the fleet times 2^40. Weights are 2^48 / fleet capacity,
     # hence the 8. The 20 frequency bits of `delta` are dropped in two steps, to stay within int64.
     weight = int(capacity.weights[state.kinds.column(GPU)]) >> 8
     fragmented = ((delta >> 10) * weight) >> (FREQUENCY_BITS - 10)
     wasted = fragmented + STRANDING_WEIGHT * stranding_delta(state, capacity, demand, rows)
+    # A grain is 1/128 of the average node, in the same unit. Waste is rounded down to whole grains.
     fleet_grains = _GRAINS_PER_NODE * max(1, state.fleet.node_count)
     grain = max(1, (1 << SHARE_BITS) // fleet_grains)
-    # The level in the low bits breaks ties toward the fullest device.
+    # The level sits in the low bits, so it only breaks ties.
     return ((wasted // grain) << LEVEL_BITS) + level
 
 
@@ -187,6 +196,7 @@ def _utilization_after(
             large = node_total >= _LARGE
             used = np.where(large, used >> _LARGE_SHIFT, used)
             node_total = np.where(large, node_total >> _LARGE_SHIFT, node_total)
+        # Measured load may exceed 100%, so that overloaded nodes still differ from full ones.
         maximum = node_total << 1 if measured else node_total
         utilization = (np.minimum(used, maximum) << UNIT_BITS) // np.maximum(node_total, 1)
         yield utilization, has_kind

@@ -36,6 +36,9 @@ _ROW_MAX = 1 << (SHARE_BITS + 1)
 def stranding_delta(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     """Return the signed change in stranded capacity from placing a member, `(rows,)`.
 
+    In the module's example, if the fleet has 100 CPUs and 400 GiB, the node's shares are 8% and 2% and
+    the mix is 1 : 1. `mix_units` is then 2%, which uses 2% of each kind and strands 6%.
+
     O(rows * kinds). The values before and after share one `(2, rows)` array, updated in place,
     because NumPy's call overhead is significant at this size.
     """
@@ -52,6 +55,7 @@ def stranding_delta(state: State, capacity: FreeCapacity, demand: Demand, rows: 
         np.subtract(free[0], requested.get(column, 0), out=free[1])
         share = _fleet_share(free, weights[column])
         stranded += share
+        # This kind alone allows share / proportion units. The shift undoes the proportion's scale.
         share <<= _MIX_BITS
         share //= proportion
         np.minimum(mix_units, share, out=mix_units)
@@ -66,12 +70,16 @@ def stranding_delta(state: State, capacity: FreeCapacity, demand: Demand, rows: 
 
 
 def current_mix(state: State, capacity: FreeCapacity) -> dict[int, int]:
-    """Return each column's nonzero proportion, scaled so that the largest is 2^20."""
+    """Return each node kind's proportion in the mix, scaled so that the largest is 2^20.
+
+    Proportions compare shares of fleet capacity, not raw amounts. Kinds with none are left out.
+    """
     weights = state.fleet.matrix.weights.tolist()
     columns = [column for column, kind in enumerate(state.kinds.names) if kind_scope(kind) == NODE]
     root = state.quotas.row(ROOT)
     shares: dict[int, int] = {}
     for column in columns:
+        # The root quota is charged for the whole fleet. `planned` adds the members placed tentatively.
         usage = state.quotas.charged(root, column) + capacity.planned.get(column, 0)
         shares[column] = weights[column] * usage
     if not any(shares.values()):

@@ -17,10 +17,14 @@ Projections count only on releases that are certain:
 - A victim's preemption deadline counts as its end only with `victims=True`, because a preemption
   can still be cancelled.
 
-A *booking* is a reservation's amount of one kind or device on one row; an open one has start 0.
+A *booking* is a reservation's amount of one kind or device on one row; an *open* one, whose
+reservation has begun, has start 0 and is already missing from the free capacity.
+
 Projections do not subtract *planned starts*, the capacity kept for others. `time_points` lists them
 for the caller. Each belongs to a pending request or to a *wait*: a migration or reservation that found
 no room. A *claim* is a planned start that counts on the capacity of preemption victims.
+
+`row` is a fleet row, except where a docstring says allocation rows, which index the allocation table.
 """
 
 from __future__ import annotations
@@ -136,7 +140,11 @@ def _device_releases(state: State, rows: Column, times: Column) -> Changes:
 
 
 def release_times(state: State, rows: Column | slice, *, victims: bool) -> Column:
-    """Return when each allocation frees its capacity: `FOREVER_MS` for a draw, or without an end."""
+    """Return when each of the allocation `rows` frees its capacity.
+
+    That is `FOREVER_MS` for a draw, an allocation without an end, and an unused row. With `victims`, an
+    earlier preemption deadline counts as the end.
+    """
     columns = state.allocations.table.columns
     ends = np.where(columns["ends_ms"][rows] > 0, columns["ends_ms"][rows], FOREVER_MS)
     if victims:
@@ -161,11 +169,12 @@ def build_profile(
     rows = allocations_on(state, row)
     ends = release_times(state, rows, victims=victims)
     if ended is not None:
-        ends[np.isin(rows, ended)] = 0
+        ends[np.isin(rows, ended)] = 0  # Released before the first time.
     changes = releases_of(state, rows, ends)
     if state.reservations.by_id and len(times):
         bookings = state.reservations.bookings.on_row(row, times.item(0), times.item(-1) + 1)
         changes = join_changes(changes, booking_changes(bookings))
+    # The allocations also free capacity on their other suppliers.
     changes = changes.select(changes.rows == row)
     work.spend(50 + len(changes.rows) // 8)
     free_now = state.fleet.matrix.free[row]
@@ -175,7 +184,8 @@ def build_profile(
     device_free = np.zeros((len(times) + 1, len(devices_now)), np.int64)
     free[0] = free_now
     device_free[0] = devices_now
-    # These arrays are indexed by time step, so each change goes to the first step that includes it.
+    # These arrays are indexed by time step, so reuse the `rows` field for the first step at or after each
+    # change. The cumulative sum then carries it to the later steps.
     changes_by_step = changes._replace(rows=times.searchsorted(changes.times))
     changes_by_step.add_to(free, device_free)
     return Profile(times, free[:-1].cumsum(axis=0), device_free[:-1].cumsum(axis=0))
@@ -208,7 +218,7 @@ def full_spare_table(state: State) -> SpareCapacity:
     for row in work.counted(list(spare.missing), 1):
         if state.reservations.any_upcoming_on(state.fleet.ids[row]):
             spare.fill(row, build_booked_profile(state, row))
-    spare.missing.clear()
+    spare.missing.clear()  # The rest have no upcoming reservation, and so no points.
     return spare
 
 
@@ -235,7 +245,7 @@ class TimePoint(NamedTuple):
         free: Read-only, `(kinds,)`.
         device_free: Read-only, `(devices,)`.
         planned_starts: Starts active at that time, not yet subtracted.
-        has_ended: Whether the members being placed have ended by then.
+        has_ended: Whether the members being placed have ended by then. That happens only at a claim.
     """
 
     free: Column
@@ -256,7 +266,8 @@ def time_points(
 
     There is a point for each planned start before `until_ms`. A claim gets one even if it starts
     later, because no other request may use what its victims free. With `all_plans`, so does the plan
-    of every pending request. The remaining points cover the reservations that start before `until_ms`.
+    of every pending request, as if the members never ended. That is for members whose end a reservation
+    imposes. The remaining points cover the reservations that start before `until_ms`.
     """
     starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts)
     claim_starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts if plan.is_claim)
@@ -270,6 +281,7 @@ def time_points(
         if has_ended and not is_claimed:
             continue
         active = [plan for plan in planned_starts if plan.is_active(time_ms)]
+        # A claim relies on its victims, so at its start their deadlines count as their ends.
         free, device_free = project_row_cached(state, row, time_ms, victims=is_claimed)
         yield TimePoint(free, device_free, active, has_ended)
     if state.reservations.any_upcoming_on(state.fleet.ids[row]):
@@ -284,10 +296,12 @@ def _reservation_points(
     starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts)
     wait_starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts if plan.is_wait)
     ends = [plan.event.end_ms for plan in planned_starts]
+    # The active plans change only at these edges. A plan without an end adds a harmless extra 0.
     edges = sorted([0, *starts, *ends, until_ms])
     for from_ms, to_ms in pairwise(edge for edge in edges if edge <= until_ms):
-        # A planned start already has its own point. That of a wait is checked again, because it may
-        # count on a migration's victims, and `lookahead.booked_horizons` does not.
+        # Skip a reservation that starts together with a plan, because `time_points` has covered that time.
+        # A wait's start is the exception: its point may count a migration's victims as ended. Checking it
+        # again without them keeps this check as strict as `lookahead.booked_horizons`.
         is_checked = from_ms in starts and from_ms not in wait_starts
         first_ms = from_ms + 1 if is_checked else from_ms
         first, last = times.searchsorted((first_ms, to_ms)).tolist()
@@ -309,10 +323,11 @@ def project_row(
 def project_row_cached(
     state: State, row: int, at_ms: int, *, victims: bool = False
 ) -> tuple[Column, Column]:
-    """Return `project_row` from the `RowCache`. The arrays must not be modified."""
+    """Return `project_row`, cached by row, time and `victims`. The arrays must not be modified."""
     work.spend(15)
     points = state.caches.timelines.setdefault(row, {})
     if (at_ms, victims) not in points:
+        # If a reservation starts at that time, the spare capacity table already has the answer.
         if not victims and state.reservations.any_upcoming_on(state.fleet.ids[row]):
             times, free, device_free = booked_profile(state, row)
             index = times.searchsorted(at_ms)
@@ -327,7 +342,8 @@ def update_projections(
 ) -> None:
     """Update cached projections after an allocation starts (`sign` +1) or ends (-1).
 
-    Projections at or after its end time are unaffected. The allocation must not be a draw.
+    `rows` are the fleet rows that supply it, and `parts` its `(kind, amount, supplier)`. Projections at or
+    after its end time are unaffected. The allocation must not be a draw.
     """
     allocations = state.allocations
     ends_ms = allocations.get(allocation_row, "ends_ms")
@@ -357,6 +373,7 @@ def _projections_before(
     if state.caches.spare.size and spare_table(state).arrays.counts[row]:
         times, free, device_free = state.caches.spare.get(row)
         count = times.searchsorted(ends_ms or FOREVER_MS)
+        # These views put the kind or device first, so that one update reaches all the points.
         yield free[:count].T, device_free[:count].T
 
 
@@ -377,14 +394,17 @@ def min_free_during(
     The arrays are `(rows, kinds)` and `(rows, devices)`. The capacity of reservation `moving_id` and
     of the allocation rows in `ended` counts as free. The bookings in `expected` count as made.
     """
+    # An empty window stands for the instant `start_ms`.
     end_ms = max(end_ms, start_ms + 1)
     ends = release_times(state, slice(state.allocations.table.high_water), victims=False)
     if ended is not None:
         ends[ended] = start_ms
     bookings = state.reservations.bookings.during(start_ms, end_ms)
     if expected is not None:
+        # A booking without a supplier has row -1, and takes nothing.
         bookings = join_bookings(bookings, expected.where(expected.row >= 0))
-    # A booking that ends when it starts has no effect. If it is open, its capacity returns at once.
+    # Cancel the moving reservation's bookings in this copy, by ending them when they start. If one is
+    # open, its capacity returns at once.
     is_moving = bookings.reservation_id == moving_id
     bookings.end_ms[is_moving] = bookings.start_ms[is_moving]
     changes = booking_changes(bookings)
@@ -421,7 +441,11 @@ def _free_without(state: State, has_ended: NDArray[np.bool_]) -> tuple[Column, C
 
 
 def _deepest_dips(changes: Changes, row_count: int) -> Changes:
-    """Reduce changes to the largest net decrease of each row and slot."""
+    """Reduce changes to the largest net decrease of each row and slot.
+
+    Successive changes of +2, -5 and +4 have running totals of 2, -3 and 1, so the dip is -3. The
+    result's times have no meaning.
+    """
     cell_keys = changes.slots * row_count + changes.rows  # One number per (row, slot) pair.
     steps = accumulate(cell_keys, changes.times, changes.amounts)
     cells, firsts = np.unique(steps.keys, return_index=True)
@@ -433,8 +457,10 @@ def _deepest_dips(changes: Changes, row_count: int) -> Changes:
 def allocations_released_by(state: State, at_ms: int, *, victims: bool = False) -> Column:
     """Return the allocation rows whose quota is available to others by `at_ms`."""
     ends = release_times(state, slice(state.allocations.table.high_water), victims=victims)
+    # A draw is charged to its reservation, whose quota returns only when it closes.
     for reservation_id, draws in state.allocations.by_reservation.items():
         ends[list(draws)] = state.reservations.by_id[reservation_id].until_ms
+    # A migration is charged once, so leave out its replacement.
     return state.charged_rows(np.flatnonzero(ends <= at_ms))
 
 

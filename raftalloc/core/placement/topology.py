@@ -8,6 +8,10 @@ A hard rule filters nodes. A soft rule only ranks them: `pipeline` prefers the f
 
 For example, three zones have 2, 1 and 1 allocations with a label. Another one would give the first
 zone a skew of 2 and either other zone a skew of 1, so `max_skew=1` rules out the first.
+
+A rule's `key` is the attribute that defines its domains, and its `label` selects the allocations to
+count. `domains` is each row's domain number, or -1 if it lacks the attribute. `counts[domains]` then
+reads the last domain for such a row, so each use masks those rows separately.
 """
 
 from __future__ import annotations
@@ -84,7 +88,10 @@ def unknown_attributes(state: State, spec: PlacementSpec) -> tuple[str, ...]:
 
 
 def lacks_affinity_target(state: State, demand: Demand) -> bool:
-    """Return whether a hard affinity matches no allocation, which no fleet change can fix."""
+    """Return whether a hard affinity matches no allocation, which no fleet change can fix.
+
+    A request that carries the label itself is exempt, because it can be the first of its group.
+    """
     return any(
         not rule.anti
         and not rule.soft
@@ -103,10 +110,13 @@ def _within_skew(
     if not len(eligible_domains):
         return np.zeros(len(domains), np.bool_)
     counts = _domain_counts(state, capacity, demand, spread.label, domains)
+    # The new member counts only if it carries the label itself.
     added = 1 if spread.label in demand.spec.labels else 0
     min_count = int(counts[eligible_domains].min())
     if min_count and awaits_new_domain(state, demand, spread.key):
-        min_count = 0  # Otherwise the first machine to boot would take every member.
+        # Count the empty domain that an ordered node will open. Otherwise the domain whose machine boots
+        # first would take every member.
+        min_count = 0
     skew = counts[domains] + added - min_count
     within: Mask = (domains >= 0) & (skew <= spread.max_skew)
     return within
@@ -119,7 +129,7 @@ def _satisfies_affinity(
     domains = state.fleet.domains(affinity.key)
     counts = _domain_counts(state, capacity, demand, affinity.label, domains)
     has_domain: Mask = domains >= 0
-    if not len(counts):  # No node has the attribute.
+    if not len(counts):  # No node has the attribute: all pass anti-affinity, and none affinity.
         return ~has_domain if affinity.anti else has_domain
     if affinity.anti:
         no_match: Mask = ~has_domain | (counts[domains] == 0)
@@ -135,9 +145,11 @@ def _domain_counts(
 ) -> Column:
     """Count the allocations with a label in each domain, shape `(domains,)`."""
     work.spend(50 + len(domains) // 64)
+    # Preemption and backfill supply the counts of a future fleet in place of the live ones.
     by_node = capacity.label_counts.get(label)
     if by_node is None:
         by_node = count_by_node(state, label, demand.tenant)
+    # The members placed tentatively belong to this request, so they carry its labels.
     if label in demand.spec.labels and capacity.members_by_node is not None:
         by_node = by_node + capacity.members_by_node
     # The extra last element collects the nodes without a domain, whose number is -1.

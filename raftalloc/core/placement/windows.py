@@ -75,13 +75,14 @@ def possible_starts(
 ) -> Column:
     """Return ascending start times. An empty demand stands for whole nodes.
 
-    `window` is the earliest start and the duration, 0 meaning no end. The allocation rows in
-    `ended` count as gone.
+    `nodes` of the `eligible` nodes must each fit the demand. `agent_type` selects the quota. `window` is
+    the earliest start and the duration, 0 meaning no end. The allocation rows in `ended` count as gone.
     """
     from_ms, duration_ms = window
+    # Ignore preemption deadlines (`victims=False`), because a preemption can still be cancelled.
     ends = release_times(state, slice(state.allocations.table.high_water), victims=False)
     ends[ended] = from_ms
-    changes = _changes(state, ends)
+    changes = _future_changes(state, ends)
     starts = np.unique(np.append(changes.times[changes.amounts > 0], from_ms))
     starts = starts[(starts >= from_ms) & (starts < FOREVER_MS)]
     for requirement in (
@@ -97,7 +98,11 @@ def improving_runs(state: State, starts: Column, duration_ms: int) -> Iterator[l
 
     A caller can binary-search each run. Free capacity falls only when a booking starts, so a run ends
     where the window reaches another booking. A window without an end reaches all of them.
+
+    For example, a booking starts at 12:00 and the window lasts two hours. Starts at 9:00 and 10:00 form
+    one run, and starts at 11:00 and 13:00 the next.
     """
+    # For each start, count the bookings that begin before its window ends.
     bookings_reached = state.reservations.bookings.starts().searchsorted(starts + duration_ms)
     if not len(starts):
         return
@@ -108,11 +113,14 @@ def improving_runs(state: State, starts: Column, duration_ms: int) -> Iterator[l
         yield run.tolist()
 
 
-def _changes(state: State, ends: Column, quotas: Mask | None = None) -> Changes:
-    """Return all future changes or, given a mask of quota rows, those charged to them."""
+def _future_changes(state: State, ends: Column, quotas: Mask | None = None) -> Changes:
+    """Return all future changes or, given a mask of quota rows, those charged to them.
+
+    `ends` is each allocation row's release time.
+    """
     rows = np.flatnonzero(ends < FOREVER_MS)
     booked = state.reservations.bookings.columns
-    is_counted = booked.amount > 0
+    is_counted = booked.amount > 0  # Unused entries are all zero.
     if quotas is not None:
         rows = rows[quotas[state.allocations.table.columns["quota"][rows]]]
         is_counted &= quotas[booked.quota]
@@ -142,7 +150,10 @@ def _capacity_requirements(
 def _quota_requirements(
     state: State, agent_type: str, demand: Demand, nodes: int, ends: Column
 ) -> Iterator[_Requirement]:
-    """Require each hard limit on the quota's path to the root, as if it were a single row 0."""
+    """Require each hard limit on the quota's path to the root.
+
+    A limit is modeled as a fleet with the single row 0, whose free capacity is the quota that is left.
+    """
     quotas = state.quotas
     for quota in quotas.chain(quotas.charged_row(agent_type)):
         if quota in quotas.soft:
@@ -156,8 +167,8 @@ def _quota_requirements(
             in_subtree = np.zeros(len(quotas.parents), np.bool_)
             for row in work.counted(quotas.rows_in_order(), 2):
                 in_subtree[row] = quotas.in_subtree(row, quota)
-            changes = _changes(state, ends, in_subtree)
-            changes.rows[:] = 0
+            changes = _future_changes(state, ends, in_subtree)
+            changes.rows[:] = 0  # A change on any supplier affects that one row.
             yield _Requirement(np.zeros(1, np.int64), surplus, changes, 1)
 
 
@@ -194,7 +205,10 @@ def _count_blocked_rows(spans: _Spans, starts: Column) -> Column:
 def _blocked_spans(
     rows: Column, surplus: Column, changes: Changes, from_ms: int, duration_ms: int
 ) -> _Spans:
-    """Return the starts whose window would overlap a shortage of one kind."""
+    """Return the starts whose window would overlap a shortage of one kind.
+
+    A shortage from 11:00 to 12:00 rules out two-hour windows that start after 9:00 and before 12:00.
+    """
     changes = changes.select(np.isin(changes.rows, rows) & (changes.times < FOREVER_MS))
     # Each row begins with its current surplus. Changes before `from_ms` count as made by then.
     times = np.concatenate([np.zeros_like(rows), changes.times])
@@ -203,6 +217,7 @@ def _blocked_spans(
         times=np.maximum(times, from_ms),
         deltas=np.concatenate([surplus, changes.amounts]),
     )
+    # Steps are sorted by row and time. Each lasts until its row's next step, or forever.
     is_last_of_row = np.diff(steps.keys, append=-1) != 0
     step_ends = np.where(is_last_of_row, FOREVER_MS, np.roll(steps.times, -1))
     # This is the earliest start whose window reaches the step. A window without an end always does.

@@ -5,6 +5,9 @@ test independent of any one placement, and cheap enough to repeat for every vict
 are the members that fit on it. For example, with members of 4 CPUs, a node with 6 free has one
 slot. A victim of 1 CPU leaves it at one, and another of 1 CPU makes it two.
 
+A *candidate* is an allocation that could become a victim. A *claim* is the planned start of a request
+that has preempted. `kind` is a resource column, `node` a fleet row and `victim` an allocation row.
+
 Only capacity that stays free throughout the run counts. The trial starts from what is free now,
 with the earlier claims completed: their victims gone and their preemptors running. A node or
 provider that a reservation or planned start will need during the run has a *timeline*: its free
@@ -51,7 +54,8 @@ Timeline = list[tuple[int, Column, Column]]
 class Target:
     """One option of a request, to run from `start_ms` until `end_ms` (0 for no end).
 
-    `respects` selects the planned starts, other than claims, that it must not delay.
+    An option is the primary demand or an alternative. `respects` selects the planned starts, other than
+    claims, that it must not delay.
     """
 
     option: Queued
@@ -79,6 +83,7 @@ class CapacityTrial:
     """The capacity that stays free throughout a target's run.
 
     Attributes:
+        demand: The member that is being counted. `focus` changes it.
         holdings: What the candidates hold.
         nodes: The nodes that would fit a member if all the candidates ended.
         members_max: An upper bound on the members that those nodes would fit.
@@ -91,12 +96,14 @@ class CapacityTrial:
 
     def __init__(self, state: State, target: Target, candidates: Column) -> None:
         demand = target.demand
+        # A layout binds only the members of a gang.
         if not target.option.gang:
             demand = replace(demand, spec=replace(demand.spec, gang_layout=GANG_ANY))
         self._state = state
         self._target = target
         self.demand = demand
         self.free = FreeCapacity(state).copy()
+        # The timelines account for the future, so placement must not check it again.
         self.free.planned_starts = None
         self._complete_earlier_claims()
         self.domains = np.zeros(len(state.fleet.is_node), np.int64)
@@ -104,7 +111,7 @@ class CapacityTrial:
             self.domains = state.fleet.domains(demand.spec.gang_key)
         # Free capacity now and at each future commitment, for the rows that have any.
         self._timelines: dict[int, Timeline] = {}
-        # Candidates can already have a notice when a claim is planned again.
+        # When a claim is planned again, its victims are candidates that already have a preemption notice.
         has_notice = column(state, "preempt_ms").take(candidates) > 0
         self._notified = dict.fromkeys(candidates[has_notice].tolist())
         self._select_suppliers(candidates)
@@ -131,7 +138,9 @@ class CapacityTrial:
             for node_id in claim.amounts:
                 row = state.fleet.row(node_id)
                 if row >= 0:
-                    _subtract(state, claim, row, self.free.free[row], self.free.device_free[row])
+                    _subtract_plan(
+                        state, claim, row, self.free.free[row], self.free.device_free[row]
+                    )
 
     def _select_suppliers(self, candidates: Column) -> None:
         """Find the providers and nodes that could serve a member if every candidate ended."""
@@ -150,6 +159,7 @@ class CapacityTrial:
         self.domain_slots = self.sum_by_domain(self.slots)
 
     def _is_usable(self, row: int) -> bool:
+        """Return whether a member could use a fleet row. Other rows need no timeline."""
         return self.nodes[row] or any(row in rows for rows in self.providers.values())
 
     def slots_without(self, ended: Holdings | None) -> Column:
@@ -165,6 +175,7 @@ class CapacityTrial:
             return slots
         work.spend(50 + len(slots) // 20)
         if ended is not None:
+            # A shallow copy suffices, because the arrays that change are replaced.
             free = copy(free)
             free.free = free.free[:, : len(state.kinds)].copy(order="F")
             for kind, amounts in ended.totals.items():
@@ -186,7 +197,7 @@ class CapacityTrial:
 
     def members_on_nodes(self, slots: Column | None = None) -> int:
         """Count the members that the layout allows on `slots`, by default the current ones."""
-        if not self.demand.node_parts:
+        if not self.demand.node_parts:  # Nodes set no bound.
             return self._target.option.count
         totals = self.domain_slots if slots is None else self.sum_by_domain(slots)
         if self.demand.spec.gang_layout == GANG_STRICT_SPREAD:
@@ -212,8 +223,9 @@ class CapacityTrial:
     def is_needed(self, node: int, parts: list[Part], members: int) -> bool:
         """Return whether a node would certainly be short of `members` if a victim were spared.
 
-        `parts` are its `(kind, amount, supplier)`. False means only that this quick test cannot tell.
+        `parts` are the victim's `(kind, amount, supplier)`. False means only that this quick test cannot tell.
         """
+        # With a timeline, `free` is a minimum over time, to which the victim may not have added.
         if node < 0 or node in self._timelines:
             return False
         held = {kind: amount for kind, amount, _ in parts}
@@ -223,7 +235,10 @@ class CapacityTrial:
         )
 
     def has_spare_slots(self, members: int, /) -> bool:
-        """Return whether the members might still fit if some node took one less."""
+        """Return whether the members might still fit if some node took one less.
+
+        Under a strict layout, a node can lose a slot without changing the count, so assume that they might.
+        """
         is_strict = self.demand.spec.gang_layout in (GANG_STRICT_PACK, GANG_STRICT_SPREAD)
         return is_strict or self.members_on_nodes() > members
 
@@ -233,8 +248,12 @@ class CapacityTrial:
 
     def place(self, members: int, /) -> list[Placement] | None:
         """Place the members as the scheduler would."""
+        # `release` does not keep the scores up to date.
         self.free.score = score_rows(self.free.free, self.free.weights)
-        return place_gang(self._state, self.free, self.demand, members, members, 0)
+        # The end time does not matter, because `free` already holds for the whole run.
+        return place_gang(
+            self._state, self.free, self.demand, members, min_members=members, end_ms=0
+        )
 
     def release(self, victim: int, parts: list[Part], sign: int) -> None:
         """Free a victim's capacity (`sign` +1) or undo that (-1)."""
@@ -304,6 +323,7 @@ class CapacityTrial:
         starts += [plan.event.start_ms for plan in plans]
         if target.end_ms:
             starts = [start_ms for start_ms in starts if start_ms < target.end_ms]
+        # A commitment that begins before the run is checked at the run's start.
         times = [max(start_ms, target.start_ms) for start_ms in starts]
         if not times:
             return
@@ -314,16 +334,20 @@ class CapacityTrial:
         for at_ms, free, device_free in zip(*profile, strict=True):
             for plan in plans:
                 if plan.is_active(at_ms):
-                    _subtract(state, plan, row, free, device_free)
+                    _subtract_plan(state, plan, row, free, device_free)
             timeline.append((at_ms, free, device_free))
-        # The projections already omit notified candidates, but a trial starts without victims.
+        # The projections count notified candidates as ended, but a trial starts without victims. So take
+        # their capacity back at the future points. `release` frees it again if they are chosen.
         for victim in on_row:
             if victim in self._notified:
-                _release_on_row(state, victim, state.supplied_parts(victim), row, timeline[1:], -1)
+                _release_on_row(
+                    state, victim, state.supplied_parts(victim), row, timeline[1:], sign=-1
+                )
         self._timelines[row] = timeline
         self._take_minimum(row)
 
     def _take_minimum(self, row: int) -> None:
+        """Set a row's free capacity to the minimum over its timeline."""
         _, free, device_free = zip(*self._timelines[row], strict=True)
         work.spend(2 * len(free))
         self.free.free[row] = np.min(free, axis=0)
@@ -346,7 +370,9 @@ def _release_on_row(
             device_free[device] += sign * get(victim, "device_amount")
 
 
-def _subtract(state: State, plan: PlannedStart, row: int, free: Column, devices: Column) -> None:
+def _subtract_plan(
+    state: State, plan: PlannedStart, row: int, free: Column, devices: Column
+) -> None:
     """Subtract what a plan uses on a row from its free `(kinds,)` and `(devices,)` arrays."""
     node_id = state.fleet.ids[row]
     for kind, amount in plan.amounts[node_id].items():
@@ -359,7 +385,8 @@ def _release_all(state: State, capacity: FreeCapacity, rows: Column) -> None:
     """Free the capacity of many allocation rows at once."""
     if not len(rows):
         return
-    # A migration's replacement shares provider capacity with its original, so it is freed by part.
+    # A migration's replacement shares provider capacity with its original, so free only what it
+    # holds alone. `charged_rows` then leaves it out of the bulk update.
     replacements = rows[column(state, "replaces")[rows] != 0]
     for row in work.counted(replacements.tolist(), 15):
         for kind, amount, supplier in state.supplied_parts(row):

@@ -7,6 +7,8 @@ allocation table, the original's `replacement` and the replacement's `replaces` 
 An allocation's subpriority and gang are part of its *saved request*, whose string ID is in the `wish`
 column (0 for none). The `preempt_ms` column is a victim's deadline, and 0 before a notice. The *hourly
 cap* limits how many allocations each agent type may lose.
+
+Rows index the allocation table, and a mask has one element per row unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ def column(state: State, name: ColumnName) -> Column:
 
 
 def grade(state: State, row: int) -> int:
-    """Return an allocation's priority and subpriority as one number, its `victim_grade`."""
+    """Return an allocation's priority and subpriority as one number. Lower grades are preempted first."""
     get = state.allocations.get
     return victim_grade(get(row, "priority"), _saved_spec(state, get(row, "wish")))
 
@@ -50,7 +52,7 @@ def grades(state: State, rows: Column) -> Column:
     columns = state.allocations.table.columns
     saved = columns["wish"].take(rows)
     row_grades: Column = columns["priority"].take(rows).astype(np.int64) * GRADES_PER_CLASS
-    if not np.count_nonzero(saved):
+    if not np.count_nonzero(saved):  # Without a saved request, none has a subpriority.
         return row_grades + victim_grade(0, NO_PLACEMENT_SPEC)
     # The grade at priority 0 is the subpriority's part. Decode each saved request only once.
     saved_ids, indexes = distinct(saved.ravel())
@@ -72,7 +74,10 @@ def is_running(state: State) -> Mask:
 
 
 def is_preemptible(state: State, *, any_age: bool = False) -> Mask:
-    """Select the running allocations that are not protected, reserved, migrating or too young."""
+    """Select the running allocations that are not protected, reserved, migrating or too young.
+
+    Too young means within the minimum run time, which `any_age` ignores.
+    """
     mask = is_running(state)
     for name in _EXEMPTING_COLUMNS:
         mask &= column(state, name) == 0
@@ -89,6 +94,7 @@ def is_row_preemptible(state: State, row: int) -> bool:
 def is_candidate(state: State, *, any_age: bool = False) -> Mask:
     """Select `is_preemptible`, and both halves of the migrations that can be preempted.
 
+    A migration qualifies if neither half is exempt and its original is old enough. The older search in
     `rules1` does not use this. `any_age` ignores the minimum run time.
     """
     mask = is_preemptible(state, any_age=any_age)
@@ -115,8 +121,9 @@ def with_other_half(state: State, row: int) -> list[int]:
 
 
 def in_victim_order(state: State, rows: Column) -> Column:
-    """Sort allocation rows by lowest priority, then youngest."""
+    """Sort allocation rows by lowest grade, then latest grant, then highest ID."""
     columns = state.allocations.table.columns
+    # `lexsort` sorts by the last key first.
     keys = (-columns["id"][rows], -columns["granted_ms"][rows], grades(state, rows))
     ordered: Column = rows[np.lexsort(keys)]
     return ordered
@@ -124,6 +131,7 @@ def in_victim_order(state: State, rows: Column) -> Column:
 
 def hourly_victim_counts(state: State) -> dict[str, int]:
     """Return the number of victims in the current hour, by agent type."""
+    # Hours are fixed periods. Each agent type keeps one count, which is stale once its hour is over.
     hour = state.now_ms // HOUR_MS
     return {
         agent_type: count
@@ -134,7 +142,7 @@ def hourly_victim_counts(state: State) -> dict[str, int]:
 
 def is_under_hourly_cap(state: State) -> Mask:
     """Select the allocations whose agent type may lose more allocations this hour."""
-    cap = state.queue.settings.per_hour
+    cap = state.queue.settings.per_hour  # 0 means no cap.
     counts = hourly_victim_counts(state)
     capped = [state.strings.find(name) for name, count in counts.items() if 0 < cap <= count]
     if not capped:
@@ -143,7 +151,7 @@ def is_under_hourly_cap(state: State) -> Mask:
 
 
 def holders_of(state: State, rows: Column, kind: int) -> Column:
-    """Select the allocations that hold a resource kind."""
+    """Return those of the allocation `rows` that hold the kind in column `kind`."""
     owners, kinds, *_ = state.allocations.all_parts(rows)
     holders: Column = owners[kinds == kind]
     return holders
@@ -151,7 +159,7 @@ def holders_of(state: State, rows: Column, kind: int) -> Column:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Gang:
-    """The allocation rows of a gang, which cannot run with fewer than `minimum` of them."""
+    """The allocation rows of a gang, in victim order. It cannot run with fewer than `minimum` of them."""
 
     rows: list[int]
     minimum: int
@@ -174,7 +182,10 @@ class Gangs:
 
     @cached_property
     def sizes(self) -> Column:
-        """For each allocation row, how many allocations end if it is preempted."""
+        """For each allocation row, how many allocations end if it alone is chosen.
+
+        That is the whole gang if it is at its minimum, and otherwise 1. Migrations are not considered.
+        """
         sizes = np.ones(self._state.allocations.table.high_water, np.int64)
         for gang in self._by_saved_request.values():
             if len(gang.rows) <= gang.minimum:
@@ -182,7 +193,10 @@ class Gangs:
         return sizes
 
     def with_stranded(self, victims: Iterable[int]) -> list[int]:
-        """Return the victims, then the other members of gangs that they leave too small."""
+        """Return the victims, then the other members of gangs that they leave too small.
+
+        For example, in a gang of 4 with a minimum of 3, one victim ends alone but two end all four.
+        """
         ending = dict.fromkeys(victims)
         for gang in dict.fromkeys(map(self.of, ending)):
             if gang is None:
@@ -205,12 +219,12 @@ class Gangs:
         roles_by_gang: dict[tuple[int, int], list[Column]] = {}
         for group in work.counted(_group_by(rows, saved)):
             request = decode_saved_request(state.strings.text(saved.item(group[0])))
-            if request.gang_min:
+            if request.gang_min:  # It is 0 outside a gang.
                 roles_by_gang.setdefault((request.gang_id, request.gang_min), []).append(group)
         gangs = {}
         for (_, minimum), roles in work.counted(roles_by_gang.items()):
             members = np.concatenate(roles)
-            # A migrating member has two rows.
+            # A migrating member has two rows, so each raises the minimum number of rows by one.
             migrating = int(np.count_nonzero(column(state, "replaces")[members]))
             gang = Gang(in_victim_order(state, members).tolist(), minimum + migrating)
             for role_rows in roles:
@@ -228,7 +242,10 @@ def _group_by(rows: Column, keys: Column) -> list[Column]:
 
 
 def in_same_gangs(state: State, saved_requests: Iterable[int]) -> Mask:
-    """Select the allocations of the gangs that have these saved requests, in any role."""
+    """Select all members of the gangs that have these saved requests, given as string IDs.
+
+    If a gang's members differ, that includes those with another saved request.
+    """
 
     def load(key: int) -> SavedRequest:
         return decode_saved_request(state.strings.text(key))
@@ -238,9 +255,11 @@ def in_same_gangs(state: State, saved_requests: Iterable[int]) -> Mask:
     sizes_by_gang = {request.gang_id: request.gang_size for request in map(load, keys)}
     work.spend(len(saved) // 100)
     is_member = np.isin(saved, keys)
+    # Leave out replacements, so that a migrating member counts once.
     member_count = np.count_nonzero(column(state, "replaces")[is_member] == 0)
     if member_count == sum(sizes_by_gang.values()):
         return is_member  # These are all the members, so there is no other role to search for.
+    # Decode every distinct saved request in the table, to find the other roles.
     in_use = work.counted(np.flatnonzero(np.bincount(saved)).tolist(), 1)
     keys_of_all_roles = [key for key in in_use if key and load(key).gang_id in sizes_by_gang]
     return np.isin(saved, keys_of_all_roles)
