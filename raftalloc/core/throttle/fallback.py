@@ -19,7 +19,12 @@ from raftalloc.core.state.throttle.limits import MILLI, Limit, join_subject
 
 
 class SetAside(NamedTuple):
-    """What all shares can take from a bucket. `refill` is in the unit of `Bucket.rate`."""
+    """What all shares can take from a bucket.
+
+    Attributes:
+        refill: Thousandths of a token per period of that bucket, like `Bucket.rate`.
+        burst: Whole tokens.
+    """
 
     refill: int
     burst: int
@@ -58,7 +63,8 @@ def set_aside(spec: LimitSpec, rate: Rate) -> SetAside:
     candidates = [other for other in spec.rates if other.dimension == rate.dimension]
     if not candidates:
         return _NOTHING
-    # A client obeys all of its buckets, so any one of them bounds it.
+    # A client obeys all of its buckets, so any one of them bounds it. Take the one with the nearest
+    # period, and convert its refill to the period of `rate`.
     source = min(candidates, key=lambda other: abs(other.period_ms - rate.period_ms))
     refill_per_source_period = source.amount * MILLI * spec.fallback_percent // 100
     refill = -(-refill_per_source_period * rate.period_ms // source.period_ms)  # Rounded up.
@@ -67,7 +73,10 @@ def set_aside(spec: LimitSpec, rate: Rate) -> SetAside:
 
 
 def lessee(record: RateDrawn) -> str:
-    """Return a lease's key. It includes the principal because a lease outlives its holder."""
+    """Return the key of the lease for a holder's draw.
+
+    It includes the principal because a lease outlives its holder, whose ID another client could reuse.
+    """
     return join_subject(record.principal, record.holder)
 
 
@@ -76,8 +85,9 @@ def can_lease(limits: Sequence[Limit], record: RateDrawn) -> bool:
     return all(_has_share(limit, lessee(record)) for limit in limits if limit.spec.rates)
 
 
-def _has_share(limit: Limit, key: str) -> bool:
+def _has_share(limit: Limit, lease_key: str) -> bool:
+    """Return whether a lease can be granted or renewed. `leased_spec` sized the current leases."""
     if limit.leases and share(limit.leased_spec) != share(limit.spec):
         return False  # Shares of the old size must run out first.
-    others = sum(other != key for other, _ in limit.leases)
-    return others < limit.spec.fallback_clients
+    other_leases = sum(key != lease_key for key, _until_ms in limit.leases)
+    return other_leases < limit.spec.fallback_clients

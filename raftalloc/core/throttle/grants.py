@@ -2,7 +2,7 @@
 
 Two resource kinds grant a rate: `api_quota` is per minute, and `query_capacity` is per second. The
 rate applies to the limit named by the kind's subtype (`api_quota.llm` applies to `llm`), or else to
-the limit named after the allocation's supplier.
+the limit named after the allocation's *supplier*: the provider in the fleet that the amount came from.
 
 Rates are read from the allocation table and the usage totals on demand. Granting, resizing and
 ending an allocation therefore need no hook, on either the slow path or the fast path.
@@ -22,7 +22,9 @@ _CALLS: Final = "api_quota"
 _QUERIES: Final = "query_capacity"
 _QUERIES_SUFFIX: Final = f".{_QUERIES}"
 _PERIODS_PER_MINUTE: Final = {_CALLS: 1, _QUERIES: 60}
+"""Converts an amount of each kind, which is already in thousandths, to a rate per minute."""
 PLAIN_KINDS: Final = (_CALLS, _QUERIES)
+"""The kinds that grant a rate, without a subtype."""
 
 
 class Grant(NamedTuple):
@@ -40,6 +42,7 @@ def list_grants(state: State, allocation_id: int) -> Iterator[Grant]:
         return
     for column, amount, supplier in state.allocations.parts(row):
         kind = state.kinds.names[column]
+        # Any other kind, such as CPU, gives 0 and is skipped.
         rate = amount * _PERIODS_PER_MINUTE.get(base_kind(kind), 0)
         if rate:
             yield Grant(kind, _limit_name(state, kind, supplier), rate)
@@ -54,24 +57,29 @@ def granted_rates(state: State, allocation_id: int) -> dict[str, int]:
 
 
 def reserved_rate(state: State, name: str) -> int:
-    """Return the total rate that allocations have been granted on a limit."""
+    """Return the total rate that allocations have been granted on the limit `name`.
+
+    This adds the use of the subtype `name` to the use of the plain kinds on the supplier `name`.
+    """
     total = 0
     fleet = state.fleet
     quotas = state.quotas
     # The limit can be named after a supplier, with or without the suffix that `_limit_name` adds.
-    suppliers = dict.fromkeys(map(fleet.row, (name, name.removesuffix(_QUERIES_SUFFIX))))
+    # The dictionary drops the duplicate. An unknown supplier or kind has the row or column -1.
+    supplier_rows = dict.fromkeys(map(fleet.row, (name, name.removesuffix(_QUERIES_SUFFIX))))
     for kind, periods in _PERIODS_PER_MINUTE.items():
         subtype_column = state.kinds.column(f"{kind}.{name}")
         if subtype_column >= 0:
+            # The root quota's use is that of all allocations.
             total += periods * quotas.used.item(quotas.row(ROOT), subtype_column)
-        for row in suppliers:
+        for row in supplier_rows:
             if row >= 0 and _limit_name(state, kind, row) == name:
                 total += periods * fleet.matrix.used.item(row, state.kinds.column(kind))
     return total
 
 
 def _limit_name(state: State, kind: str, supplier: int) -> str:
-    """Return a kind's subtype or, without one, the name of its supplier."""
+    """Return a kind's subtype or, without one, the name of the supplier in that row of the fleet."""
     _, _, subtype = kind.partition(".")
     if subtype:
         return subtype

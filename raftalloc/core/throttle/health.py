@@ -43,36 +43,47 @@ from raftalloc.core.state.throttle.limits import Health, Provider
 from raftalloc.core.throttle.circuits import Membership
 
 PAUSE_MS_DEFAULT: Final = 1_000
+"""The pause after a 429 without a Retry-After."""
 PAUSE_MS_MAX: Final = 3_600_000
 PROBE_POLL_MS: Final = 500
+"""How soon a caller asks again while it awaits the result of another's probe."""
+_NO_END: Final = 0
+"""The `until_ms` of a breaker that is not open."""
 _SEVERITY: Final = (throttle.PAUSED, throttle.BREAKER_OPEN, throttle.BILLING)
 """Mildest first. A caller that several circuits stop is given the most severe reason."""
 
 
 def check(member: Membership, holder: str, now_ms: int, *, may_probe: bool) -> Throttled | None:
-    """Return the reason that the provider takes no call from this holder, if any."""
+    """Return the reason that the provider takes no call from this holder, if any.
+
+    `member` has the caller's circuits. With `may_probe`, None can also mean that the call is let
+    through a stop as a probe.
+    """
     if member.provider.is_healthy(now_ms):
         return None
-    probes = member.provider.spec().breaker.probes if may_probe else 0
+    probes_needed = member.provider.spec().breaker.probes if may_probe else 0
     stops = []
     for circuit, health in member.healths():
-        if stop := _check_circuit(health, holder, probes, now_ms):
+        if stop := _check_circuit(health, holder, probes_needed, now_ms):
             stops.append(replace(stop, scope=circuit.label))
     return max(
         stops, key=lambda stop: (_SEVERITY.index(stop.reason), stop.retry_after_ms), default=None
     )
 
 
-def _check_circuit(health: Health, holder: str, probes: int, now_ms: int) -> Throttled | None:
+def _check_circuit(
+    health: Health, holder: str, probes_needed: int, now_ms: int
+) -> Throttled | None:
     """Return why one circuit stops a call, if it does.
 
-    `probes` is the number of successes that close a half-open breaker, or 0 if this call may not probe.
+    `probes_needed` successes close a half-open breaker. It is 0 if this call may not probe.
     """
     if not health.is_stopped(now_ms):
         return None
     other_probes = sum(other != holder for other in health.probers)
-    # A block or a long pause admits one probe at a time.
-    is_probe = probes > 0 and not other_probes and health.is_probe_due(now_ms)
+    # A block or a long pause admits one probe at a time, from `health.probe_ms` on. That time is 0 for
+    # a short pause, which is never probed.
+    is_probe = probes_needed > 0 and not other_probes and health.is_probe_due(now_ms)
     if health.billing_error and not is_probe:
         return Throttled(throttle.BILLING)
     paused_ms = health.paused_until_ms - now_ms
@@ -85,7 +96,7 @@ def _check_circuit(health: Health, holder: str, probes: int, now_ms: int) -> Thr
     if paused_ms > 0 and not is_probe:
         return Throttled(throttle.PAUSED, paused_ms)
     # While half-open, `counts.calls` is the probes that have succeeded. Admit no more than are needed.
-    if health.breaker == HALF_OPEN and health.counts.calls + other_probes >= probes:
+    if health.breaker == HALF_OPEN and health.counts.calls + other_probes >= probes_needed:
         return Throttled(throttle.BREAKER_OPEN, PROBE_POLL_MS)
     return None
 
@@ -128,14 +139,20 @@ def count_probe_success(
     if provider.health_of(circuit).breaker == HALF_OPEN:
         yield CallsReported(provider.name, 1, 0, *circuit)  # One success, no failure.
         if provider.health_of(circuit).counts.calls >= provider.spec().breaker.probes:
-            yield BreakerChanged(provider.name, CLOSED, "PROBES_SUCCEEDED", 0, *circuit)
+            yield BreakerChanged(provider.name, CLOSED, "PROBES_SUCCEEDED", _NO_END, *circuit)
 
 
 def on_deadline(provider: Provider, circuit: Circuit, now_ms: int) -> HealthEvent | CircuitRemoved:
-    """Start probing an open breaker, forget an idle circuit, or step toward the full rate."""
+    """Start probing an open breaker, forget an idle circuit, or step toward the full rate.
+
+    A circuit has one timer. Unless it is the breaker's, it is the time to remove a narrower circuit,
+    or to raise the rate of the whole provider, which is the only circuit that has a rate.
+    """
     health = provider.health_of(circuit)
     if 0 < health.open_until_ms <= now_ms:
-        return BreakerChanged(provider.name, HALF_OPEN, "TIMEOUT", 0, *circuit, health.opened_by)
+        return BreakerChanged(
+            provider.name, HALF_OPEN, "TIMEOUT", _NO_END, *circuit, health.opened_by
+        )
     if circuit != WHOLE_PROVIDER:
         return CircuitRemoved(provider.name, *circuit)
     percent = provider.health.percent + provider.spec().adaptive.increase_percent
@@ -146,9 +163,10 @@ def on_policy_changed(provider: Provider, now_ms: int) -> Iterator[HealthEvent]:
     """Bring the breaker and the rate within a new configuration."""
     spec = provider.spec()
     for circuit, health in [(WHOLE_PROVIDER, provider.health), *provider.circuits.items()]:
+        # The new policy may need fewer successful probes than there have been already.
         probes_done = health.breaker == HALF_OPEN and health.counts.calls >= spec.breaker.probes
         if probes_done or (spec.breaker.disabled and health.breaker != CLOSED):
-            yield BreakerChanged(provider.name, CLOSED, "OPERATOR", 0, *circuit)
+            yield BreakerChanged(provider.name, CLOSED, "OPERATOR", _NO_END, *circuit)
     floor = 100 if spec.adaptive.disabled else spec.adaptive.min_percent
     if provider.health.percent < floor:
         yield adapt(provider, floor, "OPERATOR", now_ms)
@@ -158,12 +176,14 @@ def resume(provider: Provider, circuit: Circuit) -> Iterator[HealthEvent]:
     """Clear a circuit's block, pause, breaker and rate cut, at an operator's request."""
     yield ProviderResumed(provider.name, *circuit)
     if provider.health_of(circuit).breaker != CLOSED:
-        yield BreakerChanged(provider.name, CLOSED, "OPERATOR", 0, *circuit)
+        yield BreakerChanged(provider.name, CLOSED, "OPERATOR", _NO_END, *circuit)
+    # Only the whole provider's rate is ever cut, so the event needs no circuit.
     if provider.health_of(circuit).percent < 100:
         yield RateAdapted(provider.name, 100, "OPERATOR")
 
 
 def pause_ms(feedback: Feedback) -> int:
+    """Return the length of the pause that a 429 or Retry-After causes."""
     return min(feedback.retry_after_ms or PAUSE_MS_DEFAULT, PAUSE_MS_MAX)
 
 
@@ -175,8 +195,9 @@ def cut_rate(provider: Provider, until_ms: int, now_ms: int) -> Iterator[HealthE
     if adapts and now_ms >= health.episode_until_ms:
         lowered = health.percent * (100 - spec.adaptive.decrease_percent) // 100
         percent = max(spec.adaptive.min_percent, lowered)
-        # Tokens granted before the cut can still be spent, and their 429s say nothing new.
-        yield adapt(provider, percent, "RATE_LIMITED", now_ms, until_ms + throttle.SPEND_MS)
+        # Tokens granted before the cut can be spent for `SPEND_MS`, and their 429s say nothing new.
+        episode_until_ms = until_ms + throttle.SPEND_MS
+        yield adapt(provider, percent, "RATE_LIMITED", now_ms, episode_until_ms)
 
 
 def adapt(

@@ -23,6 +23,8 @@ def check_throttle(throttle: Throttle) -> Iterator[str]:
             yield from (f"rate limit {name}: {problem}" for problem in check(provider))
     if configured != throttle.limit_count:
         yield f"{configured} rate limits are configured, but {throttle.limit_count} are counted"
+    # `timers` recomputes every deadline from the records, with 0 for an unset one. The earliest must
+    # be at the top of the heap.
     set_timers = ((at_ms, kind, subject) for at_ms, kind, subject in throttle.timers() if at_ms)
     first = min(set_timers, default=None)
     if throttle.deadlines.first() != first:
@@ -31,15 +33,17 @@ def check_throttle(throttle: Throttle) -> Iterator[str]:
 
 def _check_holds(provider: Provider) -> Iterator[str]:
     """Recompute each scope's held and prepaid totals, and the indexes of waiters, from the holders."""
-    sums: dict[str, tuple[Vector, Vector]] = {}
+    recomputed: dict[str, tuple[Vector, Vector]] = {}
     sleepers = Sleepers()
     for record in provider.holders.values():
+        # `occupied` is the hold without its prepaid part, plus a slot for each running call.
         if record.held or record.running:
             for scope in record.scopes:
-                held, prepaid = sums.get(scope, ((), ()))
+                held, prepaid = recomputed.get(scope, ((), ()))
                 held = add_costs(held, occupied(record))
                 prepaid = add_costs(prepaid, record.prepaid)
-                sums[scope] = held, prepaid
+                recomputed[scope] = held, prepaid
+        # A waiting holder either sleeps until it is woken, or polls. Each sort has its own index.
         if record.sleeps_for:
             sleepers.add(record)
     totals = {
@@ -47,10 +51,11 @@ def _check_holds(provider: Provider) -> Iterator[str]:
         for scope, limit in provider.limits.items()
         if limit.held or limit.prepaid
     }
-    if sums != totals:
-        yield f"the holds sum to {sums}, but the limits record {totals}"
+    if recomputed != totals:
+        yield f"the holds sum to {recomputed}, but the limits record {totals}"
     if provider.sleepers != sleepers:
         yield "the index of sleepers is out of date"
+    # A claim is the tokens that a waiter keeps from those behind it. `claimants` has only pollers.
     polling = (
         record for record in provider.holders.values() if record.claim and not record.sleeps_for
     )
@@ -62,16 +67,20 @@ def _check_limits(provider: Provider) -> Iterator[str]:
     for scope, limit in provider.limits.items():
         if any(bucket.tokens > bucket.burst for bucket in limit.buckets):
             yield f"scope {scope!r} is above its burst"
+        # `leased_spec` is the configuration under which the leases were issued.
         if len(limit.leases) > limit.leased_spec.fallback_clients:
             yield f"scope {scope!r} has more fallback leases than shares"
+        # A tenant's copy of an agent's limit must equal the original. Any other scope maps to itself.
         _, configured_scope = split_tenant(scope)
         if limit.spec != provider.spec(configured_scope):
             yield f"scope {scope!r} differs from the limit that it copies"
-        if limit.is_configured == bool(limit.sweep_ms):
+        has_removal_timer = bool(limit.sweep_ms)
+        if limit.is_configured == has_removal_timer:
             yield f"scope {scope!r} must be either configured or due for a sweep"
 
 
 def _check_health(provider: Provider) -> Iterator[str]:
+    """Check that the rate is in bounds, and that timers and probes exist only in their own states."""
     health = provider.health
     if not provider.spec().adaptive.min_percent <= health.percent <= 100:
         yield f"the rate of {health.percent}% is out of bounds"
@@ -80,6 +89,7 @@ def _check_health(provider: Provider) -> Iterator[str]:
     for circuit_health in (health, *provider.circuits.values()):
         if (circuit_health.breaker == OPEN) != bool(circuit_health.open_until_ms):
             yield "the breaker's timer does not match its state"
+        # Probes test a half-open breaker, or a block or long pause, which sets `probe_ms`.
         is_probed = circuit_health.breaker == HALF_OPEN or circuit_health.probe_ms
         probers = circuit_health.probers
         has_lost_holder = any(holder not in provider.holders for holder in probers)

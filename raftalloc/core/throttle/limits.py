@@ -1,4 +1,9 @@
-"""Decide the operator's commands on rate limits."""
+"""Decide the operator's commands on rate limits.
+
+A command's `name` is the provider, and its `scope` selects one of that provider's limits: "" for all
+callers, `quota:NAME` or `agent:ID`. Each decision yields events, which are applied at once, and
+returns the outcome.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ from raftalloc.core.throttle.circuits import circuits_within
 
 
 def set_limit(state: State, command: SetRateLimit) -> Decision:
+    """Create or replace a limit. Only a new one needs its quota to exist, and room in the table."""
     name = command.name
     scope = command.scope
     quota = scope.removeprefix(QUOTA_PREFIX)
@@ -31,12 +37,14 @@ def set_limit(state: State, command: SetRateLimit) -> Decision:
         return Rejection(rejections.UNKNOWN_QUOTA, "limit.quota", quota)
     if is_new and state.throttle.limit_count >= LIMITS_MAX:
         return Rejection(rejections.THROTTLE_FULL, "limit", name, (("limit", LIMITS_MAX),))
+    # This stores the provider if it is new, so the next line can look it up.
     yield RateLimitSet(name, scope, command.spec)
     yield from health.on_policy_changed(state.throttle.providers[name], state.now_ms)
     return Outcome(DONE)
 
 
 def delete_limit(state: State, command: DeleteRateLimit) -> Decision:
+    """Remove a limit's rates. Its buckets stay until they have refilled; see `timers`."""
     if not state.throttle.provider(command.name).spec(command.scope).rates:
         return unknown_limit(command.name, command.scope)
     yield RateLimitDeleted(command.name, command.scope)
@@ -45,6 +53,10 @@ def delete_limit(state: State, command: DeleteRateLimit) -> Decision:
 
 
 def resume_provider(state: State, command: ResumeProvider) -> Decision:
+    """Lift the stops that errors caused, from all circuits or from those within `command.quotas`.
+
+    A circuit is a set of calls that are stopped together; see `circuits`.
+    """
     if command.name not in state.throttle.providers:
         return unknown_limit(command.name)
     provider = state.throttle.providers[command.name]

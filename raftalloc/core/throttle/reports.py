@@ -3,8 +3,14 @@
 *Feedback* is what a client saw of the provider: successes, failures, 429s and billing errors. A *circuit*
 is a set of calls that errors can stop together, and a *probe* is a trial call through such a stop.
 
-With the rule `contained_errors`, this identifies the caller and the circuits that it was probing,
-and passes a `Report` to `containment`. Without it, all feedback applies to the whole provider.
+With the rule `contained_errors`, the caller's `Route` (the limits that apply to it) gives its
+`Membership` (the circuits that it belongs to). These go to `containment` in a `Report`, with:
+
+    probe_result     how the caller's probe ended, or `NO_PROBE`
+    probed_circuits  the circuits that this probe was testing
+
+Without that rule, all feedback applies to the whole provider. The `principal` is the authenticated
+client, which can have many holders.
 """
 
 from __future__ import annotations
@@ -36,7 +42,10 @@ from raftalloc.core.throttle.containment import Report, apply_report
 def report_draw(
     state: State, provider: Provider, route: Route | Rejection, command: DrawRate, principal: str
 ) -> Iterator[ThrottleEvent]:
-    """Apply the feedback and the probe result in a limiter's draw."""
+    """Apply the feedback and the probe result in a limiter's draw.
+
+    `route` is a rejection if the caller may not draw, for example because its allocation has ended.
+    """
     now_ms = state.now_ms
     holder = command.holder
     if not state.rules.contained_errors:
@@ -45,15 +54,18 @@ def report_draw(
         return
     previous = provider.holders.get(holder)
     if isinstance(route, Rejection):
-        # The last call of an allocation can end after the allocation does.
+        # The last call of an allocation can end after the allocation does, so its feedback still
+        # counts. Only a holder that last drew under an allocation has `ALLOCATION_RANK`.
         if previous is None or previous.rank != ALLOCATION_RANK:
             return
         route = recorded_route(provider, previous)
-    member = Membership(state, route, holder)
-    has_probed = previous and previous.probe and command.probe != throttle.PROBE_RUNNING
-    probed = _probed_by(member, holder) if has_probed else []
-    probe = command.probe if probed else NO_PROBE
-    report = Report(member, principal, command.feedback, probe, probed, now_ms)
+    # A caller without an agent ID is identified by its limiter.
+    membership = Membership(state, route, default_agent=holder)
+    # `previous.probe` says that the holder was granted a probe, and `command.probe` how it is going.
+    has_probe_ended = previous and previous.probe and command.probe != throttle.PROBE_RUNNING
+    probed_circuits = _probed_by(membership, holder) if has_probe_ended else []
+    probe_result = command.probe if probed_circuits else NO_PROBE
+    report = Report(membership, principal, command.feedback, probe_result, probed_circuits, now_ms)
     yield from apply_report(state, report)
 
 
@@ -64,34 +76,41 @@ def report_settlement(
     now_ms = state.now_ms
     feedback = command.feedback
     permit = provider.holders.get(command.permit_id)
-    probe = _probe_result(feedback)
+    probe_result = _probe_result(feedback)
     if not state.rules.contained_errors:
         yield from health.report(provider, feedback, principal, now_ms)
         # An expired permit is no longer listed as a prober, but its success still counts.
-        if not permit and probe == throttle.PROBE_SUCCEEDED:
+        if not permit and probe_result == throttle.PROBE_SUCCEEDED:
             yield from health.count_probe_success(provider)
         else:
-            yield from health.report_probe(provider, command.permit_id, probe, now_ms)
+            yield from health.report_probe(provider, command.permit_id, probe_result, now_ms)
         return
     route: Route | Rejection
     if permit:
         route = recorded_route(provider, permit)
     else:
+        # The expired permit's route is gone, so find it again from the caller in the settlement.
         caller = command.caller
-        if not caller.agent_type:  # The settlement names no caller.
+        if not caller.agent_type:  # It names none, so assume one of the default quota.
             caller = Caller(provider.name, agent_id="", agent_type=DEFAULT, priority=MEDIUM)
         route = find_route(state, provider.name, caller, principal)
     if isinstance(route, Rejection):
         return
-    member = Membership(state, route, principal)
+    # A permit lasts for one call, so a caller without an agent ID is identified by its principal.
+    membership = Membership(state, route, default_agent=principal)
     # The result of an expired permit counts as a probe of whatever awaits one. Otherwise a stop would
     # never end if every probe outlasted its permit.
-    probed = _probed_by(member, command.permit_id) if permit else member.awaiting_probe(now_ms)
-    if probed:
-        feedback = replace(feedback, successes=0, failures=0)  # The outcome counts as the probe's.
+    probed_circuits = (
+        _probed_by(membership, command.permit_id) if permit else membership.awaiting_probe(now_ms)
+    )
+    if probed_circuits:
+        # Unlike a draw, a settlement has no field for its probe: `probe_result` came from these
+        # counts. `containment` adds it to them, which would count the one call twice.
+        feedback = replace(feedback, successes=0, failures=0)
     else:
-        probe = NO_PROBE
-    yield from apply_report(state, Report(member, principal, feedback, probe, probed, now_ms))
+        probe_result = NO_PROBE
+    report = Report(membership, principal, feedback, probe_result, probed_circuits, now_ms)
+    yield from apply_report(state, report)
 
 
 def _probe_result(feedback: Feedback) -> int:
@@ -103,7 +122,10 @@ def _probe_result(feedback: Feedback) -> int:
     return NO_PROBE
 
 
-def _probed_by(member: Membership, holder: str) -> list[Circuit]:
+def _probed_by(membership: Membership, holder: str) -> list[Circuit]:
+    """Return the caller's circuits that still list this holder as a prober."""
     return [
-        circuit for circuit, circuit_health in member.healths() if holder in circuit_health.probers
+        circuit
+        for circuit, circuit_health in membership.healths()
+        if holder in circuit_health.probers
     ]

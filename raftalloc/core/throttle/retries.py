@@ -1,8 +1,8 @@
 """Recognize a retry that would change nothing, which the leader answers without a log entry.
 
 The leader rehearses the decision without applying its events. If it would only throttle the holder
-again for the same wait, the answer is returned directly. A grant, a charge or a renewal always goes
-to the log.
+again for the same wait, or refuse a permit that cannot be granted in time, the answer is returned
+directly. A grant, a charge or a renewal always goes to the log: these functions then return None.
 
 Only clients that can *sleep*, that is, wait for the leader to wake them, get such answers. A holder's
 *record* is its latest `RateDrawn` event.
@@ -26,13 +26,18 @@ _INCIDENTAL: Final = (
     "sequence", "expires_ms", "charged", "fresh", "reason", "retry_after_ms", "earliest_ms", "claim",
     "claim_until_ms", "asleep_since_ms", "deadline_ms",
 )  # fmt: skip
-"""The fields in which two records of the same wait may differ."""
+"""The fields in which two records of the same wait may differ.
+
+`_is_repeat` checks `reason`, `charged` and `deadline_ms` separately.
+"""
 
 
 def repeat_draw(state: State, command: DrawRate, principal: str, now_ms: int) -> RateDrawn | None:
     """Return the record that a draw would write, if it is only throttled again as before."""
     name = provider_name(state, command.caller, command.holder)
     previous = state.throttle.provider(name).holders.get(command.holder)
+    # `previous.reason` is set if the last draw was throttled. `billing.keep` asks to keep a hold on a
+    # budget, which needs renewing.
     if not (command.sleep and previous and previous.reason) or command.billing.keep:
         return None
     record, _ = _rehearse(draws.draw(state, command, principal, now_ms), previous)
@@ -52,6 +57,7 @@ def repeat_acquire(
     if throttled is None:
         return None
     stays_asleep = record is not None
+    # `earliest_ms` is a duration: the shortest possible wait.
     would_time_out = throttled.earliest_ms > command.timeout_ms
     return throttled if stays_asleep or would_time_out else None
 
@@ -73,6 +79,7 @@ def _rehearse(
             return None, None
         if isinstance(event, RateDrawn) and previous and _is_repeat(event, previous):
             record = event
+        # `CallThrottled` only feeds statistics, so it can be dropped. Any other event needs the log.
         elif not isinstance(event, CallThrottled):
             return None, None
 
@@ -85,7 +92,9 @@ def _is_repeat(record: RateDrawn, previous: RateDrawn) -> bool:
     is_polling = record.claim and not record.sleeps_for
     if is_polling or draws.needs_renewal(record) or record.fallback_until_ms:
         return False
+    # The deadline is recomputed from each draw's timeout, so it drifts by the time in transit.
     if abs(record.deadline_ms - previous.deadline_ms) > DEADLINE_SLACK_MS:
         return False
+    # Copy the incidental fields from the old record, so that only the others are compared.
     incidental = {name: getattr(previous, name) for name in _INCIDENTAL}
     return replace(record, **incidental) == previous

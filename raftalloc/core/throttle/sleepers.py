@@ -36,23 +36,29 @@ def sleep_ms(state: State, record: RateDrawn, now_ms: int) -> int:
     """Return the expected time until a draw would change a sleeper's state, or 0 if it would now."""
     route = current_route(state, record)
     need = record.sleeps_for
+    # Wake it if a draw would now be rejected, or would queue on other limits.
     if isinstance(route, Rejection) or route.scopes != record.scopes:
         return 0
     limits = route.limits(state, now_ms)
-    if check_cost(record.name, limits, need):
+    if check_cost(record.name, limits, need):  # A rejection: the cost is now too large.
         return 0
-    soonest_ms = earliest_ms(limits, need)
+    # Both are durations. `shortest_wait_ms` is a lower bound, and only tests the deadline. `wait_ms`
+    # is the estimate to return.
+    shortest_wait_ms = earliest_ms(limits, need)
     member = Membership.of(state, route, record)
+    # As in a draw, a holder whose probe is still running may not start another.
     if blocked := health.check(member, record.holder, now_ms, may_probe=not record.probe):
         wait_ms = blocked.retry_after_ms if _sleeps_through(route.provider, record, blocked) else 0
-        soonest_ms = max(soonest_ms, wait_ms)
+        shortest_wait_ms = max(shortest_wait_ms, wait_ms)
     else:
+        # Try the draw at the holder's place in the queue (`tag`). The result is not stored.
         queue = FairQueue(route, limits, record.holder, now_ms, record.tag)
         turn = queue.take(need, need, wait=True, may_sleep=True)
         is_unchanged = turn.sleeps and turn.claim.depth == record.claim_depth
         wait_ms = turn.throttled.retry_after_ms if turn.throttled and is_unchanged else 0
     # A call that cannot be admitted by its deadline is woken now, so that it fails early.
-    would_time_out = 0 < record.deadline_ms < now_ms + soonest_ms - DEADLINE_SLACK_MS
+    # A `deadline_ms` of 0 means no deadline.
+    would_time_out = 0 < record.deadline_ms < now_ms + shortest_wait_ms - DEADLINE_SLACK_MS
     return 0 if would_time_out else wait_ms
 
 
@@ -65,6 +71,7 @@ def _sleeps_through(provider: Provider, record: RateDrawn, blocked: Throttled) -
     """
     if blocked.reason != throttle.PAUSED:
         return False
+    # `awaited_scope` is the widest limit that it claims or, without a claim, the pause that it awaits.
     is_same_scope = blocked.scope == awaited_scope(record)
     if not record.claim:
         return is_same_scope
@@ -79,7 +86,10 @@ def _sleeps_through(provider: Provider, record: RateDrawn, blocked: Throttled) -
 
 
 def drop_claims(state: State, command: DropClaims) -> Decision:
-    """Take those of the named holders that still sleep out of the queue."""
+    """Take those of the named holders that still sleep out of the queue.
+
+    The command names sleepers that no longer listen, whose claims would keep tokens from others.
+    """
     for holder in command.holders:
         if holder in state.throttle.provider(command.name).sleepers.records:
             yield ClaimDropped(command.name, holder)

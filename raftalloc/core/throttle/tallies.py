@@ -28,7 +28,7 @@ TALLIES_MAX: Final = 16_384
 """Per provider. Beyond this, the least recently reported is forgotten."""
 WITNESSES_MAX: Final = 8
 _REMOVALS_MAX: Final = 8
-"""Tallies removed per report. A report adds at most half as many."""
+"""Tallies removed per report. A report adds at most four, so removal keeps up."""
 _EMPTY: Final = Tally()
 _HEALTHY_MS: Final = attrgetter("healthy_ms")
 
@@ -38,22 +38,25 @@ def count(provider: Provider, event: CallsReported, now_ms: int) -> None:
     policy = provider.spec().breaker
     tallies = provider.tallies
     path = breaker_path(circuit_of(event), event.team)
-    # Walk up the tree. Each circuit becomes the newest witness of the next.
+    # Walk up the tree. Each circuit becomes the newest witness of the next. Without a model, `path`
+    # already ends with the whole provider, so drop the duplicate.
     witness = None
     for circuit in dict.fromkeys((*path, WHOLE_PROVIDER)):
         counts, witnesses, _ = tallies.pop(circuit, _EMPTY)
         counts = counts.slide(policy.window_ms, now_ms)
-        if circuit in path:
+        if circuit in path:  # False only for the whole provider, when the calls name a model.
             counts = counts.add(event.successes, event.failures)
         if witness is None:  # The caller's own circuit.
             is_failing = counts.is_failing(policy.failure_percent, minimum_calls=1)
+            # 0 withdraws any earlier success, so a failing caller no longer vouches for the others.
             healthy_ms = 0 if is_failing else now_ms
         else:
-            witnesses = _add_witness(witnesses, witness, now_ms - policy.window_ms)
+            witnesses = _add_witness(witnesses, witness, after_ms=now_ms - policy.window_ms)
             healthy_ms = max(map(_HEALTHY_MS, witnesses))
         tallies[circuit] = Tally(counts, witnesses, healthy_ms)
         witness = Witness(circuit, now_ms, healthy_ms)
     # Reinserting kept the tallies in order of their last report, so the stale ones come first.
+    # `since_ms` can precede the last report by half a window, so one window would be too little.
     stale_ms = now_ms - 2 * policy.window_ms
     for _ in range(_REMOVALS_MAX):
         oldest = next(iter(tallies.values()))
@@ -63,7 +66,7 @@ def count(provider: Provider, event: CallsReported, now_ms: int) -> None:
 
 
 def clear(provider: Provider, circuit: Circuit) -> None:
-    """Forget the outcomes that opened a breaker."""
+    """Forget the outcomes that opened a breaker: its tally, and those of its witnesses, recursively."""
     for witness in provider.tallies.pop(circuit, _EMPTY).witnesses:
         clear(provider, witness.circuit)
 
@@ -71,6 +74,7 @@ def clear(provider: Provider, circuit: Circuit) -> None:
 def is_succeeding(provider: Provider, circuit: Circuit, now_ms: int) -> bool:
     """Return whether some caller in a circuit mostly succeeded within the breaker's window."""
     healthy_ms = provider.tallies.get(circuit, _EMPTY).healthy_ms
+    # The floor keeps a `healthy_ms` of 0, which means "not succeeding", outside every window.
     return healthy_ms > max(0, now_ms - provider.spec().breaker.window_ms)
 
 
@@ -91,11 +95,12 @@ def find_failing(member: Membership, now_ms: int) -> tuple[Circuit, bool] | None
     if is_succeeding(provider, member.own, now_ms):
         return None
     widest = None
-    is_alone = True
+    is_alone = True  # Until a circuit on the path shows that another caller has reported too.
     for circuit in member.path:
         # Lifting a block removes a provider that has no other state, and its tallies with it.
         tally = provider.tallies.get(circuit, _EMPTY)
-        # Without a model, the last circuit is the whole provider. Its witnesses include other models.
+        # Without a model, the last circuit is the whole provider. Its witnesses include other models,
+        # which do not count as reporters.
         reporters = sum(witness.circuit.model == circuit.model for witness in tally.witnesses)
         has_others = reporters > 1
         if is_succeeding(provider, circuit, now_ms):
@@ -117,6 +122,7 @@ def _may_open(member: Membership, circuit: Circuit, has_others: bool) -> bool:
     default team need no second reporter. Those with their own account with the provider cannot open the
     breaker of the default team or of a model.
     """
+    # Whether the caller uses the provider's common account, and not one of its quota or its own.
     shares_account = member.account == WHOLE_PROVIDER
     is_default_team = member.team == DEFAULT
     if circuit.agent:  # The caller's own breaker.

@@ -1,4 +1,11 @@
-"""Expire token holds, advance breakers and AIMD, and remove limits that no longer matter."""
+"""Expire token holds, advance breakers and AIMD, and remove limits that no longer matter.
+
+There are three types of timer:
+
+    HOLD    a holder did not renew in time, so it is removed and charged for all that it held
+    SWEEP   a limit that is not configured is checked for removal
+    HEALTH  a circuit's breaker, rate or record is due to change (see `health.on_deadline`)
+"""
 
 from __future__ import annotations
 
@@ -15,11 +22,13 @@ from raftalloc.core.throttle.buckets import current_limit
 from raftalloc.core.throttle.grants import reserved_rate
 
 SWEEP_MS: Final = 60_000
+"""The minimum time between two checks of a limit for removal."""
 FIRED_MAX: Final = 256
 """Maximum timers per log entry. Firing one late never admits an extra call."""
 
 
 def fire_due(state: State) -> Generator[ThrottleEvent, None, None]:
+    """Yield an event for each due timer. The caller must apply it, which clears or moves that timer."""
     for _ in range(FIRED_MAX):
         timer = state.throttle.deadlines.due(state.now_ms)
         if timer is None:
@@ -30,7 +39,7 @@ def fire_due(state: State) -> Generator[ThrottleEvent, None, None]:
 
 def fire(state: State, timer_type: int, subject: str) -> ThrottleEvent:
     """Return the event for a due timer. Its subject names a provider and a holder, scope or circuit."""
-    name, key = split_subject(subject)
+    name, key = split_subject(subject)  # `key` is the holder, scope or circuit.
     provider = state.throttle.providers[name]
     match RateTimerType(timer_type):
         case RateTimerType.HOLD:
@@ -50,15 +59,23 @@ def _sweep(state: State, provider: Provider, scope: str) -> RateLimitSwept:
     """Remove a limit that is not configured once it is full and unused, or else schedule another check.
 
     Such a limit was deleted, derived from allocations, or copied for a tenant. It would come back with
-    full buckets, so removing it any earlier would add tokens.
+    full buckets, so removing it any earlier would add tokens. A configured limit never gets here,
+    because `evolve.throttle` sets this timer only on the others, and clears it on configuration.
+
+    The event covers both results: a `next_ms` of 0 removes the limit, and any other keeps it.
     """
     limit = current_limit(state, provider, scope, state.now_ms)
+    # Retired buckets were dropped from the configuration, and must refill too in case they return.
     buckets = (*limit.buckets, *limit.retired)
     wait_ms = max((bucket.wait_ms(bucket.burst) for bucket in buckets), default=0)
     if scope == PROVIDER_SCOPE:
+        # Removing the last limit can remove the provider, and its pause would be lost with it.
         wait_ms = max(wait_ms, provider.health.paused_until_ms - state.now_ms)
+    # The unreserved limit is the rate that allocations leave to other callers. Keep it while any
+    # allocation has a rate and anyone draws.
     in_use = scope == UNRESERVED_SCOPE and provider.holders and reserved_rate(state, provider.name)
+    # Held tokens may yet be charged, prepaid ones refunded, and leased fallback shares spent.
     if not (wait_ms or limit.held or limit.prepaid or limit.leases or in_use):
-        return RateLimitSwept(provider.name, scope)
+        return RateLimitSwept(provider.name, scope, next_ms=0)
     next_sweep_ms = state.now_ms + min(SWEEP_MS + wait_ms, DAY_MS)
-    return RateLimitSwept(provider.name, scope, next_sweep_ms)
+    return RateLimitSwept(provider.name, scope, next_ms=next_sweep_ms)

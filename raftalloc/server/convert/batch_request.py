@@ -66,6 +66,7 @@ _RENEW: Final = COMMANDS.type_ids[Renew]
 _COMMAND_BY_SIGN: Final = np.array([_RELEASE, _ALLOCATE, _RENEW], np.uint8)
 """Command type, indexed by the sign of a row's `form` value. Index -1 is the last item."""
 _AGENT_LISTS_MAX: Final = 8
+"""The number of decoded `agents` lists that are cached."""
 _CONTINUATION_BYTES: Final = bytes(range(128, 256))
 """Bytes that do not end a varint. Deleting them leaves one byte per value."""
 BATCH_COST: Final = 500
@@ -82,7 +83,11 @@ _COLUMNS: Final = (
     "sequence",
     "acknowledged",
 )
-"""The columns besides `form`. The converters unpack them in this order."""
+"""The columns besides `form`. The converters unpack them in this order.
+
+The last three make a row idempotent: the client's session, the row's number in it, and the number up
+to which the client has its results.
+"""
 
 
 @dataclass(slots=True)
@@ -106,13 +111,14 @@ class ParsedBatch:
 
 
 def parse(request: Any, principal: str, cache: RequestCache, check: Check) -> ParsedBatch:
-    """Convert an ApplyRequest or its `unparsed` variant.
+    """Convert an ApplyRequest or its `unparsed` variant, whose columns and lists are still bytes.
 
     Raises InvalidRequest if the columns are inconsistent.
     """
     request = unparsed.as_type(unparsed.ApplyRequest, request)
     batch = parse_columnar(request, principal, cache, check)
     if batch is None:
+        # Encode it again, to have protobuf parse the columns.
         message = parse_message(allocator_pb2.ApplyRequest, request.SerializeToString())
         batch = _parse_message(message, principal, cache, check)
     batch.brief_renewals = request.brief_renewals
@@ -151,6 +157,7 @@ def _is_canonical(request: Any) -> bool:
 def _parse_message(
     request: allocator_pb2.ApplyRequest, principal: str, cache: RequestCache, check: Check
 ) -> ParsedBatch:
+    """Convert a fully parsed request row by row."""
     # An unknown field inside a form fails only the rows that use that form.
     reject_top_level_unknown_fields(request)
     form = request.form[:]
@@ -183,12 +190,12 @@ def _parse_rows(
             command: Command
             if operation > 0:
                 command = _lookup_form(templates, operation)
-                allocation_count += command.count
+                allocation_count += command.count  # One row can ask for several allocations.
             else:
                 command = _parse_release_or_renew(
                     operation, _lookup_agent(agents, agent), allocation_id, token, extension
                 )
-            work.spend(5)
+            work.spend(5)  # Accounts for a row's CPU time; see `core.work`.
             origin = requests.session_origin(principal, *idempotency)
         except (InvalidRequest, Forbidden) as error:
             failures[row] = error
@@ -205,7 +212,7 @@ def _parse_rows(
 def parse_columnar(
     request: Any, principal: str, cache: RequestCache, check: Check
 ) -> ParsedBatch | None:
-    """Decode a batch into arrays, or return None if it needs row-by-row conversion."""
+    """Decode an `unparsed` request into arrays, or return None if it needs row-by-row conversion."""
     work.spend(BATCH_COST)
     if not _is_canonical(request):
         return None
@@ -226,6 +233,7 @@ def parse_columnar(
         return None
     templates = parsed_forms.columns
     if not (
+        # `RENEW` is the lowest valid value, and the last form's one-based index the highest.
         all_in_range(operations, RENEW, templates.count)
         and _is_valid_idempotency(session, sequence)
         and _is_valid_acknowledgement(acknowledged, sequence)
@@ -244,6 +252,7 @@ def parse_columnar(
                 return None
             columns_by_type[command_type] = command_columns
     if _ALLOCATE in row_types:
+        # Limit the total number of allocations. If every `count` is 1, the limit on rows has done so.
         form_indexes = operations[operations > 0] - 1
         if (
             not templates.is_all_default("count")
@@ -251,6 +260,7 @@ def parse_columnar(
         ):
             return None
         columns_by_type[_ALLOCATE] = templates.take(form_indexes)
+    # An origin says who sent a command. Each field is a tuple of its arrays, here always one.
     origin_columns = {
         "principal": (broadcast(0, len(operations)),),  # Index 0 of the string table below.
         "session": (session,),
@@ -285,6 +295,7 @@ def _is_valid_idempotency(session: Column, sequence: Column) -> bool:
     lowest_session, _ = bounds(session)
     lowest_sequence, _ = bounds(sequence)
     least = min(lowest_session, lowest_sequence)
+    # Compare row by row only if there is a 0 and nothing negative.
     return least > 0 or (least == 0 and bool(((session == 0) == (sequence == 0)).all()))
 
 
@@ -293,6 +304,7 @@ def _is_valid_acknowledgement(acknowledged: Column, sequence: Column) -> bool:
     lowest, highest = bounds(acknowledged)
     if lowest < 0:
         return False
+    # The floor of 1 lets a row without a sequence pass if it acknowledges nothing.
     return highest == 0 or bool((acknowledged < np.maximum(sequence, 1)).all())
 
 
@@ -306,6 +318,7 @@ def _release_or_renew_columns(
         all_in_range(agent, 0, len(agents) - 1) and all_in_range(ids, 1) and all_in_range(tokens, 1)
     ):
         return None
+    # `agent_id` holds indexes into `agents`, which becomes the string table.
     fields = {"allocation_id": (ids,), "token": (tokens,), "agent_id": (agent,)}
     if command_type == _RENEW:
         if not all_in_range(extension_ms, 0, DURATION_MS_MAX):
@@ -370,9 +383,9 @@ def _lookup_agent(agents: Sequence[str], number: int) -> str:
 
 
 def _parse_release_or_renew(
-    operation: int, agent_id: str, number: int, token: int, extension: int
+    operation: int, agent_id: str, unchecked_id: int, token: int, extension: int
 ) -> Command:
-    allocation_id = validation.required_id("allocation_id", number)
+    allocation_id = validation.required_id("allocation_id", unchecked_id)
     token = requests.parse_fencing_token(token)
     if operation == RELEASE:
         return Release(allocation_id, token, agent_id)

@@ -62,6 +62,8 @@ if TYPE_CHECKING:
     from raftalloc.core.state.root import State
     from raftalloc.service.leader.proposer import ProposalResult
 
+_DONE_PLACE: Final = 0
+"""The `place` of a row that was released or renewed."""
 IN_OTHERS: Final = -1
 """The `place` of a row whose outcome is a message in `others`."""
 _GRANT_COLUMNS: Final = {
@@ -131,6 +133,7 @@ def build_response(
                 row = rows.row_numbers[offset]
                 others[row] = _row_outcome(row, state, rows.envelopes[offset], result, offset)
             part_start = part_end
+    # Merging encoded bytes fills the repeated fields without a Python object per value.
     message.MergeFromString(table.serialize())
     message.others.extend(others[row] for row in work.counted(sorted(others), 3))
     return message
@@ -142,9 +145,8 @@ def _classify_outcomes(
     """Find the single grants, simple releases and brief renewals in a part that starts at `offset`."""
     if isinstance(part, OutcomeColumns):
         is_done = part.status == DONE
-        has_token = (
-            part.token != 0
-        )  # A renewal's outcome has a fencing token; a release's has none.
+        # A renewal's outcome has a fencing token; a release's has none.
+        has_token = part.token != 0
         return _Candidates(
             is_grant=(part.status == GRANTED) & (part.count == 1),
             is_release=is_done & ~has_token,
@@ -159,7 +161,7 @@ def _classify_outcomes(
         )
         for envelope, outcome in zip(envelopes, work.counted(part, 4), strict=True)
     ]
-    is_grant, is_release, is_renewal = np.array(flags_by_outcome).T
+    is_grant, is_release, is_renewal = np.array(flags_by_outcome).T  # One mask per flag.
     return _Candidates(is_grant, is_release, is_renewal & rows.brief_renewals)
 
 
@@ -197,7 +199,7 @@ class _ResponseColumns:
         `rows` has the response row of each outcome. The masks are parallel to it.
         """
         is_grant, is_release, is_renewal = candidates
-        self._place[rows[is_release]] = 0
+        self._place[rows[is_release]] = _DONE_PLACE
         allocations = result.granted.batch
         if len(allocations):
             all_positions = result.granted.single_positions(offset, offset + len(rows))
@@ -212,9 +214,10 @@ class _ResponseColumns:
             selected = selected[is_simple]
             positions = positions[is_simple]
             simple_rows = rows[selected]
+            # Every part has the same `result`, so this list is the same in each call.
             self._places = allocations.locations
             grant_places = 1 + allocations.location_index[positions]
-            self._place[simple_rows] = np.where(is_grant[selected], grant_places, 0)
+            self._place[simple_rows] = np.where(is_grant[selected], grant_places, _DONE_PLACE)
             for name, column in zip(_GRANT_COLUMNS, self._columns, strict=True):
                 column[simple_rows] = allocations.column(name)[positions]
         encoded: Mask = self._place[rows] != IN_OTHERS
@@ -231,7 +234,7 @@ class _ResponseColumns:
             place[grants] = 1 + new_indexes
             message.places.extend(map(_place_bytes, map(self._places.__getitem__, used_locations)))
             for field, column in zip(_GRANT_COLUMNS.values(), self._columns, strict=True):
-                if np.count_nonzero(column):
+                if np.count_nonzero(column):  # A column of zeros is omitted.
                     getattr(message, field).append(varints.write(column))
         message.place.append(varints.write(place))
         return bytes(message.SerializeToString())
@@ -246,6 +249,7 @@ def _place_bytes(place: Location) -> bytes:
 
 
 def _is_renewal(envelope: CommandEnvelope, outcome: Outcome) -> bool:
+    """Return whether this is a first-time renewal. A `replayed` outcome answers a retry."""
     return not outcome.replayed and outcome.status == DONE and isinstance(envelope.command, Renew)
 
 
@@ -259,10 +263,14 @@ def _is_single_grant(envelope: CommandEnvelope, outcome: Outcome) -> bool:
 
 
 def _has_imposed_end(state: State, envelope: CommandEnvelope, outcome: Outcome) -> bool:
-    """Return whether the scheduler gave an end time to a request without a duration."""
+    """Return whether the scheduler gave an end time to a request without a duration.
+
+    Such a grant is sent as a full message.
+    """
     command = envelope.command
     if not isinstance(command, Allocate) or command.duration_ms or command.reservation_id:
         return False
+    # A grant's `subject` is its allocation ID.
     table_row = state.allocations.row(outcome.subject)
     return table_row >= 0 and state.allocations.get(table_row, "ends_ms") > 0
 
@@ -289,6 +297,7 @@ def _row_outcome(
     command = envelope.command
     message = allocator_pb2.RowOutcome(row=row)
     if isinstance(command, Allocate):
+        # This covers a rejection too. Building and copying each cost work per allocation.
         response = allocate_response(state, envelope, result, offset)
         work.spend(2 * outcome.count)
         message.allocate.CopyFrom(response)
@@ -303,6 +312,7 @@ def _row_outcome(
         message.release.replacement_id = _replacement(state, command)
     else:
         message.renew.index = outcome.index
+        # One record, or none if this is a retry and the allocation has ended.
         for record in result.granted[offset]:
             message.renew.allocation.CopyFrom(responses.allocation_to_proto(record))
     return message
@@ -334,6 +344,7 @@ def fill_columns(
     if it is not live. `waiting` pairs each pending request with its response row.
     """
     is_live = rows >= 0
+    # A simple row is a live allocation that the columns can represent. The rest go to `others`.
     is_simple = is_live.copy()
     is_simple[is_live] = fits_listing(state, rows[is_live])
     others = list(_fallback_rows(state, np.flatnonzero(is_live & ~is_simple), rows))

@@ -39,6 +39,7 @@ BINDING_SECONDS: Final = 30.0
 """How long an ungated pod counts against the limited nodes that it may bind to."""
 _RETRY_SECONDS: Final = 0.05
 _LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?", re.ASCII)
+"""What Kubernetes accepts as a label value. The nodes of any other pool are excluded by name."""
 
 
 class _Offer(NamedTuple):
@@ -61,13 +62,14 @@ class AffinityBuilder:
         view.pods.subscribe(self._on_pod)
 
     def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
+        """Withdraw a pod's offer once it is deleted, bound or found unschedulable."""
         if old and (new is None or new.node or new.unschedulable):
             self._withdraw(old.uid)
 
     async def build(self, pod: Pod, allocation: Allocation, barred: Collection[str]) -> Object:
         """Return the fields of `nodeAffinity` to replace. `barred` names more nodes to exclude."""
         spec = requirements(pod)
-        required: Object = _name_term("In", [allocation.node_id])
+        required: Object = _name_term("In", [allocation.node_id])  # Stays only for a pinned pod.
         preferred: list[Object] = []
         if not self._view.pins_pods:
             restrictions, excluded = await self._find_excluded(pod, allocation)
@@ -87,9 +89,11 @@ class AffinityBuilder:
         """Prefer the granted node, unless that would override the pod's own ranking of nodes."""
         spec = requirements(pod)
         node = allocation.node_id
+        # kube-scheduler spreads the pods of a Service by default, which is a ranking too.
         ranks_nodes = spec.has_preferences or self._view.services.selects(
             pod.namespace, spec.labels
         )
+        # Reserved capacity is on the granted node, so a reservation overrides the pod's ranking.
         if node != UNPLACED and (allocation.reservation_id or not ranks_nodes):
             term = _name_term("In", [node])
         else:
@@ -97,6 +101,7 @@ class AffinityBuilder:
             siblings = self._view.allocations.of(allocation.agent_id)
             own_nodes = {node, *(sibling.node_id for sibling in siblings)}
             term = _name_term("NotIn", restrictions.avoided - own_nodes)
+        # 100 is the highest weight that Kubernetes allows.
         return [{"weight": 100, "preference": term}] if term else []
 
     def _exclude(self, pod: Pod, names: Iterable[str], pools: list[str]) -> Object:
@@ -104,6 +109,7 @@ class AffinityBuilder:
         pools = list(filter(_LABEL_VALUE.fullmatch, pools))
         selector = requirements(pod).selector
         known_nodes = filter(None, map(self._view.nodes.items.get, names))
+        # A node needs no entry if its pool is excluded, or if the pod's own selector rules it out.
         listed = [
             node.name
             for node in known_nodes
@@ -126,9 +132,11 @@ class AffinityBuilder:
         amounts = Counter(pod.node_resources)
         selector = requirements(pod).selector
         nodes = self._view.nodes.items
+        # An earlier attempt to ungate this pod must not count against it.
         self._withdraw(pod.uid)
         while True:
             restrictions = await self._view.restrictions.read(pod.namespace, allocation.ends_ms)
+            # `usable` is the limited nodes that have room for this pod, ignoring the other offers.
             limited = restrictions.free_capacity.keys()
             usable = {
                 name
@@ -143,6 +151,7 @@ class AffinityBuilder:
                 break
             await asyncio.sleep(_RETRY_SECONDS)
         self._offer(pod, list(usable))
+        # The allocation may have moved during the wait, so prefer the cached version.
         granted_node = (self._view.allocations.get(allocation.id) or allocation).node_id
         # The granted node is always allowed, unless another pod may have taken its limited capacity.
         is_displaced = (
@@ -155,7 +164,10 @@ class AffinityBuilder:
         return restrictions, (restrictions.closed | limited) - usable
 
     def _has_unaccounted_pod(self, node: str) -> bool:
-        """Return whether a pod has bound to a node while its allocation is still on another."""
+        """Return whether a pod has bound to a node while its allocation is still on another.
+
+        raftalloc has not charged this node for that pod yet, and may have granted its capacity again.
+        """
         for pod in self._view.occupancy.on(node):
             allocation = self._view.allocations.get(pod.allocation_id)
             if pod.is_deleting or allocation is None:

@@ -50,7 +50,11 @@ class Demand:
         return _largest(self.roles[0])
 
     def is_served_by(self, pending: Allocation) -> bool:
-        """Return whether this is a pending request that still asks for the right amounts."""
+        """Return whether this is a pending request that still asks for the right amounts.
+
+        Only the member count and the first role's amounts are compared. `waiting_count` is the
+        members that have not started.
+        """
         is_same_size = pending.waiting_count == sum(map(len, self.roles))
         return is_same_size and dict(pending.resources) == self.resources
 
@@ -60,13 +64,15 @@ class Demand:
         """Build the request. `taints` are those of all nodes, and `avoided` names nodes to skip."""
         specs = [requirements(pod) for pod in self.pods]
         if len(self.roles) > 1:
-            taints = set(taints)  # Each role may iterate over them.
+            taints = set(taints)  # It may be an iterator, which the first role would exhaust.
+        # The request's own fields describe the first role, and `terms.roles` lists the others.
         first, *others = (_to_role(pods, cluster, taints) for pods in self.roles)
         if avoided:
             operator = Constraint.OPERATOR_NOT_IN
             first.constraints.add(key=naming.NAME_ATTRIBUTE, operator=operator, values=avoided)
         return AllocateRequest(
             agent_id=agent,
+            # The namespace is the quota to charge. The workflow ID marks this cluster's allocations.
             agent_type=self.roles[0][0].namespace,
             workflow_id=cluster,
             priority=max(spec.priority for spec in specs),
@@ -78,6 +84,7 @@ class Demand:
             terms=Terms(
                 tolerations=first.tolerations,
                 exclusive=not self.key,
+                # A preempted pod uses its node until it has terminated.
                 await_release=True,
                 non_preempting=not all(spec.may_preempt for spec in specs),
                 roles=others,
@@ -88,7 +95,8 @@ class Demand:
 def build_demand(pods: Sequence[Pod], *, has_roles: bool = False) -> Demand:
     """Put all pods in one role or, with `has_roles`, give each `shape` its own.
 
-    If that makes too many roles, split only by `node_needs`.
+    `has_roles` says that the cluster's rules allow gangs of unequal members. If shapes make too many
+    roles, split only by `node_needs`, so that pods of different sizes share a role.
     """
     if not has_roles:
         return Demand([pods])
@@ -108,6 +116,7 @@ class NodeNeeds(NamedTuple):
 
 def node_needs(pod: Pod) -> NodeNeeds:
     spec = requirements(pod)
+    # Order and duplicates must not make equal pods differ. `repr` only provides a fixed order.
     tolerations = tuple(sorted(set(spec.tolerations), key=repr))
     return NodeNeeds(spec.selector, tolerations, spec.gpu_resource)
 
@@ -129,13 +138,15 @@ def _largest(pods: Sequence[Pod]) -> dict[str, int]:
     """Return the largest amount of each kind among the pods."""
     resources: Counter[str] = Counter()
     for pod in pods:
-        resources |= Counter(pod.resources)
+        resources |= Counter(pod.resources)  # `|` keeps the larger count.
     return dict(resources)
 
 
 def _to_role(pods: Sequence[Pod], cluster: str, taints: Iterable[Taint]) -> Terms.GangRole:
+    """Describe pods that select the same nodes, so that the first can stand for all."""
     spec = requirements(pods[0])
     constraints = [_equals(naming.CLUSTER_ATTRIBUTE, cluster), *spec.selector.to_constraints()]
+    # A pod without GPUs has "", so `max` finds the resource name if any pod has one.
     if gpu_resource := max(requirements(pod).gpu_resource for pod in pods):
         constraints.append(_equals(naming.GPU_ATTRIBUTE, gpu_resource))
     return Terms.GangRole(

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from raftalloc.integrations.kubernetes.model.pods import Pod
 
 SWEEP_SECONDS: Final = 1.0
+"""The minimum time between sweeps."""
 APPROVAL_SECONDS: Final = 5.0
 """The time within which the instance that approved a request is expected to act on it."""
 _PAUSE_PER_WORK: Final = 3
@@ -76,7 +77,9 @@ class Approval:
     made_at: float = field(default_factory=monotonic)
 
     def apply(self, request: AllocateRequest) -> AllocateRequest:
+        """Turn an ordinary request into an unplaced one, in place, and return it."""
         request.terms.unplaced = True
+        # The ordinary request of a constrained pod never preempts. This one may, but only for quota.
         request.terms.non_preempting = not requirements(self.pods[0]).may_preempt
         for kind in self.unknown_kinds:
             request.resources.pop(kind, None)
@@ -126,7 +129,7 @@ class Handover:
         """Note that a request is pending or was rejected."""
         self._blocked[agent] = pods
         self._unapproved_since.pop(agent, None)
-        if len(self._blocked) == 1:
+        if len(self._blocked) == 1:  # With more, a sweep is already scheduled.
             self.queue.add_after("", SWEEP_SECONDS)
 
     def stop(self, agent: str) -> None:
@@ -135,7 +138,11 @@ class Handover:
         self._unapproved_since.pop(agent, None)
 
     def may_be_in_progress(self, agent: str, spare: Sequence[Allocation]) -> bool:
-        """Return whether another instance may be about to use these unplaced allocations."""
+        """Return whether another instance may be about to use these unplaced allocations.
+
+        Approvals are local to a controller instance. So a `spare` allocation (one that no pod owns)
+        without an approval is left alone for `APPROVAL_SECONDS` from the first call, not released.
+        """
         if agent in self.approvals or not any(
             allocation.node_id == UNPLACED for allocation in spare
         ):
@@ -145,6 +152,7 @@ class Handover:
 
     def is_taken_by_nominee(self, pod: Pod, node: str) -> bool:
         """Return whether a pod could only use capacity that kube-scheduler freed for another pod."""
+        # kube-scheduler *nominates* a pod for the node on which it preempts. `_expected` includes it.
         if node not in self._view.occupancy.nominated:
             return False
         return not Prediction(self._view, self._expected()).place([pod])
@@ -187,6 +195,7 @@ class Handover:
     def _is_outdated(self, agent: str, approval: Approval) -> bool:
         """Return whether an approval has expired without leading to a grant or a preemption."""
         allocations = self._view.allocations
+        # A pending request has no `node_id`. A grant has one, even if that is `UNPLACED`.
         is_in_use = any(
             allocation.node_id or allocations.victims(allocation.id)
             for allocation in allocations.of(agent)
@@ -203,11 +212,13 @@ class Handover:
             victims = self._view.allocations.victims(allocation.id)
             if victims and not any(victim.id in self._stuck for victim in victims):
                 return False
+        # The agent may have stopped waiting while the sweep awaited another's review.
         return agent in self._blocked
 
     async def _consider(self, agent: str, pods: Sequence[Pod]) -> bool:
         """Approve a handover if there is a reason and enough quota. Return whether it was approved."""
         is_constrained = any(map(self._view.occupancy.is_constrained, pods))
+        # Everything about the pods that the review depends on.
         key = is_constrained, bool(pods[0].group), *map(shape, pods)
         async with self._lock:
             if self._view.pins_pods or key in self._declined or agent in self.approvals:
@@ -221,6 +232,7 @@ class Handover:
             return False
 
     async def _find_reason(self, pods: Sequence[Pod], *, is_constrained: bool) -> Approval | None:
+        """Return an approval for the first of the module's four reasons that applies, ignoring quota."""
         view = self._view
         first = pods[0]
         restrictions = await view.restrictions.read(first.namespace)
@@ -236,9 +248,11 @@ class Handover:
         if fits_nowhere and self._has_headroom(first):
             barred = []
             if not self._preempts:
+                # kube-scheduler ignores raftalloc's setting, so keep the pod off the nodes with victims.
                 all_options = Prediction(view, ()).options(first, view.nodes.items.values())
                 barred = [option.node for option in all_options if option.victims]
             return Approval(pods, "an autoscaler may add a node for the pod", barred=barred)
+        # `_has_quota` accepts this last approval only if the request really has to preempt.
         may_preempt_for_quota = self._reclaims or (self._preempts and options)
         if is_constrained and may_preempt_for_quota:
             return Approval(pods, "kube-scheduler chooses the node", nodes, must_preempt=True)
@@ -254,16 +268,20 @@ class Handover:
             # No node offers this kind yet, but a new one may. Try again without it.
             kind = explanation.blockers[0].kind
             approval.unknown_kinds.append(kind)
-            is_optional = kind_scope(kind) == NODE and kind in request.resources
-            return is_optional and await self._has_quota(agent, approval)
+            # Only a node's kind can be left out. Each retry drops one, so the recursion ends.
+            can_omit = kind_scope(kind) == NODE and kind in request.resources
+            return can_omit and await self._has_quota(agent, approval)
         if explanation.verdict == ExplainResponse.VERDICT_FITS_NOW:
             return not approval.must_preempt
+        # A PREEMPTION blocker has the rule "possible" if victims would let the request start. Do not
+        # preempt for a pod that needs a kind that no node has yet.
         rules = [blocker.rule for blocker in explanation.blockers if blocker.code == "PREEMPTION"]
         return "possible" in rules and not approval.unknown_kinds
 
     def _has_headroom(self, pod: Pod) -> bool:
         """Return whether the headroom covers a pod and every other admitted pod that lacks a node."""
         kinds = self._headroom.keys() & pod.resources.keys()
+        # Only single pods wait for an autoscaler, and only for kinds that the operator gave headroom.
         if pod.group or not kinds:
             return False
         # Keyed by agent, since one pod can appear in all three sources.

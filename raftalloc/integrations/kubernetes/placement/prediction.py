@@ -40,15 +40,19 @@ class Option(NamedTuple):
 
     @property
     def cost(self) -> tuple[int, ...]:
-        """Rank as kube-scheduler does, and then prefer an option that raftalloc has too."""
-        highest = max((victim.priority for victim in self.victims), default=0)
-        return bool(self.victims), highest, len(self.victims), self.is_hidden
+        """Rank as kube-scheduler does, and then prefer an option that raftalloc has too.
+
+        Lower is better: no victims, then the lowest top priority among them, then the fewest.
+        """
+        top_priority = max((victim.priority for victim in self.victims), default=0)
+        return bool(self.victims), top_priority, len(self.victims), self.is_hidden
 
 
 class Prediction:
     """A trial placement on the current nodes.
 
-    `expected` has the unbound pods that will use a node. `stuck` allocations cannot be preempted.
+    `expected` has the unbound pods that will use a node, each with that node. `restrictions` rules out
+    the nodes that raftalloc's policy forbids. The allocations with IDs in `stuck` cannot be preempted.
     """
 
     def __init__(
@@ -62,12 +66,17 @@ class Prediction:
         self._restrictions = restrictions
         self._stuck = stuck
         self._arriving: dict[str, list[Pod]] = {}
+        """The pods that are not bound yet but take up a node, by its name."""
         self._leaving: set[str] = set()
+        """The UIDs of the victims chosen so far."""
         for pod, node in expected:
             self._arriving.setdefault(node, []).append(pod)
 
     def place(self, pods: Sequence[Pod]) -> list[Option]:
-        """Return the best option for each pod in turn, or [] if one has none."""
+        """Return the best option for each pod in turn, or [] if one has none.
+
+        Each choice is recorded, so that later pods and later calls see its node as taken.
+        """
         chosen: list[Option] = []
         options: dict[str, Option] = {}
         for previous, pod in zip((None, *pods), pods, strict=False):
@@ -75,11 +84,11 @@ class Prediction:
                 # An equal pod has the same options, except on the node that was just chosen.
                 last_node = chosen[-1].node
                 del options[last_node]
-                changed = [self._view.nodes.items[last_node]]
+                nodes_to_try = [self._view.nodes.items[last_node]]
             else:
                 options = {}
-                changed = list(self._view.nodes.items.values())
-            for option in self.options(pod, changed):
+                nodes_to_try = list(self._view.nodes.items.values())
+            for option in self.options(pod, nodes_to_try):
                 options[option.node] = option
                 if len(pods) == 1 and not (option.victims or option.is_hidden):
                     break  # No option can be better.
@@ -92,6 +101,7 @@ class Prediction:
         return chosen
 
     def options(self, pod: Pod, nodes: Iterable[Node]) -> Iterator[Option]:
+        """Yield an option for each of these nodes that the pod may use and can be made to fit."""
         spec = requirements(pod)
         amounts = pod.node_resources
         restrictions = self._restrictions
@@ -106,6 +116,7 @@ class Prediction:
             other for other in self._view.occupancy.on(node.name) if other.uid not in self._leaving
         ]
         others += self._arriving.get(node.name, ())
+        # Start from an empty node that has only this pod. `offers` is its unrounded allocatable amounts.
         free = {name: node.offers.get(name, 0) - amount for name, amount in pod.requests.items()}
         if min(free.values()) < 0:
             return None
@@ -123,6 +134,7 @@ class Prediction:
                 victims.append(other)
             else:
                 return None
+        # raftalloc can preempt only pods that have an allocation, and sees only rounded capacity.
         if victims:
             is_hidden = not all(victim.is_managed for victim in victims)
         else:

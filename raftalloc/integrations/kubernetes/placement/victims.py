@@ -32,6 +32,7 @@ STUCK_SECONDS: Final = 60.0
 _REVIEW_SECONDS: Final = 3.0
 """The victims of one request share the result of a review for this long."""
 _EXCLUDED_MAX: Final = 10_000
+"""The most allocation IDs that one request excludes."""
 
 
 class VictimReview:
@@ -40,7 +41,10 @@ class VictimReview:
     def __init__(self, view: View) -> None:
         self._view = view
         self._stuck_until: dict[int, float] = {}
+        """The event loop time until which each allocation counts as stuck, by ID."""
         self._reviews: dict[frozenset[int], asyncio.Task[set[int]]] = {}
+
+        """The recent reviews, by the IDs of their victims. Each gives the IDs to evict."""
 
     def __contains__(self, allocation_id: object) -> bool:
         if not isinstance(allocation_id, int):
@@ -49,7 +53,8 @@ class VictimReview:
 
     async def should_evict(self, allocation: Allocation) -> bool:
         """Return whether to try a victim's eviction now."""
-        # No other victims can be chosen before rules version 3, or for an exceeded quota or budget.
+        # No other victims can be chosen before rules version 3, or for an exceeded quota or budget,
+        # where `preemptor_id` names no request.
         if self._view.pins_pods or allocation.preemptor_id <= 0:
             return True
         cached_victims = self._view.allocations.victims(allocation.preemptor_id)
@@ -67,9 +72,12 @@ class VictimReview:
         if not stuck:
             return set(victims)
         # A disruption budget usually covers all the pods of an owner, so first exclude those too.
+        # A terminating pod is stuck for a reason of its own, which says nothing about its siblings.
         owners = {pod.owner for pod in stuck.values() if pod.owner and not pod.is_deleting}
         siblings = [pod for pod in self._view.pods.items.values() if pod.owner in owners]
         sibling_ids = [pod.allocation_id for pod in siblings if pod.allocation_id]
+        # Any stuck victim identifies the preemption. After a replacement, nothing is evicted yet:
+        # the new victims get their own review.
         stuck_victim = victims[min(stuck)]
         if siblings and await self._replace(stuck_victim, [*self._stuck_until, *sibling_ids]):
             return set()
@@ -77,6 +85,7 @@ class VictimReview:
             return set()
         # There are no other victims. A pod needs all of its victims, so only the stuck ones are
         # retried. Any other preemptor, such as a reservation or a pool, gains from each victim.
+        # The cache has only this cluster's allocations and requests.
         is_for_pod = self._view.allocations.get(preemptor) is not None
         return set(stuck if is_for_pod else victims)
 
@@ -103,6 +112,7 @@ class VictimReview:
         self._stuck_until.update(dict.fromkeys(stuck, now + STUCK_SECONDS))
 
     async def _replace(self, victim: Allocation, excluded: list[int]) -> bool:
+        """Ask raftalloc for victims outside `excluded`. Return whether that spared this one."""
         request = ReplaceVictimsRequest(
             allocation_id=victim.id,
             fencing_token=victim.fencing_token,
@@ -112,9 +122,10 @@ class VictimReview:
         return (await self._view.client.allocator.replace_victims(request)).spared
 
     async def _is_stuck(self, pod: Pod) -> bool:
+        """Return whether a pod's termination is overdue, or a dry run of its eviction is refused."""
         if pod.is_deleting:
-            deadline = datetime.fromisoformat(pod.deletion_time).timestamp()
-            return SystemClock().wall_ms() / 1000 > deadline + OVERDUE_SECONDS
+            grace_end = datetime.fromisoformat(pod.deletion_time).timestamp()
+            return SystemClock().wall_ms() / 1000 > grace_end + OVERDUE_SECONDS
         try:
             await pod_actions.evict(self._view.api, pod, dry_run=True)
         except ApiError as error:

@@ -28,6 +28,7 @@ _log = get_logger(__name__)
 
 async def identify_cluster(api: Api) -> str:
     """Return the Kubernetes cluster's name, which keeps its nodes and pods apart from another's."""
+    # Kubernetes has no cluster ID. The UID of this namespace lasts as long as the cluster.
     namespace = await api.get(Resource("api/v1", "namespaces").path(name="kube-system"))
     if namespace is None:
         raise ConfigError(f"{api.server} has no namespace kube-system; check the kubeconfig")
@@ -50,6 +51,7 @@ class Scheduling:
         bind_timeout: float,
         headroom: Mapping[str, int],
     ) -> None:
+        # The view holds the caches that both parts read. Pods wait until the nodes are registered.
         self.view = View(client, api, cluster)
         self._recorder = recorder
         self._discovery = NodeDiscovery(self.view)
@@ -59,7 +61,7 @@ class Scheduling:
 
     async def run(self) -> None:
         _log.info("controller started", server=self.view.api.server, cluster=self.view.cluster)
-        await self.view.check_rules()
+        await self.view.check_rules()  # Reads raftalloc's rules version, which decides `pins_pods`.
         # Before rules version 3, each pod's affinity must require the node that raftalloc granted.
         if self.view.pins_pods:
             _log.warning(
@@ -74,9 +76,11 @@ class Scheduling:
         return self.view.problem or starting
 
     def sample(self) -> ControllerSample:
+        """Return the current values of the controller's metrics."""
         view = self.view
         scheduler = self._scheduler
         queues = (self._discovery.queue, *scheduler.queues, self._recorder.queue)
+        # An unmanaged pod matters only once it uses a node.
         stages = Counter(
             _stage(pod)
             for pod in view.pods.items.values()
@@ -89,11 +93,13 @@ class Scheduling:
             actions=scheduler.actions,
             queue_depths={queue.name: len(queue) for queue in queues},
             errors={queue.name: queue.errors for queue in queues},
+            # How often each cache has listed all of its objects.
             lists={"nodes": view.nodes.lists, "pods": view.pods.lists},
         )
 
 
 def _stage(pod: Pod) -> str:
+    """Return a pod's metric label. A pod is "binding" from ungating until it has a node."""
     if pod.gated:
         return "gated"
     if not pod.node:

@@ -62,6 +62,7 @@ class NodeDiscovery:
         """The number of other waiting pods that select on each label key."""
         self._subtracted: dict[str, set[str]] = {}
         """For each node, the UIDs of the pods that its last registration subtracted."""
+        # The names of the nodes that have been crowded. They are registered again for a new label key.
         self._crowded: set[str] = set()
         self._unsettled: set[str] = set()
         """The nodes of the first list that have not been reconciled yet."""
@@ -85,6 +86,7 @@ class NodeDiscovery:
 
     async def _load(self) -> int:
         """Queue every node known to either side, and return the log index from which to watch."""
+        # Read the index before the full list, so that the watch covers any change during it.
         index = (await self._fleet.list_nodes(fleet_pb2.ListNodesRequest(page_size=1))).index
         async for node in self._fleet.list_all_nodes():
             if self._is_ours(node):
@@ -103,9 +105,11 @@ class NodeDiscovery:
             self.queue.add(name)
 
     def _on_pod(self, _key: str, old: Pod | None, new: Pod | None) -> None:
+        """Queue the node whose capacity a pod changes, and count the selectors of gated pods."""
         for pod in (old, new):
             if pod and pod.node and self._affects_capacity(pod):
                 self.queue.add(pod.node)
+        # Add before subtracting, or an unchanged selector would look new and queue the nodes again.
         if new and new.gated:
             self._count_selector(new.gated.selector, 1)
         if old and old.gated:
@@ -116,7 +120,11 @@ class NodeDiscovery:
         self._on_pod(key, old.pod if old else None, new.pod if new else None)
 
     def _count_selector(self, selector: NodeSelector, change: int) -> None:
-        """Track the attributes that waiting pods need. Unneeded ones go with a later update."""
+        """Track the attributes that waiting pods need. `change` is 1 or -1.
+
+        A newly needed attribute queues the nodes that may lack it. One that is no longer needed stays
+        until the node's next update.
+        """
         if selector.marker:
             if selector not in self._marked:
                 self._add_all()
@@ -129,12 +137,14 @@ class NodeDiscovery:
             adjust_count(self._selected, requirement.key, change)
 
     def _on_allocation(self, allocation: Allocation) -> None:
+        """Queue a node if a change to an allocation may alter what its pod uses without one."""
         pods = self._view.occupancy.on(allocation.node_id) if allocation.node_id else ()
         owner = next((pod for pod in pods if pod.allocation_id == allocation.id), None)
         if owner and self._affects_capacity(owner):
             self.queue.add(allocation.node_id)
 
     def _affects_capacity(self, pod: Pod) -> bool:
+        """Return whether a pod was subtracted from its node's registration, or should be now."""
         return pod.uid in self._subtracted.get(pod.node, ()) or bool(self._unallocated(pod))
 
     def _unallocated(self, pod: Pod) -> Counter[str]:
@@ -153,17 +163,19 @@ class NodeDiscovery:
         return node.attributes.get(CLUSTER_ATTRIBUTE) == self._view.cluster
 
     async def _reconcile(self, name: str) -> None:
+        """Make raftalloc's record of a node (`registered`) match the Kubernetes node (`node`)."""
         try:
-            current = await find_node(self._view.client, name)
+            registered = await find_node(self._view.client, name)
             node = self._view.nodes.items.get(name)
             if self._view.nodes.problem or self._view.pods.problem:
-                self.queue.add_after(name, _RECHECK_SECONDS)  # Another instance may know better.
-            elif current and not self._is_ours(current):
+                # A cache may be stale, so do not overwrite what a healthy instance registered.
+                self.queue.add_after(name, _RECHECK_SECONDS)
+            elif registered and not self._is_ours(registered):
                 if node:
                     _log.warning("node skipped: raftalloc has another of that name", node=name)
             elif node:
-                await self._update(node, current)
-            elif current:
+                await self._update(node, registered)
+            elif registered:
                 await self._remove(name)
             else:
                 self._forget(name)
@@ -187,21 +199,24 @@ class NodeDiscovery:
         self._subtracted.pop(name, None)
         self._registered_at.pop(name, None)
 
-    async def _update(self, node: Node, current: fleet_pb2.Node | None) -> None:
+    async def _update(self, node: Node, registered: fleet_pb2.Node | None) -> None:
         """Register the node, and mirror its cordon.
 
         `CORDON_ATTRIBUTE` identifies a cordon as the controller's. It is set before the cordon and
         removed after it, so that a crash in between cannot leave a cordon that looks like an operator's.
         """
         wanted = self._describe(node)
-        is_our_cordon = current is not None and CORDON_ATTRIBUTE in current.attributes
-        state = current.state if current else fleet_pb2.Node.STATE_READY
+        is_our_cordon = registered is not None and CORDON_ATTRIBUTE in registered.attributes
+        state = registered.state if registered else fleet_pb2.Node.STATE_READY
         is_open = state == fleet_pb2.Node.STATE_READY
+        # An operator's cordon gets no mark, so that it is never lifted here. `wanted` has no mark
+        # unless it is added now, which makes the registration below remove an old one.
         if node.cordon_reason and (is_open or is_our_cordon):
             wanted.attributes[CORDON_ATTRIBUTE] = node.cordon_reason
         elif is_our_cordon and state == fleet_pb2.Node.STATE_CORDONED:
             await self._fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node.name))
-        if current is None or to_layer(wanted) != _reported_values(current):
+        # `to_layer` flattens the values for comparison. A merge keeps an operator's overrides.
+        if registered is None or to_layer(wanted) != _reported_values(registered):
             merge = fleet_pb2.NodeMerge(
                 source=fleet_pb2.NodeMerge.SOURCE_KUBERNETES, discovered=wanted
             )
@@ -211,6 +226,7 @@ class NodeDiscovery:
             await self._fleet.cordon(fleet_pb2.CordonRequest(node_id=node.name))
 
     def _describe(self, node: Node) -> fleet_pb2.NodeValues:
+        """Return the values to register. Also record the pods subtracted, and whether it is crowded."""
         taken: Counter[str] = Counter()
         subtracted: set[str] = set()
         self._subtracted[node.name] = subtracted

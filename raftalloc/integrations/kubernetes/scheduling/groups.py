@@ -83,6 +83,7 @@ class GroupScheduler:
         self._singles: dict[str, set[str]] = {}
         """For each group, the UIDs of the members that make their own request."""
         self._since: dict[str, dict[Hashable, float]] = {}
+        """For each group, `_Group.since` of its last reconciliation."""
         self._jobs.subscribe(self._queue.add)
 
     def may_request_alone(self, pod: Pod) -> bool | None:
@@ -111,6 +112,7 @@ class GroupScheduler:
             del self._singles[agent]
 
     def _find_waiting(self, agent: str, pods: list[Pod], jobs: list[Job]) -> list[Pod]:
+        """Return the real and expected pods that lack only a grant, oldest first. Report invalid Jobs."""
         waiting = [pod for pod in pods if pod.is_ready and not self._is_suspended(pod)]
         for job in jobs:
             if problem := job.pod.problem:
@@ -125,8 +127,10 @@ class GroupScheduler:
         job = self._jobs.owner_of(pod)
         return job is not None and job.is_suspended
 
-    def _is_running(self, pod: Pod, known: dict[int, Allocation]) -> bool:
-        allocation = known.get(pod.allocation_id) or self._view.allocations.get(pod.allocation_id)
+    def _is_running(self, pod: Pod, by_id: dict[int, Allocation]) -> bool:
+        """Return whether a pod holds a live allocation and is not being stopped. It may be unbound."""
+        # A single's allocation belongs to its own agent, so it is not in `by_id`.
+        allocation = by_id.get(pod.allocation_id) or self._view.allocations.get(pod.allocation_id)
         if allocation is None or not pod.owns(allocation):
             return False
         is_stopping = pod.is_deleting or self._is_suspended(pod)
@@ -143,6 +147,7 @@ class GroupScheduler:
         """Return whether every reconciliation for `seconds` has found this condition.
 
         `condition` is any key. Including a measure of progress in it restarts the timer on progress.
+        Until the time is up, this also schedules the reconciliation that checks again.
         """
         now = monotonic()
         since = group.previous_since.get(condition, now)
@@ -153,6 +158,7 @@ class GroupScheduler:
 
     def _timeout(self, group: _Group) -> float:
         """Return the time to wait for a missing pod."""
+        # Kubernetes itself delays the replacement of a Job's failed pod by up to this long.
         retry_seconds = max((job.retry_seconds for job in group.jobs), default=0)
         return self._requeuer.bind_timeout + retry_seconds
 
@@ -179,6 +185,8 @@ class GroupScheduler:
         if len(pairs) == len(demand.pods):
             await self._admit(group, pairs)
             return
+        # The gang is not fully granted. Keep one matching request and release everything else. A new
+        # request is submitted only once nothing is spare.
         matching = filter(demand.is_served_by, group.spare)
         pending = sorted(matching, key=lambda request: request.id)[:1]  # The oldest keeps its rank.
         if pending:
@@ -207,6 +215,7 @@ class GroupScheduler:
                 continue
             missing = 0
             if job.may_wait_gated:
+                # Only expected pods have the Job's UID.
                 missing = sum(pod.uid == job.pod.uid for pod in group.waiting)
                 if not missing:
                     continue
@@ -235,7 +244,10 @@ class GroupScheduler:
             await self._adopt(group, pairs)
 
     def _can_join(self, pod: Pod) -> bool:
-        """Return whether a pod exists, and any request of its own has been withdrawn."""
+        """Return whether a pod exists, and any request of its own has been withdrawn.
+
+        Its own agent withdraws that, so schedule another check of the group.
+        """
         if self._view.allocations.of(pod.agent):
             self._queue.add_after(pod.group, _RECHECK_SECONDS)
             return False
@@ -243,12 +255,17 @@ class GroupScheduler:
 
     async def _resume(self, group: _Group, owners: set[str]) -> None:
         for job in group.jobs:
+            # `has_stopped` means that Kubernetes has acted on the suspension, and no pod is active.
             is_due = job.is_suspended and job.has_stopped and job.pod.uid in owners
             if is_due and await job_actions.resume(self._view.api, job):
                 self._requester.actions["resumed"] += 1
 
     async def _adopt(self, group: _Group, pairs: Pairs) -> None:
-        """Adopt the pods of Jobs that started before their template had the gate and the group."""
+        """Adopt the pods of Jobs that started before their template had the gate and the group.
+
+        Adoption adds a pod to the group. An unmanaged pod also takes an allocation that was paired
+        with an expected pod. If none is left, its Job is suspended after a delay.
+        """
         if self._view.pins_pods:
             pairs = []  # An allocation cannot follow a pod to its node.
         for job in group.jobs:
@@ -266,6 +283,7 @@ class GroupScheduler:
                     await self._requeuer.suspend(job, "Requeued", message)
 
     async def _release_others(self, group: _Group, kept: Sequence[Allocation]) -> None:
+        """Release the group's spare allocations and pending requests, except `kept`."""
         kept_ids = {allocation.id for allocation in kept}
         others = [allocation for allocation in group.spare if allocation.id not in kept_ids]
         await self._requester.release(group.agent, others)
@@ -329,6 +347,7 @@ class GroupScheduler:
         needed = count_needed([*running, *group.waiting], members, group.jobs)
         # A terminating member on a healthy node will free its allocation for a replacement.
         leaving = sum(pod.is_deleting and self._is_open(pod.node) for pod in group.pods)
+        # As the timer's key, this restarts the timeout whenever the running members change.
         progress = frozenset(pod.uid for pod in running)
         is_short = len(running) + leaving < needed
         return is_short and self._has_persisted(group, progress, self._timeout(group))
@@ -349,6 +368,7 @@ def _request_key(group: _Group) -> str:
     """
     if not group.allocations:
         return ""
+    # Instances that see the same allocations and pods compute the same key.
     inputs = (
         sorted(allocation.id for allocation in group.allocations),
         [(pod.uid, pod.version) for pod in group.waiting],

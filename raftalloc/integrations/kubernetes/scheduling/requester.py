@@ -139,6 +139,7 @@ class Requester:
     async def _await_batch(self) -> None:
         """During a backlog, wait until the current batch of requests is sent."""
         if self._batch_ready is None or self._batch_ready.is_set():
+            # No batch is open. Open one only if more agents are queued than there are workers.
             if len(self.queue) <= self.queue.workers:
                 return
             self._batch_ready = asyncio.Event()
@@ -146,6 +147,7 @@ class Requester:
         await self._batch_ready.wait()
 
     def _on_rejected(self, agent: str, demand: Demand, message: str, code: str) -> None:
+        """Retry later, and let `handover` review the pods. `code` identifies repeats of the event."""
         self.actions["rejected"] += 1
         self.handover.watch(agent, demand.pods)
         failures = self.back_off(agent)
@@ -191,6 +193,7 @@ class Requester:
         if allocation.state != Allocation.STATE_LIVE:
             return False
         approval = self.handover.approvals.get(pod.agent)
+        # An approved request leaves out the kinds that no node has yet.
         omitted_kinds = approval.unknown_kinds if approval else ()
         kinds = pod.resources.keys() - omitted_kinds
         if any(allocation.resources.get(kind, 0) < pod.resources[kind] for kind in kinds):
@@ -198,11 +201,14 @@ class Requester:
         node = self._view.nodes.items.get(allocation.node_id)  # None if the cache is behind.
         if node is not None and not node.accepts(requirements(pod)):
             return False
+        # A single pod needs an approval to go without a node. A group's is under the group's agent.
         if allocation.node_id == UNPLACED and not (approval or pod.group):
             return False
+        # The node may look free only because kube-scheduler preempted there for another pod.
         return not self.handover.is_taken_by_nominee(pod, allocation.node_id)
 
     async def ungate_all(self, agent: str, pairs: Sequence[tuple[Pod, Allocation]]) -> None:
+        """Ungate each pod with its allocation, and end the reports on the agent's wait."""
         has_waited = self.waits.stop(agent)
         await for_each(pairs, lambda pair: self._ungate(agent, *pair, has_waited=has_waited))
 
@@ -222,6 +228,7 @@ class Requester:
             self.back_off(agent)
             await self.release(agent, [allocation])
             return
+        # The cached pod is now stale, whether this write or a conflicting one changed it.
         self._members.mark_outdated(pod)
         self.actions["ungated"] += is_written
         # An immediate, ordinary grant gets no event.
@@ -238,6 +245,8 @@ class Requester:
         """End allocations and pending requests, if the API server confirms the cached pods."""
         if not allocations:
             return
+        # A stale cache could hide a pod that another instance has ungated with one of these. In either
+        # case, reconcile again once the caches have caught up.
         if await self._members.is_current(agent):
             await for_each(allocations, self._end)
         self.queue.add_after(agent, CATCH_UP_SECONDS)

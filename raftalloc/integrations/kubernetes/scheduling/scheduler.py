@@ -89,18 +89,22 @@ class PodScheduler:
         await run_components(self.queues)
 
     async def _reconcile(self, agent: str) -> None:
+        """Act on an agent's current pods and allocations, as in the module's table."""
         is_group = agent.startswith("group/")
         if is_group or any(pod.is_managed for pod in self._members.of(agent)):
-            await self._view.check_rules()
+            await self._view.check_rules()  # A raised rules version ends the pinning of pods.
         if is_group:
             # The cache may hold only a part of a gang that has just been granted.
             allocations = await self._view.allocations.read(agent)
         else:
             allocations = self._view.allocations.of(agent)
         if self._members.is_outdated(agent):
-            return  # The pod's update will start another reconciliation.
+            # The cache lacks this controller's last write to a pod. Its arrival starts another run.
+            return
         pods = self._members.active(agent)
         owners = _find_owners(pods, allocations)
+        # A single pod names its allocation in an annotation. If a user removed that, the allocation
+        # would look spare, and be released under the running pod.
         may_have_lost_annotation = pods and not is_group and not owners
         if may_have_lost_annotation and await self._supervisor.restore_annotations(
             pods[0], allocations
@@ -113,7 +117,9 @@ class PodScheduler:
             else:
                 await self._serve_single(agent, pods, allocations, spare)
         finally:
+            # A failed request must not hold up evictions and moves.
             await self._supervise(agent, pods, allocations, owners)
+        # A Job without pods still waits through its template, so keep its backoff and wait reports.
         expects_job_pods = self._view.jobs.of(agent) and all(pod.is_deleting for pod in pods)
         if not expects_job_pods and not any(pod.gated for pod in pods):
             self._requester.forget(agent)
@@ -145,9 +151,11 @@ class PodScheduler:
     async def _use_spare(self, agent: str, waiting: Sequence[Pod], spare: list[Allocation]) -> None:
         """Keep a matching pending request, or ungate the pod with a grant. Release the rest."""
         requester = self._requester
+        # `is_served_by` holds only for a pending request.
         if waiting and spare and build_demand(waiting).is_served_by(spare[0]):
             requester.waits.watch(agent, waiting)
             return
+        # Another instance may have requested an allocation without a node, and be about to use it.
         if waiting and requester.handover.may_be_in_progress(agent, spare):
             self._queue.add_after(agent, CATCH_UP_SECONDS)
             return
@@ -156,7 +164,8 @@ class PodScheduler:
         has_grant = any(allocation.state == Allocation.STATE_LIVE for allocation in spare)
         if waiting and has_grant and not pairs:
             requester.back_off(agent)  # A node changed, and raftalloc may not know yet.
-        await requester.release(agent, spare[len(pairs) :])
+        unused = spare[len(pairs) :]
+        await requester.release(agent, unused)
         await requester.ungate_all(agent, pairs)
 
     async def _supervise(
@@ -171,12 +180,15 @@ class PodScheduler:
             if allocation and owners.get(allocation.id) is pod:
                 delay = await self._supervisor.check(pod, allocation)
             elif allocation and pod.owns(allocation):
+                # An older pod names the same allocation.
                 delay = await self._supervisor.evict_duplicate(pod)
             elif (cached := self._view.allocations.get(pod.allocation_id)) and pod.owns(cached):
                 return  # A group member has two agents, and the other one holds its allocation.
             elif agent == pod.agent:
+                # Neither of its agents holds the allocation that it names.
                 delay = await self._supervisor.check_unallocated(pod)
             else:
+                # This is the group's agent. Only the pod's own handles a missing allocation.
                 self._queue.add(pod.agent)
             if delay:
                 self._queue.add_after(agent, delay)
@@ -189,7 +201,7 @@ def _find_owners(pods: Sequence[Pod], allocations: Sequence[Allocation]) -> dict
     by_id = {allocation.id: allocation for allocation in allocations}
     return {
         pod.allocation_id: pod
-        for pod in reversed(pods)
+        for pod in reversed(pods)  # `pods` is oldest first, and the last entry for a key wins.
         if pod.allocation_id in by_id and pod.owns(by_id[pod.allocation_id])
     }
 

@@ -56,12 +56,14 @@ SILENT_SCHEDULER_FACTOR: Final = 10
 """The bind timeout is this much longer without an objection, since the scheduler may only be busy."""
 _AVOIDED_MAX: Final = 64
 _NODE_UNAVAILABLE: Final = (NO_CAPACITY, NODE_STATE, NOT_RESIZABLE, POOL_DEDICATED)
+"""The rejections of a move that lead to an eviction if they persist. Any other is only retried."""
 _log = get_logger(__name__)
 
 
 class Supervisor:
-    """Moves and resizes allocations, and evicts pods. Its checks return the seconds until the next one, or None.
+    """Moves and resizes allocations, and evicts pods.
 
+    Each check returns the seconds until it should run again, or None if only a change needs another.
     It never releases an allocation: that waits until the pod is gone.
     """
 
@@ -79,7 +81,9 @@ class Supervisor:
         self._bind_timeout = bind_timeout
         self._requeuer = requeuer
         self._unbound_since: dict[str, float] = {}
+        """When each ungated pod was first seen without a node, by UID."""
         self._rejected_since: dict[str, float] = {}
+        """When raftalloc first refused to let each pod's allocation follow it, by UID."""
         self.victims = VictimReview(view)
         self._avoided: dict[tuple[str, str], float] = {}
         """The time until which the pods of an owner avoid a node, by (owner, node)."""
@@ -101,6 +105,7 @@ class Supervisor:
         """Check a pod that has its allocation."""
         is_victim = allocation.state == Allocation.STATE_PREEMPTING
         if pod.is_deleting:
+            # A terminating victim is still reviewed, so that others are chosen if it gets stuck.
             return await self._preempt(pod, allocation) if is_victim else None
         if allocation.state == Allocation.STATE_MIGRATING:
             message = f"Allocation {allocation.id} must leave node {allocation.node_id}"
@@ -122,6 +127,7 @@ class Supervisor:
         named = self._view.allocations.get(pod.allocation_id)
         if pod.gated or (named and pod.owns(named)):
             return False
+        # A pending request has no fencing token, and a migration's replacement is not yet this pod's.
         granted = (
             allocation
             for allocation in allocations
@@ -151,6 +157,7 @@ class Supervisor:
         return Allocation()
 
     async def _preempt(self, pod: Pod, allocation: Allocation) -> float | None:
+        """Free the node of an unbound single pod, or else evict the victim once the review agrees."""
         is_unbound_single = not pod.node and not pod.group
         can_unplace = not self._view.pins_pods and allocation.node_id != UNPLACED
         if is_unbound_single and can_unplace:
@@ -164,7 +171,8 @@ class Supervisor:
 
     async def _follow(self, pod: Pod, allocation: Allocation) -> float | None:
         """Charge a pod's node for what it uses. If that would displace other work, evict the pod."""
-        # An allocation from a reservation cannot be resized by a move. None keeps its amounts.
+        # This serves a move and a rejected resize. An allocation from a reservation cannot be resized
+        # by a move, and None keeps its amounts.
         leaves_reservation = allocation.reservation_id and pod.node != allocation.node_id
         amounts = None if leaves_reservation else pod.node_resources
         try:
@@ -206,6 +214,7 @@ class Supervisor:
         return None if pod.is_deleting else await self._evict(pod, "Evicted", message)
 
     async def _evict(self, pod: Pod, reason: str, message: str) -> float | None:
+        """Evict a pod or suspend its Job. If a disruption budget objects, report that and retry."""
         try:
             if await self._requeuer.suspend_owner(pod, reason, message):
                 return EVICTION_RETRY_SECONDS
@@ -222,6 +231,11 @@ class Supervisor:
         return None
 
     async def _resize(self, pod: Pod, allocation: Allocation) -> float | None:
+        """Resize an allocation to its pod's current requests.
+
+        Node amounts come from the containers. Provider amounts, such as an API quota, come from
+        annotations, so raftalloc can refuse a change to those without the pod using more.
+        """
         granted = dict(allocation.resources)
         wanted = pod.resources
         provider_amounts = {
@@ -262,6 +276,7 @@ class Supervisor:
         if allocation.node_id == UNPLACED and not pod.group:
             return None  # It holds no node, so it may wait indefinitely.
         now = monotonic()
+        # `unschedulable` is kube-scheduler's objection, or "" if it has raised none.
         timeout = self._bind_timeout * (1 if pod.unschedulable else SILENT_SCHEDULER_FACTOR)
         deadline = self._unbound_since.setdefault(pod.uid, now) + timeout
         if now < deadline:

@@ -33,10 +33,13 @@ class WaitReporter:
         self._recorder = recorder
         self._handover = handover
         self._waiting: dict[str, Sequence[Pod]] = {}
+        """The pods of each waiting agent."""
         self._intervals: dict[str, float] = {}
+        """The seconds between explanations, for the agents that have had an event."""
         self.queue = WorkQueue("explanations", self._explain)
 
     def watch(self, agent: str, pods: Sequence[Pod]) -> None:
+        """Note that an agent's request is pending. Repeated calls only update its pods."""
         if agent not in self._waiting:
             self.queue.add_after(agent, FIRST_SECONDS)
         self._waiting[agent] = pods
@@ -49,6 +52,7 @@ class WaitReporter:
         return self._intervals.pop(agent, None) is not None
 
     async def _explain(self, agent: str) -> None:
+        """Report on an agent's pending request, and schedule the next report while it waits."""
         allocations = self._view.allocations.of(agent)
         pending = [request for request in allocations if request.state == Allocation.STATE_WAITING]
         if pending:
@@ -59,6 +63,7 @@ class WaitReporter:
     async def _report(self, agent: str, request_id: int) -> None:
         request = ExplainRequest(request_id=request_id, without_estimate=True)
         explanation = await self._view.client.allocator.explain(request)
+        # During the call, the request may have left the queue (position 0), or `stop` may have run.
         if not explanation.position or agent not in self._waiting:
             return
         blockers = explanation.blockers[:_BLOCKERS_MAX]
@@ -66,10 +71,12 @@ class WaitReporter:
         message = (
             f"Request {request_id} is at position {explanation.position} in the queue: {causes}"
         )
-        # The topic omits the position and the amounts, so that only a new cause gives a new event.
+        # The recorder treats events with equal topics as repeats. This one omits the position and
+        # the amounts, so that only a new cause gives a new event.
         cause_keys = [(blocker.code, blocker.kind, blocker.rule) for blocker in blockers]
         topic = repr([request_id, *cause_keys])
         for pod in self._waiting[agent]:
             self._recorder.record(pod.reference, "Queued", message, topic=topic)
+        # The first interval is thus four times `FIRST_SECONDS`.
         previous = self._intervals.get(agent, 2 * FIRST_SECONDS)
         self._intervals[agent] = min(2 * previous, INTERVAL_MAX_SECONDS)

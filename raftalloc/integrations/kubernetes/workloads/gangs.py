@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 
 class Gang(NamedTuple):
-    """The pods to start together. If there are none, `obstacle` says why."""
+    """The pods to start together. If there are none, `obstacle` says why, unless no pod waits.
+
+    `is_invalid` marks an obstacle that the user must correct, and that waiting will not remove.
+    """
 
     pods: Sequence[Pod] = ()
     obstacle: str = ""
@@ -31,10 +34,14 @@ class Gang(NamedTuple):
 def count_needed(active: Sequence[Pod], members: Collection[Pod], jobs: Sequence[Job]) -> int:
     """Return the number of pods that must run together, given some `active` ones.
 
+    `members` is all of the group's pods, and `jobs` its Jobs. A pod's `owner` is the UID of the object
+    that created it, such as a Job, and `job.pod.uid` is the Job's UID.
+
     Members that have succeeded count towards the size, or the retry of a Job's last pod would wait
     forever. They must have the same owner, because a later Job may reuse the group's name.
     """
     size = min(pod.group_size for pod in active)
+    # If the group is exactly one Job, that Job knows how many pods it still runs at once.
     if len(jobs) == 1 and jobs[0].has_own_group:
         return min(size, count_wanted(jobs[0], members))
     finished = Counter(pod.owner for pod in members if pod.has_succeeded)
@@ -53,8 +60,8 @@ def form_gang(
 ) -> Gang:
     """Choose from the `waiting` pods, oldest first, of a group that has no running member.
 
-    `members` is all of the group's pods, including those that have succeeded. Unless `may_differ`, the
-    waiting pods must all select the same nodes.
+    `members` is all of the group's pods, including those that have succeeded. Unless `may_differ`,
+    which needs rules version 3, the waiting pods must all select the same nodes.
     """
     if not waiting:
         return Gang()
@@ -67,10 +74,12 @@ def form_gang(
     needed = count_needed(waiting, members, jobs)
     if len(waiting) < needed:
         return Gang(obstacle=f"Waiting until {needed} pods of the group are ready to be scheduled")
+    # Pods beyond the group's size are left to start once the gang runs.
     return Gang(waiting[: waiting[0].group_size])
 
 
 def _differ_in_nodes(pods: Sequence[Pod]) -> bool:
+    """Return whether pods select different nodes. A pod without GPUs agrees with any GPU vendor."""
     all_needs = [node_needs(pod) for pod in pods]
     vendors = {needs.gpu_resource for needs in all_needs if needs.gpu_resource}
     selections = {(needs.selector, needs.tolerations) for needs in all_needs}
@@ -85,10 +94,12 @@ def match(
     If all fit one to one in order, as after a gang's grant, that is the result. Otherwise pods first
     take allocations of exactly their size, and then any that fit.
     """
+    # In the order of their IDs, a gang's allocations line up with the members of its request.
     free = sorted(spare, key=lambda allocation: allocation.id)
     pairs = []
     if len(pods) == len(free) and all(map(fits, pods, free)):
         return list(zip(pods, free, strict=True))
+    # Exact sizes go first, so that a small pod does not take the only allocation that a large one fits.
     for needs_exact_size in (True, False):
         unpaired: list[Pod] = []
         failed_shapes: set[Hashable] = set()

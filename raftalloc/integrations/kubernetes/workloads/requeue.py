@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 DELAY_MAX_SECONDS: Final = 600.0
 _FORGET_SECONDS: Final = 3_600.0
+"""A group's delay stops doubling, and starts afresh, this long after its last one ended."""
 
 
 class _Delay(NamedTuple):
@@ -33,7 +34,11 @@ class _Delay(NamedTuple):
 
 
 class Requeuer:
-    """Suspends Jobs and evicts groups. A disruption budget that objects raises `ApiError`."""
+    """Suspends Jobs and evicts groups. A disruption budget that objects raises `ApiError`.
+
+    A group is named by its agent ID. `job.pod` is a Job's pod template, with the Job's own UID.
+    `actions` counts the writes for metrics. `bind_timeout`, in seconds, is also a group's first delay.
+    """
 
     def __init__(
         self,
@@ -64,6 +69,7 @@ class Requeuer:
         return max(0, max(ends) - self._now())
 
     async def suspend(self, job: Job, reason: str, message: str, *, warning: bool = True) -> None:
+        """Suspend a Job, store its group's remaining delay on it, and record an event."""
         if job.is_suspended or job.pod.uid in self._in_progress:
             return
         self._in_progress.add(job.pod.uid)
@@ -76,11 +82,12 @@ class Requeuer:
             self._in_progress.remove(job.pod.uid)
 
     async def suspend_owner(self, pod: Pod, reason: str, message: str) -> bool:
-        """Suspend a pod's Job in place of an eviction. Return False if it has no queued Job."""
+        """Suspend a pod's Job in place of an eviction. Return False if it has no managed Job."""
         job = self._view.jobs.owner_of(pod)
         if job is None:
             return False
-        # Suspension ignores disruption budgets, so ask with a dry run first.
+        # Suspension ignores disruption budgets, so ask with a dry run first. That raises if a
+        # budget objects, and returns False if the pod is already gone.
         if not job.is_suspended and await pod_actions.evict(self._view.api, pod, dry_run=True):
             await self.suspend(job, reason, message)
         return True
@@ -91,6 +98,7 @@ class Requeuer:
         members = self._members.of(pod.group)
         jobs = self._view.jobs.of(pod.group)
         bound_count = sum(bool(member.node) for member in pods)
+        # `pod` is listed in case `pods` is empty. `count_needed` does not count the list.
         is_short = bound_count < count_needed([pod, *pods], members, jobs)
         return is_short and await self.requeue(pod.group, message)
 
@@ -109,11 +117,12 @@ class Requeuer:
         return True
 
     async def _end(self, group: str, pods: list[Pod], message: str) -> None:
+        """Evict the pods that no managed Job owns, and suspend the Jobs, which removes the others."""
         api = self._view.api
         jobs = self._view.jobs
         # A disruption budget must object before any pod is ended, so try one pod of each owner.
-        samples = {pod.owner: pod for pod in pods if pod.node}
-        for pod in samples.values():
+        bound_pod_by_owner = {pod.owner: pod for pod in pods if pod.node}
+        for pod in bound_pod_by_owner.values():
             await pod_actions.evict(api, pod, dry_run=True)
         # Unbound pods go last: if this fails midway, their bind timeout triggers another requeue.
         for pod in sorted(pods, key=lambda pod: not pod.node):
@@ -124,6 +133,7 @@ class Requeuer:
             await self.suspend(job, "Requeued", message)
 
     def _back_off(self, group: str) -> None:
+        """Start a group's next delay, unless one is running, as when a failed requeue is repeated."""
         if self.delay(group):
             return
         now = self._now()
