@@ -69,33 +69,38 @@ class QuotaTrial:
         self._state = state
         self._target = target
         self._deficits: list[Deficit] = []
-        # Requested amounts of the kinds that exceed a borrowing bound.
-        self._borrowed: dict[int, int] = {}
-        self._loads = BorrowingOverlay(state)
+        # Requested amounts of the kinds that exceed a borrowing bound. These are not in `_deficits`.
+        self._requested_over_bound: dict[int, int] = {}
+        self._overlay = BorrowingOverlay(state)
         self._committed = cache(self._committed_amount)
+        # The request's quota and its ancestors, leaf first.
         self._chain = list(state.quotas.chain(state.quotas.charged_row(target.option.agent_type)))
         self.exceeds_budget = False
-        if isinstance(target.option, Replacement):  # A migration's original bears its charge.
+        # A migration's replacement needs no quota, because the original stays charged for both.
+        if isinstance(target.option, Replacement):
             return
         charge = partial(build_charge, target.option, target.demand, members)
-        # Budgets pay for the run alone, without the grace period.
+        # A charge lasts from now until its argument (0 for no end). Budgets pay only for the run, so
+        # check them as if it started now. The other rules must hold until its real end.
         grace_ms = target.start_ms - state.now_ms
         until_ms = target.end_ms - grace_ms if target.end_ms else 0
         self.exceeds_budget = any(checks.check_budgets(state, charge(until_ms), self._chain))
         for shortfall in checks.find_shortfalls(state, charge(target.end_ms)):
             if shortfall.rule == checks.BORROWING:
-                self._borrowed[shortfall.column] = shortfall.requested
+                self._requested_over_bound[shortfall.column] = shortfall.requested
             elif shortfall.rule not in checks.BUDGET_RULES:
                 self._deficits.append(self._to_deficit(shortfall))
 
     def deficits(self) -> list[Deficit]:
-        """Return the remaining deficits."""
+        """Return the deficits that remain with the victims released so far."""
         remaining = [deficit for deficit in self._deficits if deficit.amount > 0]
-        for kind, requested in self._borrowed.items():
+        for kind, requested in self._requested_over_bound.items():
+            # The two callables give each quota's load without the victims, and what is promised
+            # to others. `headroom.row` is the quota on the chain that allows the least.
             headroom = self._state.quotas.lending.available_with(
                 self._chain,
                 kind,
-                partial(self._loads.load, kind=kind),
+                partial(self._overlay.load, kind=kind),
                 partial(self._committed, kind),
             )
             if headroom.amount < requested:
@@ -104,7 +109,7 @@ class QuotaTrial:
 
     def release(self, victim: int, parts: list[Part], sign: int) -> None:
         """Refund a victim's charge (`sign` +1) or undo that (-1)."""
-        if not (self._deficits or self._borrowed):
+        if not (self._deficits or self._requested_over_bound):
             return
         state = self._state
         amounts = {kind: amount for kind, amount, _ in parts}
@@ -114,8 +119,8 @@ class QuotaTrial:
             if is_counted and state.quotas.in_subtree(quota, deficit.quota):
                 freed = 1 if deficit.kind == ALLOCATION_COUNT else amounts.get(deficit.kind, 0)
                 deficit.amount -= sign * freed
-        if self._borrowed:
-            self._loads.charge(quota, amounts.items(), -sign)
+        if self._requested_over_bound:
+            self._overlay.charge(quota, amounts.items(), -sign)
 
     def _to_deficit(self, shortfall: checks.Shortfall) -> Deficit:
         """Convert a shortfall now to the usage that must end by the target's start."""
@@ -124,8 +129,10 @@ class QuotaTrial:
         quota = shortfall.row
         kind = shortfall.column
         amount = shortfall.requested - shortfall.free
+        # A burst lets the request exceed the limit, so that much less has to end.
         if shortfall.rule == checks.LIMIT and self._can_burst(quota):
             amount -= burst.max_limit(state, option.priority, quota, kind) - shortfall.limit
+        # None unless the rule is a per-agent limit.
         agent = checks.limited_agent(state, option, shortfall.rule)
         # Other preemptors have claims on the quota. The shortfall counts their peak from now on, so
         # replace that by their peak from the target's start. It can be lower, because by then their
@@ -136,7 +143,7 @@ class QuotaTrial:
         return Deficit(quota, kind, amount, agent)
 
     def _can_burst(self, quota: int) -> bool:
-        """Return whether burst time remains at the start."""
+        """Return whether a quota may still exceed its limits when the target starts."""
         current = self._state.quotas.bursts.get(quota)
         runs_out = current is not None and 0 < current.until_ms <= self._target.start_ms
         return not runs_out and burst.burst_remaining_ms(self._state, quota) > 0
@@ -145,5 +152,7 @@ class QuotaTrial:
         """Return what other claims and upcoming reservations will need of a quota during the run."""
         state = self._state
         target = self._target
-        claimed = claimed_quota(state, quota, kind, target.option.request_id, None, target.start_ms)
+        claimed = claimed_quota(
+            state, quota, kind, target.option.request_id, agent=None, from_ms=target.start_ms
+        )
         return claimed + checks.booked_peak(state, quota, kind, state.now_ms, target.end_ms)

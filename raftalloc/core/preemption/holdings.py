@@ -1,4 +1,7 @@
-"""Summarize some allocations by node. A victim search does this once for all of its candidates."""
+"""Total what a set of allocations holds on each node, which is what preempting them all would free.
+
+A victim search does this once for all of its candidates, and again for each lower tier of `ranking`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,8 @@ class Holdings:
     """Amounts of a demand's node kinds held by the allocations in `rows`, by fleet row.
 
     Attributes:
-        hosts: Each allocation's node, or -1.
+        rows: The rows of the allocation table.
+        hosts: The fleet row of each one's node, or -1 if it uses only providers.
         totals: For each kind, its sum on every node.
     """
 
@@ -26,10 +30,12 @@ class Holdings:
         self._state = state
         self.rows = rows
         self.hosts = column(state, "node").take(rows).astype(np.int64)
+        # For each kind, the amount that each of `rows` holds.
         self._amounts = {kind: np.zeros(len(rows), np.int64) for kind, _ in demand.node_parts}
         kinds = column(state, "kinds")
         amounts = column(state, "amounts")
-        # An allocation lists its kinds in any positions, so read one position of all of them at a time.
+        # `kinds` and `amounts` are parallel `(allocations, positions)` arrays, and a kind can be at any
+        # position. So read one position of all allocations at a time.
         positions = column(state, "kind_count").take(rows).max(initial=0)
         for position in range(positions):
             held_kinds = kinds[:, position].take(rows)
@@ -46,14 +52,14 @@ class Holdings:
     def by_node(self, reduce: np.ufunc, values: Column, initial: int = 0) -> Column:
         """Reduce one value per allocation to one per node."""
         work.spend(len(values) // 100)
-        # The extra last element collects the allocations without a node.
+        # A host of -1 indexes the extra last element, which is then dropped.
         reduced = np.full(len(self._state.fleet.is_node) + 1, initial, np.int64)
         reduce.at(reduced, self.hosts, values)
         return reduced[:-1]
 
     def largest(self, kind: int) -> Column:
-        """Return each node's largest single amount of a kind, and at least 1."""
-        return self.by_node(np.maximum, self._amounts[kind], 1)
+        """Return each node's largest single amount of a kind, and at least 1 so that it can be a divisor."""
+        return self.by_node(np.maximum, self._amounts[kind], initial=1)
 
     @cached_property
     def device_units(self) -> Column:
@@ -65,6 +71,7 @@ class Holdings:
 
 def add_device_units(state: State, rows: Column, totals: Column) -> None:
     """Add the GPU units that the allocation `rows` hold to a `(fleet rows, devices)` array."""
+    # The `devices` column is a bit mask of GPU numbers. An allocation holds the same units of each.
     rows = rows[column(state, "devices").take(rows) != 0]
     if not len(rows):
         return

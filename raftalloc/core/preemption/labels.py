@@ -30,7 +30,10 @@ from raftalloc.core.state.root import State
 
 
 def affinity_targets(state: State) -> list[int]:
-    """Return the allocations that some preemptor needs beside it in order to start."""
+    """Return the carriers that a preemptor's hard affinity rule needs in the domains it claimed.
+
+    They are exempt from other searches, or that preemptor might be unable to start.
+    """
     if not state.queue.buckets.topology_request_count:
         return []
     targets: list[int] = []
@@ -41,6 +44,7 @@ def affinity_targets(state: State) -> list[int]:
             if rule.anti or rule.soft:
                 continue
             work.spend(100)
+            # The domain of each fleet row. `claim.amounts` is keyed by node or provider ID.
             domains = state.fleet.domains(rule.key)
             carriers = rows_with_label(state, rule.label, current_tenant(state, queued))
             carrier_domains = domains[column(state, "node")[carriers]]
@@ -64,13 +68,13 @@ class LabelTrial:
         self._attracting = [(rule.key, rule.label) for rule in affinity if not rule.anti]
         # For each label, a mask of the allocation rows that have it.
         self._carriers: dict[Label, Mask] = {}
-        if target.demand.node_parts:
+        if target.demand.node_parts:  # A request that needs no node has no domain.
             for _, label in self._repelling + self._attracting:
                 self._count(label, target)
         self.has_rules = bool(self._carriers)
 
     def _count(self, label: Label, target: Target) -> None:
-        """Count a label on each node once the earlier claims have completed."""
+        """Record a label's carriers, and its count on each node once the earlier claims have completed."""
         state = self._state
         claims = target.earlier_claims(self._state)
         nodes = column(state, "node")
@@ -82,11 +86,13 @@ class LabelTrial:
         self._carriers[label] = carriers
         counts = np.bincount(nodes[carriers], minlength=len(state.fleet.is_node))
         if target.option.request_id in state.planned_starts.claims:
-            # Claims that are due together start in arrival order.
+            # The request's own claim is being planned again. Claims that are due together start in
+            # arrival order, so those behind it have not added their labels yet.
             turn = target.start_ms, target.option.request_id
             claims = [
                 other for other in claims if (other.event.start_ms, other.event.request_id) < turn
             ]
+        # Add the preemptors' members, which will carry the label. One without a node has the ID "".
         for claim in work.counted(claims, 10):
             owner = state.queue.requests[claim.event.request_id].queued
             if label in effective_spec(owner).labels and in_tenant(state, tenant, owner.agent_type):
@@ -106,10 +112,11 @@ class LabelTrial:
         return any(carriers[row] for carriers in self._carriers.values())
 
     def allowed_nodes(self, placed: list[int]) -> Mask:
-        """Select the nodes that the rules allow after members were placed on `placed`."""
+        """Select the nodes that the rules allow for the next member. `placed` has each earlier one's node."""
         work.spend(200)
         eligible = eligible_nodes(self._state, self._demand)
         allowed = eligible
+        # The filters read the request's own members from this field, which is set only for this call.
         self._free.members_by_node = np.bincount(np.array(placed, np.int64), minlength=len(allowed))
         for _, passes in topology_filters(self._state, self._free, self._demand, eligible):
             allowed = allowed & passes
@@ -117,14 +124,14 @@ class LabelTrial:
         return allowed
 
     def keeps_affinity(self, placed: list[int]) -> bool:
-        """Return whether members on these nodes still have their affinity targets."""
+        """Return whether each of these nodes still shares a domain with a carrier, for every affinity rule."""
         for key, label in self._attracting:
             domains = self._state.fleet.domains(key)
             counts = self._free.label_counts[label]
             if label in self._demand.spec.labels and not counts.any():
-                continue  # The first allocation with the label needs no target.
-            domains_with_target = domains[counts > 0]
-            if not np.isin(domains[placed], domains_with_target).all():
+                continue  # The request has the label itself, and the first carrier may start anywhere.
+            domains_with_carrier = domains[counts > 0]
+            if not np.isin(domains[placed], domains_with_carrier).all():
                 return False
         return True
 

@@ -1,8 +1,10 @@
 """Build the events that announce, renew and cancel a preemption.
 
-A victim's *notice* (`Preempting`) names its preemptor and its deadline. The preemptor is 0 for a quota
-over its limits, and negative for an exhausted budget. Otherwise it is the ID of a request, reservation,
-migration's claim or pool eviction.
+A victim's *notice* (`Preempting`) names its deadline and its *preemptor*, a number that gives the cause:
+
+    positive  the ID of a request, reservation, migration's claim or pool eviction
+    0         a quota over its limits
+    negative  an exhausted budget (`over_budget.budget_preemptor_id`)
 """
 
 from __future__ import annotations
@@ -23,12 +25,14 @@ def build_preempting_event(
 ) -> Preempting:
     """Build a victim's notice. `quota` names the borrowing or overrun quota, if any."""
     allocation_id = state.allocations.get(row, "id")
-    return Preempting(allocation_id, preemptor, deadline_ms, *_event_ids(state, row), quota)
+    return Preempting(
+        allocation_id, preemptor, deadline_ms, *_agent_workflow_node(state, row), quota
+    )
 
 
 def build_spared_event(state: State, allocation_id: int) -> Spared:
     """Build the event that cancels an allocation's preemption."""
-    return Spared(allocation_id, *_event_ids(state, state.allocations.row(allocation_id)))
+    return Spared(allocation_id, *_agent_workflow_node(state, state.allocations.row(allocation_id)))
 
 
 def awaits_release(state: State, row: int) -> bool:
@@ -41,21 +45,25 @@ def awaits_release(state: State, row: int) -> bool:
 
 
 def renew_notice(state: State, row: int) -> Iterator[Event]:
-    """Postpone the deadline of a victim that awaits release, and its preemptor's claim."""
+    """Postpone the passed deadline of a victim that awaits release, and its preemptor's claim.
+
+    The claim starts at its victims' deadline, so both move together.
+    """
     preemptor = state.allocations.get(row, "preemptor")
+    # The lower bound keeps a short or zero grace period from renewing the notice continually.
     deadline_ms = state.now_ms + max(state.queue.settings.grace_ms, SEARCH_INTERVAL_MS)
     if preemptor in state.planned_starts.claims:
         claim = state.planned_starts.by_id[preemptor].event
         if claim.start_ms <= state.now_ms:
             delay_ms = deadline_ms - claim.start_ms
-            end_ms = claim.end_ms + delay_ms if claim.end_ms else 0
+            end_ms = claim.end_ms + delay_ms if claim.end_ms else 0  # 0 means no end.
             yield replace(claim, start_ms=deadline_ms, end_ms=end_ms)
         else:  # Another of its victims has postponed it.
             deadline_ms = claim.start_ms
     yield build_preempting_event(state, row, preemptor, deadline_ms)
 
 
-def _event_ids(state: State, row: int) -> tuple[str, str, str]:
+def _agent_workflow_node(state: State, row: int) -> tuple[str, str, str]:
     """Return an allocation's agent, workflow and node IDs."""
     allocations = state.allocations
     names = state.strings

@@ -3,7 +3,8 @@
 The search has four nested levels:
 
 1. Options (`find_plan`): the primary demand, then each alternative. The first with a plan wins.
-2. End times (`_plan_option`): a request without a duration runs forever, or until a reservation.
+2. End times (`_plan_option`): a request without a duration runs forever, or ends early to make way
+   for a reservation.
    The plan with the most members wins, and then the one with the fewest victims.
 3. Members (`_plan_target`): a gang's minimum, or as many of a job array as a bisection finds.
 4. Grounds (`_attempt`): the modes of `policy`, from plain reclaim to preemption by priority. Each
@@ -88,22 +89,26 @@ def find_plan(state: State, queued: Queued, remaining: int, eligible: Mask) -> P
 
 
 def revise_plan(state: State, claim: Promised, victims: list[int]) -> Plan | None:
-    """Plan a claim again with only these notified victims, or return None if they are too few."""
+    """Plan a claim again with only these notified victims, or return None if they are too few.
+
+    The plan omits the victims that it does not need, and may have fewer members than the claim.
+    """
     queued = state.queue.requests[claim.request_id].queued
     victim_rows = np.array(victims, np.int64)
     # Notified victims still belong to their gangs, because they may yet be spared.
-    members_of_gangs = is_running(state)
-    members_of_gangs[victim_rows] = True
-    gangs = Gangs(state, members_of_gangs)
+    running_or_notified = is_running(state)
+    running_or_notified[victim_rows] = True
+    gangs = Gangs(state, running_or_notified)
 
     def attempt(target: Target, members: int) -> Plan | None:
         trial = Trial(state, target, members, _capacity(state, target, victim_rows), gangs)
+        # No policy applies, and the quota names are blank, because the victims have their notices.
         trial.add(dict.fromkeys(victims, ""))
         placements = trial.finish()
         return None if placements is None else Plan(target, placements, trial.victims)
 
     for option, demand in known_options(state, queued):
-        if option.demand == claim.demand:
+        if option.demand == claim.demand:  # A claim records only the demand of its option.
             # A request that has a claim respects no plans except other claims.
             target = Target(option, demand, claim.start_ms, claim.end_ms, respects=lambda _: False)
             plan = _largest(partial(attempt, target), min_members(queued), claim.members)
@@ -116,30 +121,35 @@ def _plan_option(
     state: State, option: Queued, demand: Demand, remaining: int, rows: Column
 ) -> Plan | None:
     """Return the best plan for one option over its end times. `rows` are the eligible allocations."""
+    # The last mode allows the most, so its candidates include those of every other mode.
     strongest_mode = modes(state, option)[-1]
     policy = VictimPolicy(state, option, demand, min_members(option), strongest_mode)
     candidates = policy.candidates(rows)
     claims = [state.planned_starts.by_id[request_id] for request_id in state.planned_starts.claims]
     # Even without victims of its own, it may claim what other preemptors' victims leave over.
-    shares_victims = policy.may_inherit(victims_of(state, claims))
-    if not len(candidates) and not shares_victims:
+    may_use_leftovers = policy.may_inherit(victims_of(state, claims))
+    if not len(candidates) and not may_use_leftovers:
         return None
+    # Backfill's planned starts, which are not `Plan`s, keep capacity for other blocked requests. The
+    # request must not delay one that is ahead of it in the queue, unless it outranks that one.
     is_ahead = ProtectedStarts(state, option).includes
 
-    def has_precedence(plan: PlannedStart) -> bool:
-        other = state.queue.requests[plan.event.request_id].queued
-        return is_ahead(plan) and not policy.outranks(other)
+    def has_precedence(planned_start: PlannedStart) -> bool:
+        other = state.queue.requests[planned_start.event.request_id].queued
+        return is_ahead(planned_start) and not policy.outranks(other)
 
     start_ms = state.now_ms + state.queue.settings.grace_ms
     plans = []
     for end_ms in _end_times(state, option, start_ms):
-        target = Target(option, demand, start_ms, end_ms, has_precedence)
+        target = Target(option, demand, start_ms, end_ms, respects=has_precedence)
         plan = _plan_target(state, target, remaining, candidates)
-        has_other_plans = len(claims) < len(state.planned_starts.by_id)
-        if plan and not plan.victims and has_other_plans:
-            # Idle capacity stays with the requests it was planned for, or they could starve.
+        has_backfill_starts = len(claims) < len(state.planned_starts.by_id)
+        if plan and not plan.victims and has_backfill_starts:
+            # The plan may need no victims only because it takes idle capacity from an outranked
+            # request, which could then starve. Plan again, respecting every start that is ahead.
             plan = _plan_target(state, replace(target, respects=is_ahead), remaining, candidates)
-        if plan and (plan.victims or shares_victims):
+        # With neither victims nor leftovers, there is no preemption to wait for.
+        if plan and (plan.victims or may_use_leftovers):
             plans.append(plan)
     return min(plans, key=lambda plan: (-len(plan.placements), len(plan.victims)), default=None)
 
@@ -168,12 +178,12 @@ def _plan_target(state: State, target: Target, remaining: int, candidates: Colum
     plan = attempt(min_members(target.option))
     if plan is None or target.option.gang:
         return plan
-    larger_plan = _largest(attempt, 2, min(remaining, capacity.members_max))
+    larger_plan = _largest(attempt, low=2, high=min(remaining, capacity.members_max))
     return larger_plan or plan
 
 
 def _largest(attempt: Callable[[int], Plan | None], low: int, high: int) -> Plan | None:
-    """Bisect for the most members in `[low, high]` that have a plan, trying all of them first."""
+    """Bisect for the most members in `[low, high]` that have a plan, trying `high` first."""
     best = None
     members = high
     while low <= high:
@@ -192,7 +202,9 @@ def _attempt(
 ) -> Plan | None:
     """Plan for exactly `members`, leaving `capacity` as it was.
 
-    Members that must start together may exceed the hourly cap. Otherwise they never could start.
+    All modes are tried within the hourly cap on victims. If the cap got in the way of the fewest
+    members that can start, they are tried again without it, or a large request could never start.
+    Further members of a job array get no such exception.
     """
     for is_capped in (True, False):
         reached_cap = False

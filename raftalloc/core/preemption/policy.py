@@ -11,9 +11,11 @@ lie, just below where their paths diverge. The request counts as already charged
 - If the reclaim setting is `fair`, a borrower may preempt equal or lower priorities if its share ends
   up no higher than the victim's. This is Kueue's LessThanOrEqualToFinalShare (keps/1714-fair-sharing).
 
-A side remains an owner if it also requests kinds of which it has no nominal quota. The exception is
-a kind that the request lacks and another quota owns, or two owners of different kinds would preempt
-each other forever.
+A side remains an owner if it also requests kinds of which it has no nominal quota, such as memory
+beside its GPUs. The exception is a kind that the request lacks and another quota owns. Otherwise the
+owner of the CPUs and the owner of the GPUs, each needing both, would preempt each other forever.
+
+A side's *share* measures its borrowing relative to its weight (`fairshare.borrowers`).
 
 For example, two teams each have a nominal quota of 4 of the 8 CPUs, and one uses all 8. The other
 team's request for 4 CPUs is an owner's, and reclaims them at any priority. A request for 6 would
@@ -108,31 +110,38 @@ class VictimPolicy:
         return rows[row_grades < safe_grades[quotas]]
 
     def _lowest_safe_grade(self, quota: int) -> int:
-        """Return the lowest grade that is safe from the request in a quota."""
+        """Return the lowest grade that is safe from the request in a quota, or 0 if all are safe."""
         if quota != self._quota:
             side, path = self._sides(quota)
             borrowed = self._borrowed_kinds(path, self._kinds)
-            if any(kind in borrowed for kind in self._owned_kinds(side, ())):
+            # The scarce kinds are not known yet. Assuming none can only admit more candidates.
+            if any(kind in borrowed for kind in self._owned_kinds(side, scarce=())):
                 return np.iinfo(np.int64).max  # An owner may preempt any priority.
             own_share = self._initial.share(side)
             other_share = self._initial.share(path[0])
             if borrowed and self._is_fair and compare_share_paths(own_share, other_share) < 0:
                 return (self._priority + 1) * GRADES_PER_CLASS  # Up to the request's own priority.
             if not borrowed and all(self._initial.load(quota, kind) for kind in self._kinds):
-                return 0  # The quota uses every requested kind, and borrows none of them.
+                # It borrows none of the requested kinds, so a loss of any would leave it below its
+                # nominal quota, which not even a higher priority may do.
+                return 0
         return self._grade if self._mode.by_priority else 0
 
     def may_inherit(self, victims: Column) -> bool:
-        """Return whether the request may claim what is left over from others' victims."""
+        """Return whether the request may claim what is left over from others' victims.
+
+        It may if it could have preempted one of them itself.
+        """
         if len(self.candidates(victims)):
             return True
         if not self.reclaims:
             return False
-        # Their quotas may have stopped borrowing, since they already count as ended.
+        # These victims already count as ended, so their quotas may no longer appear to borrow, and
+        # `candidates` drops them. It is therefore enough that the request is an owner.
         for quota in np.unique(column(self._state, "quota")[victims]).tolist():
             if quota != self._quota:
                 side, _ = self._sides(quota)
-                if self._owned_kinds(side, ()):
+                if self._owned_kinds(side, scarce=()):
                     return True
         return False
 
@@ -149,7 +158,7 @@ class VictimPolicy:
         # An owner outranks a request that would have to borrow one of the owned kinds.
         return any(
             self._initial.borrowed(path[0], kind) + amounts.get(kind, 0) > 0
-            for kind in self._owned_kinds(side, ())
+            for kind in self._owned_kinds(side, scarce=())
         )
 
     def in_order(self, rows: list[int]) -> Iterator[int]:
@@ -164,8 +173,9 @@ class VictimPolicy:
     def justify(self, victims: list[int], short: Kinds, scarce: Kinds) -> str | None:
         """Return the quota to reclaim from, "" to preempt by priority, or None to refuse.
 
-        The victims belong to one request. `short` lists the kinds that they are to free, and
-        `scarce` all those that the preemptor lacks.
+        The victims belong to one request, so the first stands for all. `short` lists the kinds that
+        they are to free, and a reclaim needs one of these to be borrowed. `scarce` lists all that the
+        preemptor lacks, and decides whether it is an owner (`_owned_kinds`).
         """
         allocations = self._state.allocations
         quota = allocations.get(victims[0], "quota")
@@ -176,17 +186,18 @@ class VictimPolicy:
         side, path = self._sides(quota)
         victim_side = path[0]
         parts = self._charged_parts(victims)
-        held = [kind for kind in dict(parts) if kind in self._kinds]
-        borrowed = self._borrowed_kinds(path, [kind for kind in held if kind in short])
+        contested = [kind for kind in dict(parts) if kind in self._kinds]  # Held and requested.
+        borrowed = self._borrowed_kinds(path, [kind for kind in contested if kind in short])
 
         # Remove the victims' charge for a moment, to see where that would leave their side.
         share_before = self._current.share(victim_side)
         self._current.charge(quota, parts, -1)
         share_after = self._current.share(victim_side)
-        below_nominal = self._kinds_below_nominal(path, held)
+        below_nominal = self._kinds_below_nominal(path, contested)
         self._current.charge(quota, parts, +1)
 
         is_owner = any(kind in borrowed for kind in self._owned_kinds(side, scarce))
+        # The two grounds for reclaim, as listed at the top of this module.
         if is_owner:
             keeps_nominal = not any(kind in below_nominal for kind in borrowed)
             reclaimed = keeps_nominal or self._mode.below_nominal
@@ -201,6 +212,7 @@ class VictimPolicy:
         if reclaimed:
             borrower_row, _ = victim_side
             return self._state.quotas.names[borrower_row]
+        # `Mode.below_nominal` is only for owners. Priority alone never takes another's nominal quota.
         return "" if by_priority and not below_nominal else None
 
     def _charged_parts(self, victims: list[int]) -> list[tuple[int, int]]:

@@ -8,8 +8,9 @@ by registration.
 The estimates ignore the policy and are optimistic. So a listed node can still fail, but a node that
 would work is never missing from the last tier.
 
-For example, a node lacks 6 CPUs and its largest candidate holds 4, so it needs at least two
-victims.
+For example, a member needs 6 CPUs. One full node has LOW candidates of 4 and 2, and another has a
+MEDIUM one of 6. The LOW tier lists only the first. The MEDIUM tier lists the second, which needs one
+victim, before the first, which needs at least two because its largest candidate holds 4.
 """
 
 from __future__ import annotations
@@ -50,7 +51,10 @@ class Tier:
     victims: Column
 
     def open_nodes(self, allowed: Mask, taken: Column) -> Iterator[int]:
-        """Yield the allowed nodes that may fit more than `taken` members, cheapest first."""
+        """Yield the allowed nodes that may fit another member, cheapest first.
+
+        `taken` is the number of members that already count on each node, by fleet row.
+        """
         # Drop exhausted nodes from the front, so that later members need not skip them again.
         while len(self.nodes) and self.slots[self.nodes[0]] <= taken[self.nodes[0]]:
             self.nodes = self.nodes[1:]
@@ -72,7 +76,7 @@ def _tier_grades(remaining: Column) -> list[int]:
         grade = int(remaining.max()) if is_last_tier else int(remaining.min())
         tier_grades.append(grade)
         remaining = remaining[remaining > grade]
-    return tier_grades or [0]
+    return tier_grades or [0]  # Without candidates, one tier still lists the nodes that fit now.
 
 
 class NodeRanking:
@@ -101,28 +105,33 @@ class NodeRanking:
             domains = domains[enough[domains]]
             most_slots_first = np.argsort(-capacity.domain_slots[domains], kind="stable")
             ordered += domains[most_slots_first].tolist()
-        return list(dict.fromkeys(ordered))
+        return list(dict.fromkeys(ordered))  # A domain keeps its first position.
 
     def _build_tier(self, grade: int, rows: Column) -> Tier:
+        """Build the tier for `rows`, the candidates up to `grade`."""
         state = self._trial.state
         capacity = self._trial.capacity
         held = capacity.holdings
         gangs = self._trial.gangs
+        # The trial's totals cover all of its candidates, so they can be reused unless some are left out.
         if len(rows) < len(held.rows):
             held = Holdings(state, capacity.demand, rows)
         slots = capacity.slots_without(held)
-        youngest_ms = held.by_node(np.maximum, column(state, "granted_ms").take(rows), -1)
-        # A lower bound on each node's victims: its smallest gang, or enough of its largest holder.
+        # The latest grant on each node, or -1 if it has no candidate.
+        youngest_ms = held.by_node(np.maximum, column(state, "granted_ms").take(rows), initial=-1)
+        # A lower bound on each node's victims is the highest of: one, the smallest group that must end
+        # together, and for each kind, the amount missing divided by the largest amount held.
         victims = np.where(youngest_ms >= 0, 1, _NO_VICTIMS)
         if gangs.any():
-            victims = held.by_node(np.minimum, gangs.sizes[rows], _NO_VICTIMS)
+            victims = held.by_node(np.minimum, gangs.sizes[rows], initial=_NO_VICTIMS)
         for kind, amount in capacity.demand.node_parts:
-            # What each node lacks for one more member than the `slots` that fit now.
+            # `capacity.slots` fit now, whereas `slots` would fit without `rows`.
             missing = amount * (capacity.slots + 1) - capacity.free.free[:, kind]
             if (missing > 0).any(where=slots > 0):
                 victims_for_kind = -(-missing // held.largest(kind))  # Rounded up.
                 victims = np.maximum(victims, victims_for_kind)
         nodes = np.flatnonzero(slots)
         work.spend(100 + len(nodes) // 5)
+        # `np.lexsort` sorts by its last key first. The serial is the order of registration.
         order = np.lexsort((state.fleet.serial[nodes], -youngest_ms[nodes], victims[nodes]))
         return Tier(grade, nodes[order], slots, victims)

@@ -44,23 +44,25 @@ def review_claim(state: State, claim: Promised) -> Iterator[Event]:
 def release_victims(state: State, preemptor: int) -> Iterator[Event]:
     """Spare a former preemptor's victims, except those that another claim now depends on.
 
-    That happens if two claims share a victim, or if one request starts on what was freed early for
-    another.
+    Another claim depends on a victim if it counted on that victim's leftovers, or if the former
+    preemptor started on capacity that was freed early for that claim.
     """
     for claim in _heirs(state, _victim_rows(state, preemptor)):
+        # Read the victims again, because an earlier heir may have adopted some.
         offered = [row for row in _victim_rows(state, preemptor) if _may_adopt(state, claim, row)]
         if not offered:
             continue
         plan = revise_plan(state, claim, _victim_rows(state, claim.request_id) + offered)
         if plan is None:
             continue
+        # The plan keeps only the victims that it needs. A new notice transfers each to the heir.
         adopted = [row for row in offered if row in plan.victims]
         for row in adopted:
             quota = _reclaimed_quota(state, claim, row)
             yield build_preempting_event(state, row, claim.request_id, claim.start_ms, quota)
         if adopted:
             yield from replace_claim(state, plan)
-    for allocation_id in state.allocations.victim_ids(preemptor):
+    for allocation_id in state.allocations.victim_ids(preemptor):  # No heir adopted these.
         yield build_spared_event(state, allocation_id)
 
 
@@ -86,8 +88,8 @@ def _heirs(state: State, victims: list[int]) -> list[Promised]:
     claims = []
     for request_id in work.counted(state.planned_starts.claims, 2):
         claim = state.planned_starts.by_id[request_id]
-        # Claims are *firm*, and can inherit, only with the rule `firm_claims`. An earlier claim would
-        # cut the victims' grace period short.
+        # Claims can adopt victims only with the rule `firm_claims`. An adopted victim's deadline
+        # becomes its heir's start, so an earlier claim would cut its grace period short.
         if state.has_firm_claim(request_id) and claim.event.start_ms >= deadline_ms:
             claims.append(claim)
     claims.sort(key=rank)
@@ -111,6 +113,7 @@ def _may_adopt(state: State, claim: Promised, victim: int) -> bool:
 
 
 def _outranks(state: State, claim: Promised, victim: int) -> bool:
+    """Return whether a claim's request may preempt a victim by priority."""
     queued = state.queue.requests[claim.request_id].queued
     is_enabled = state.queue.settings.preemption == LOWER_PRIORITY
     return is_enabled and grade(state, victim) < preemptor_grade(queued)
@@ -125,6 +128,9 @@ def replace_claim(state: State, plan: Plan) -> Iterator[Event]:
 
 
 def _victim_rows(state: State, preemptor: int) -> list[int]:
-    """Return a preemptor's victims, highest ID first, so that the oldest are spared first."""
+    """Return a preemptor's victims, highest ID first.
+
+    `Trial.prune` tries the last of each grade first, so the oldest are the first to be spared.
+    """
     victim_ids = state.allocations.victim_ids(preemptor)
     return [state.allocations.row(victim_id) for victim_id in reversed(victim_ids)]

@@ -1,8 +1,9 @@
 """Choose victims for a gang whose members differ: for one role after another, then for its quota.
 
 A *role* is a demand and its number of members, such as 1 driver or 8 workers. The ordinary search
-handles identical members, so it runs once per role, with that role *in focus*. Each role that has been
-served is set aside while the next one searches, so two roles never count on the same capacity.
+handles identical members, so it runs once per role, with that role *in focus*. A role is *served*
+once its members fit. Its capacity is then set aside while the next one searches, so two roles never
+count on the same capacity.
 
 As in `placement.roles`, the order is a heuristic. The scarcest role goes first: the one of which an
 empty fleet holds the fewest members, relative to its size. If a role fails, all victims are spared
@@ -40,31 +41,38 @@ class RolesCapacity(CapacityTrial):
         self.members_max = possible
 
     def _is_usable(self, row: int) -> bool:
-        """Count every ready row as usable, because some other role may need it."""
+        """Track future commitments on every ready fleet row, since a role not in focus may need it."""
         return bool(self._state.fleet.is_ready[row])
 
     def has_spare_slots(self, _members: int, /) -> bool:
-        """Return True, because one role's slots cannot show that a victim is needed."""
+        """Return True, so that `Trial` tests every victim. One role's slots cannot show that it is needed."""
         return True
 
     def fits(self, members: int) -> bool:
         return self.place(members) is not None
 
     def place(self, _members: int, /) -> list[Placement] | None:
+        """Place every role of the gang, whichever is in focus."""
+        # Placement ranks nodes by this score, which adding victims does not update.
         self.free.score = score_rows(self.free.free, self.free.weights)
-        return place_roles(self._state, self.free, self._target.demand, 0)
+        # The end time does not matter, because `free` already omits what is committed during the run.
+        return place_roles(self._state, self.free, self._target.demand, end_ms=0)
 
     @contextmanager
     def occupied(self, members: int) -> Iterator[None]:
         """Set aside capacity for members of the role in focus, which must fit."""
         role = self.demand
-        placements = super().place(members) or []
+        placements = super().place(members) or []  # The base class places only the role in focus.
         self._adjust(role, placements, -1)
         yield
         self._adjust(role, placements, +1)
 
     def _adjust(self, role: Demand, placements: list[Placement], sign: int) -> None:
-        """Take the capacity of placements (`sign` -1) or return it (+1), now and on the timelines."""
+        """Take the capacity of placements (`sign` -1) or return it (+1).
+
+        A row's *timeline* is its free capacity at each future commitment. Releasing a victim
+        recomputes `free` from it, so it must change too.
+        """
         for placement in placements:
             for kind, amount in role.supplied_parts:
                 row = placement.suppliers[kind]
@@ -83,13 +91,15 @@ class RolesSelection(Selection):
     _capacity: RolesCapacity
 
     def run(self) -> bool:
+        """Try a few orders of the roles, and return whether one yields enough victims."""
         trial = self._trial
         members = self._trial.members
         candidates = self._candidates
         roles = sorted(self._capacity.roles, key=self._abundance)
         for _ in range(min(len(roles), ORDERS_MAX)):
+            # If the whole gang already fits, only quota can be missing.
             served = len(roles) if self._capacity.fits(members) else self._serve(roles)
-            # `_serve` has narrowed these to a single role.
+            # Restore the whole gang's values, which `_serve` overwrites for each role.
             trial.members = members
             self._candidates = candidates
             if served == len(roles):

@@ -87,9 +87,10 @@ class Selection:
         self._refused_gangs: dict[Gang, None] = {}
         claim_count = len(trial.state.planned_starts.claims)
         self._nodes_to_compare = max(1, COMPARED_MAX // (trial.members + claim_count))
-        # The kinds that the request lacks on every node: those of providers and quotas.
-        self._scarce = self._capacity.short_provider_kinds(trial.members)
-        self._scarce += tuple(deficit.kind for deficit in trial.quota.deficits())
+        # The kinds that the request lacks whichever node it gets: those of providers and quotas. The
+        # policy needs them to judge each victim (`_try_add`).
+        self._short_everywhere = self._capacity.short_provider_kinds(trial.members)
+        self._short_everywhere += tuple(deficit.kind for deficit in trial.quota.deficits())
         # Under topology rules, the node of each member so far.
         self._placed: list[int] = []
         self._allowance_total = sum(allowances.values())
@@ -107,6 +108,7 @@ class Selection:
     def _free_nodes(self) -> bool:
         trial = self._trial
         capacity = self._capacity
+        # Slots ignore spread and affinity rules, so their count is conclusive only without any.
         if not trial.labels.has_rules and capacity.members_on_nodes() >= trial.members:
             return True
         ranking = NodeRanking(trial, self._candidates)
@@ -125,9 +127,11 @@ class Selection:
         capacity = self._capacity
         while capacity.members_on_nodes() < self._trial.members:
             if capacity.demand.spec.gang_layout == GANG_STRICT_SPREAD:
+                # Each member needs its own domain, so a second slot in a domain would not help.
                 in_domain_without_slot = capacity.domain_slots[capacity.domains] == 0
                 nodes = nodes & in_domain_without_slot
-            if self._free_best_node(ranking, nodes, capacity.slots) < 0:
+            # Every existing slot is needed, so all count as taken. New victims update them in place.
+            if self._free_best_node(ranking, nodes, taken=capacity.slots) < 0:
                 return False
         return True
 
@@ -194,7 +198,8 @@ class Selection:
     def _is_unbeatable(self, cost: Cost, ranking: NodeRanking, fewest_victims: int) -> bool:
         """Return whether a cost is below that of every node with at least `fewest_victims`.
 
-        A tier is sorted by that bound, so its remaining nodes then need not be tried.
+        No node can do better than the lowest tier's grade with its fewest victims. A tier is sorted
+        by that number, so its remaining nodes then need not be tried.
         """
         if self._trial.victims:  # The ranking's lower bounds assume that there are none yet.
             return False
@@ -216,6 +221,7 @@ class Selection:
             return not labels.has_rules or bool(labels.allowed_nodes(placed)[node])
 
         def can_spare(row: int) -> bool:
+            """Return whether the node still works, now that `row` is no longer a victim."""
             if short_kinds():
                 return False
             return not labels.is_counted(row) or is_allowed()
@@ -246,9 +252,11 @@ class Selection:
         is_small = self._trial.members <= _FEW_MEMBERS and 2 <= len(rows) <= EXACT_MAX
         if members > 1 or not is_small:  # The exhaustive search makes room for only one member.
             return rows
+        # If every candidate is needed, there are no subsets to compare.
         if needs_all(state, capacity.free.free[node], capacity.demand, rows):
             return rows
         work.spend(300)
+        # The exhaustive search counts victims singly, so it would underestimate a gang's cost.
         without_gang = [row for row in rows if self._trial.gangs.of(row) is None]
         best = VictimSearch(state, capacity.free, capacity.demand).best({node: without_gang})
         if best is None:
@@ -257,6 +265,7 @@ class Selection:
         return [*best.victims, *(row for row in rows if row not in best.victims)]
 
     def _cost(self, node: int, victims: list[int]) -> Cost:
+        """Rank the victims that free a node. Lower is better."""
         victim_grades = grades(self._state, np.array(victims, np.int64))
         highest = int(victim_grades.max())
         granted_ms = column(self._state, "granted_ms")[victims]
@@ -267,6 +276,7 @@ class Selection:
     # Providers and quotas
 
     def _free_providers(self) -> bool:
+        """Add victims until the providers have enough for all members, and return whether they do."""
         short_kinds = partial(self._capacity.short_provider_kinds, self._trial.members)
         for kind in short_kinds():
             holders = holders_of(self._state, self._candidates, kind)
@@ -274,6 +284,7 @@ class Selection:
         return not short_kinds()
 
     def _free_quota(self) -> bool:
+        """Add victims for one quota deficit after another, and return whether none remains."""
         while deficits := self._trial.quota.deficits():
             deficit = deficits[0]
             rows = self._ordered(deficit.holders(self._state, self._candidates))
@@ -282,7 +293,10 @@ class Selection:
         return True
 
     def _short_quota_kinds(self, deficit: Deficit) -> Kinds:
-        """Return a deficit's kind for as long as that deficit remains."""
+        """Return a deficit's kind for as long as that deficit remains, and then `()`.
+
+        Borrowing deficits are rebuilt on each call, so it is recognized by its fields.
+        """
         return tuple(
             other.kind
             for other in self._trial.quota.deficits()
@@ -293,7 +307,7 @@ class Selection:
     # Adding victims
 
     def _ordered(self, rows: Column, max_grade: int = GRADE_MAX) -> list[int]:
-        """Sort the unchosen rows up to `max_grade`. Within one grade, whole gangs come last."""
+        """Sort the unchosen rows up to `max_grade`. Within a grade, those that end a whole gang come last."""
         work.spend(50 + len(rows) // 2)
         rows = rows[grades(self._state, rows) <= max_grade]
         rows = in_victim_order(self._state, rows)
@@ -312,12 +326,12 @@ class Selection:
             if not short or self._is_cap_used_up():
                 break
             if self._holds_any(row, short):
-                chosen += self._try_add(row, short, initially_short, node)
+                chosen += self._try_add(row, short, scarce=initially_short, node=node)
                 short = short_kinds()
         return chosen
 
     def _holds_any(self, row: int, kinds: Kinds) -> bool:
-        if ALLOCATION_COUNT in kinds:
+        if ALLOCATION_COUNT in kinds:  # Any victim lowers the number of allocations.
             return True
         return any(kind in kinds for kind, _, _ in self._state.allocations.parts(row))
 
@@ -325,7 +339,8 @@ class Selection:
         """Add and return an allocation and those that end with it, if all the rules allow it.
 
         `short` lists the kinds that are still missing, and `scarce` those that were missing when this
-        step began. `node` is the node being freed, or -1.
+        step began. The first decide whether this victim helps, and the second whether the request may
+        reclaim as an owner, which earlier victims must not change. `node` is the node being freed, or -1.
         """
         trial = self._trial
         gang = self._trial.gangs.of(row)
@@ -333,7 +348,9 @@ class Selection:
             return []
         rows = trial.ending_with(row)
         # The quota to reclaim from, "" to preempt by priority, or None if the policy refuses.
-        reclaimed_from = self._policy.justify(rows, short + self._scarce, scarce + self._scarce)
+        reclaimed_from = self._policy.justify(
+            rows, short + self._short_everywhere, scarce + self._short_everywhere
+        )
         if reclaimed_from is None or not self._is_candidate[rows].all() or self._exceeds_cap(rows):
             if gang is not None and len(rows) > _FEW_MEMBERS:
                 self._refused_gangs[gang] = None  # Rechecking it on every node would be quadratic.

@@ -24,7 +24,10 @@ from raftalloc.core.preemption.policy import VictimPolicy
 from raftalloc.core.state.root import State
 
 EXACT_PRUNING_MAX = 1_024
-"""Maximum members * victims for which each victim is tested with a new topology placement."""
+"""Maximum members * victims for which each victim is tested with a new topology placement.
+
+Above it, a victim is spared only if the first placement clearly does not depend on it.
+"""
 
 
 class Trial:
@@ -47,6 +50,7 @@ class Trial:
         gangs: Gangs,
         policy: VictimPolicy | None = None,
     ) -> None:
+        """`capacity` is changed in place. `policy` is None when notified victims are only reviewed."""
         self.state = state
         self.members = members
         self.capacity = capacity
@@ -56,8 +60,9 @@ class Trial:
         self.victims: dict[int, str] = {}
         self.counts: Counter[int] = Counter()
         self._policy = policy
+        # The `(kind, amount, supplier)` entries that an allocation row holds.
         self._parts = cache(state.supplied_parts)
-        # The number of victims in each gang.
+        # The number of victims in each gang. The count under None, for all others, is never read.
         self._losses: Counter[Gang | None] = Counter()
 
     def ending_with(self, row: int) -> list[int]:
@@ -72,6 +77,7 @@ class Trial:
         return [member for member in gang.rows if member not in self.victims]
 
     def add(self, victims: dict[int, str]) -> None:
+        """Add victims, given as in the attribute `victims`."""
         self.victims.update(victims)
         for row in victims:
             self._release(row, +1)
@@ -92,9 +98,10 @@ class Trial:
         return is_on_node and self.capacity.is_needed(node, self._parts(victim), members)
 
     def prune(self, rows: list[int], can_spare: Callable[[int], bool]) -> None:
-        """Spare every victim that is not needed, highest priority and last chosen first.
+        """Spare each of `rows` that is not needed, highest priority and last chosen first.
 
-        `can_spare` is called with the victim already removed from the trial.
+        `can_spare` is called with the victim already removed from the trial. Sparing only part of a
+        gang is undone if that part is below the gang's minimum.
         """
         lowest_first = sorted(rows, key=lambda row: grade(self.state, row))
         # A gang's members form one group, and every other victim is a group of its own.
@@ -123,7 +130,7 @@ class Trial:
             self._prune_under_topology_rules(placements)
         else:
             self.prune(self._doubtful_victims(), lambda _: self._fits())
-        return self.capacity.place(self.members)
+        return self.capacity.place(self.members)  # Spared victims have taken their capacity back.
 
     def _prune_under_topology_rules(self, placements: list[Placement]) -> None:
         """Prune when only a placement, and not a count, shows whether the members fit."""
@@ -145,6 +152,7 @@ class Trial:
         doubtful = []
         for row in work.counted(self.victims, 3):
             node = self.state.allocations.get(row, "node")
+            # Without a node (-1), `slots` is meaningless, but `is_needed` is then false.
             slots = self.capacity.slots.item(node)
             if not (slots and self.is_needed(row, node, slots)):
                 doubtful.append(row)
@@ -175,7 +183,8 @@ class Trial:
         self.capacity.release(row, parts, sign)
         self.labels.release(row, sign)
         self.counts[self.state.allocations.get(row, "agent_type")] += sign
-        if self.state.is_uncharged(row):  # A migration counts once, through its original.
+        # A migration's replacement holds capacity, but only its original counts in quotas and gangs.
+        if self.state.is_uncharged(row):
             return
         self.quota.release(row, parts, sign)
         if self._policy is not None:

@@ -9,6 +9,8 @@ the third.
 Nodes with the same number of candidates are evaluated together in `(nodes, sets)` arrays. A node's
 result is cached until its candidates or capacity change, so each further gang member searches only
 the node used by the previous one.
+
+`rules1.priority` searches many nodes at once. `selection` searches one, to order its candidates.
 """
 
 from __future__ import annotations
@@ -78,7 +80,10 @@ class VictimSet:
 
 
 def needs_all(state: State, free: Column, demand: Demand, rows: list[int]) -> bool:
-    """Return whether no proper subset of a node's candidates frees enough. `free` is by kind."""
+    """Return whether no proper subset of a node's candidates frees enough. `free` is by kind.
+
+    This quick test looks at one kind at a time, so False is not conclusive.
+    """
     held = [{kind: amount for kind, amount, _ in state.allocations.parts(row)} for row in rows]
     if not held:
         return False
@@ -117,7 +122,7 @@ class VictimSearch:
                 stale_nodes_by_count.setdefault(len(rows), []).append(node)
         for count, nodes in stale_nodes_by_count.items():
             self.searched += len(nodes)
-            # A node has up to 2^count sets.
+            # A node has 2^count sets in an exhaustive search, so the shift divides by that.
             batch_size = max(1, _CELLS_MAX >> min(count, EXACT_MAX))
             for begin in range(0, len(nodes), batch_size):
                 self._search(nodes[begin : begin + batch_size], candidates_by_node)
@@ -140,6 +145,7 @@ class VictimSearch:
             self._cache[node] = _NodeResult(list(candidates_by_node[node]), cost, indexes)
 
     def _build_result(self, node: int) -> VictimSet:
+        """Convert a node's cached set to allocation rows, and choose GPUs from what it frees."""
         rows, cost, indexes = self._cache[node]
         assert cost is not None, "the selected node has no victim set"
         victims = tuple(rows[index] for index in indexes)
@@ -172,6 +178,7 @@ class _Candidates:
         self.grades = grades(state, rows)
         self.started = columns["granted_ms"][rows]
         self._serials = state.fleet.serial[node_rows]
+        # These three are `(nodes, candidates, parts)`. A part supplied by a provider frees nothing here.
         on_node = columns["suppliers"][rows] == node_rows[:, None, None]
         kinds = columns["kinds"][rows]
         amounts = columns["amounts"][rows]
@@ -197,14 +204,18 @@ class _Candidates:
             self._units = held * columns["device_amount"][rows][:, :, None]
 
     def fits(self, total: SubsetSum) -> NDArray[np.bool_]:
-        """Return a `(nodes, sets)` mask of the sets that free enough for one member."""
-        fits = np.ones(total(self.grades).shape, np.bool_)
+        """Return a `(nodes, sets)` mask of the sets that free enough for one member.
+
+        `total` defines the sets: all subsets, all prefixes, or one chosen set.
+        """
+        fits = np.ones(total(self.grades).shape, np.bool_)  # The grades serve only for the shape.
         for column, shortfall in self._shortfall.items():
             fits &= total(self._gains[column]) >= shortfall[:, None]
         if self._gpu:
             free = self._device_free[:, None, :] + total(self._units)
             models = np.broadcast_to(self._models[:, None, :], free.shape)
             devices = free.shape[2]
+            # `fits_devices` takes one row per node, so present each (node, set) pair as a node.
             enough = fits_devices(free.reshape(-1, devices), models.reshape(-1, devices), self._gpu)
             fits &= enough.reshape(fits.shape)
         return fits
@@ -226,13 +237,15 @@ class _Candidates:
             lowest = np.where(is_best, criterion, _INT64_MAX).min(axis=1)
             is_best &= criterion == lowest[:, None]
         if (is_best.sum(axis=1) > 1).any():
-            # A node's remaining sets all have the same highest grade.
+            # Some node has a tie, so apply `Cost.negated_start_ms`: take each set's earliest start at
+            # the highest grade, which the tied sets share, and keep the latest.
             highest_grade = np.where(is_best, highest_grades, 0).max(axis=1)
             is_highest = self.grades == highest_grade[:, None]
             starts = np.where(is_highest, self.started, _INT64_MAX)
             set_starts = reduce_subsets(starts, np.minimum, _INT64_MAX)
             latest_start = np.where(is_best, set_starts, -1).max(axis=1)
             is_best &= set_starts == latest_start[:, None]
+        # Break any remaining tie by candidate order. Set 0, the empty one, stands for no result.
         ranks = np.where(is_best, _subset_ranks(candidate_count), _INT64_MAX)
         best_sets = np.where(is_best.any(axis=1), ranks.argmin(axis=1), 0)
         # Bit n of a set's index selects candidate n.
@@ -244,6 +257,7 @@ class _Candidates:
         """Return minimal sets as a `(nodes, candidates)` mask, all false if none suffices."""
         # Take the shortest sufficient prefix of each node's candidates.
         prefix_fits = self.fits(partial(np.cumsum, axis=1))
+        # The index of that prefix's last candidate, or -1 if no prefix suffices.
         last = np.where(prefix_fits.any(axis=1), prefix_fits.argmax(axis=1), -1)
         chosen = np.arange(self.rows.shape[1]) <= last[:, None]
         # The prefix's last candidate is certainly needed. Try to spare the others, from back to front.

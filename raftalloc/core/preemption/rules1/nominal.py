@@ -3,6 +3,9 @@
 A victim's quota may lose only what it borrows, at every level of the tree that it does not share
 with the request. For example, a quota with a nominal amount of 4 CPUs uses 6. An allocation of 2
 CPUs may be preempted, but not one of 3, nor two of 2 together.
+
+`BorrowingOverlay.borrowed` is signed: usage minus the nominal amount. It is 2 in the example, and
+would be -1 after the loss of 3. A *position* is one level on a quota's path in the tree.
 """
 
 from __future__ import annotations
@@ -25,12 +28,15 @@ def filter_borrowed(
     """Drop candidates whose loss would put another quota below its nominal amount.
 
     This applies to every requested kind, since the owner would reclaim the loss and could start an
-    endless preemption cycle. By default candidates are tested separately, so check the chosen set
-    with `preserves_nominal_quotas`. With `cumulative`, they are taken lowest priority and youngest
-    first, and all results can be preempted together.
+    endless preemption cycle.
+
+    By default candidates are tested separately, so check the chosen set with
+    `preserves_nominal_quotas`. With `cumulative`, they are taken lowest priority and youngest first,
+    and all results can be preempted together.
     """
     borrowing = BorrowingOverlay(state)
     quota = state.quotas.charged_row(queued.agent_type)
+    # Count other requests' preemptions as complete, so that no borrowed amount is taken twice.
     borrowing.apply_pending_preemptions(queued.request_id)
     eligible: list[int] = []
     for row in in_victim_order(state, rows).tolist():
@@ -43,7 +49,7 @@ def filter_borrowed(
         ):
             eligible.append(row)
             if cumulative:
-                borrowing.charge(state.allocations.get(row, "quota"), parts, -1)
+                borrowing.charge(state.allocations.get(row, "quota"), parts, sign=-1)
     return np.array(sorted(eligible), np.int64)
 
 
@@ -56,7 +62,8 @@ def preserves_nominal_quotas(
     borrowing.apply_pending_preemptions(queued.request_id)
     for row in victims:
         victim_quota = state.allocations.get(row, "quota")
-        borrowing.charge(victim_quota, _requested_parts(state, row, demand), -1)
+        borrowing.charge(victim_quota, _requested_parts(state, row, demand), sign=-1)
+    # With the victims refunded, a negative amount means that a level is below its nominal amount.
     return all(
         borrowing.borrowed(position, kind) >= 0
         for row in victims
@@ -66,7 +73,11 @@ def preserves_nominal_quotas(
 
 
 def _divergent_path(state: State, borrowing: BorrowingOverlay, quota: int, row: int) -> TreePath:
-    """Return the part of an allocation's quota path that it does not share with `quota`."""
+    """Return the part of an allocation's quota path that it does not share with `quota`.
+
+    For root/a/x and an allocation in root/b/y, that is (b, y). It is empty for `quota`'s own
+    allocations, so they always pass.
+    """
     requester_path = borrowing.path(quota)
     victim_path = borrowing.path(state.allocations.get(row, "quota"))
     return victim_path[common_prefix_length(requester_path, victim_path) :]

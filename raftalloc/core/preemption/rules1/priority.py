@@ -52,7 +52,9 @@ from raftalloc.core.state.fleet.matrix import Column, weighted_score
 from raftalloc.core.state.root import State
 
 ROWS_MAX = 256
+"""Maximum nodes compared for each member."""
 GANG_MAX = 64
+"""A gang with more members does not preempt."""
 
 
 @dataclass(slots=True)
@@ -78,9 +80,10 @@ def find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
     """
     demand = compile_request(state, queued)
     assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
-    members = queued.count if queued.gang else 1
+    members = queued.count if queued.gang else 1  # A job array preempts for one member at a time.
     if members > GANG_MAX or queued.terms.has_topology_rules:
         return None
+    # This search frees only node capacity, so an option must need a node and have its quota.
     allowed = [
         (option, option_demand)
         for option, option_demand in known_options(state, queued)
@@ -119,6 +122,8 @@ def _candidates(state: State, queued: Queued) -> Column:
     table = state.allocations.table
     settings = state.queue.settings
     columns = {name: column[: table.high_water] for name, column in table.columns.items()}
+    # An unused row has the ID 0. `preempt_ms` and `preemptor` mark a victim, `reservation_id` an
+    # allocation from a reservation, and `replacement` the original of a migration.
     eligible = (columns["id"] > 0) & (columns["priority"] < queued.priority)
     eligible &= (columns["protected"] == 0) & (columns["reservation_id"] == 0)
     eligible &= (columns["preempt_ms"] == 0) & (columns["preemptor"] == 0) & (columns["node"] >= 0)
@@ -133,13 +138,14 @@ def _plan_option(
 ) -> PreemptionPlan | None:
     """Place each member on free capacity if possible, else on the cheapest victims."""
     capacity = FreeCapacity(state).copy()
+    # Placements on free capacity must respect every planned start, whatever its rank in the queue.
     capacity.planned_starts = state.planned_starts
     plan = PreemptionPlan(option, [], [])
     candidates_by_node = _group_by_node(state, candidates)
     victim_counts = hourly_victim_counts(state)
     search = VictimSearch(state, capacity, demand)
     for _ in range(members):
-        placement = place(state, capacity, demand, 0)
+        placement = place(state, capacity, demand, end_ms=0)
         if placement is None:
             placement = _place_with_victims(
                 state, capacity, demand, candidates_by_node, plan, victim_counts, search
@@ -164,18 +170,22 @@ def _group_by_node(state: State, candidates: Column) -> dict[int, list[int]]:
     order = np.lexsort((*youngest_first, columns["priority"][candidates], fleet.serial[nodes]))
     rows = candidates[order].tolist()
     nodes = nodes[order]
+    # The indexes at which the node changes. The prepended -1 makes index 0 one of them.
     starts = np.flatnonzero(np.diff(nodes, prepend=-1)).tolist()
     return {nodes.item(begin): rows[begin:end] for begin, end in pairwise([*starts, len(rows)])}
 
 
 def uncommitted_rows(state: State) -> Mask:
-    """Return a `(rows,)` mask of ready rows without upcoming reservations or planned starts."""
+    """Return a `(rows,)` mask of ready rows without upcoming reservations or planned starts.
+
+    The victim search looks only at what is free now, so it avoids capacity that is promised later.
+    """
     fleet = state.fleet
     uncommitted = fleet.is_ready.copy()
-    taken = [
+    planned_suppliers = [
         node_id for planned in state.planned_starts.by_id.values() for node_id in planned.amounts
     ]
-    for node_id in (*taken, *state.reservations.upcoming_suppliers()):
+    for node_id in (*planned_suppliers, *state.reservations.upcoming_suppliers()):
         if fleet.row(node_id) >= 0:
             uncommitted[fleet.row(node_id)] = False
     return uncommitted
@@ -202,7 +212,7 @@ def _place_with_victims(
     best = search.best(within_cap)
     if best is None:
         return None
-    for row in best.victims:
+    for row in best.victims:  # These are allocation rows, and `best.row` is their node's fleet row.
         candidates_by_node[best.row].remove(row)
         release_victim(state, capacity, row)
         agent_type = state.strings.text(state.allocations.get(row, "agent_type"))
@@ -215,10 +225,14 @@ def _place_with_victims(
 def _choose_providers(
     state: State, capacity: FreeCapacity, demand: Demand
 ) -> dict[int, int] | None:
-    """Choose providers from free capacity, or return None if any kind is short."""
+    """Choose providers from free capacity, or return None if any kind is short.
+
+    The result maps each cluster-wide kind's column to its provider's fleet row.
+    """
     if not demand.provider_parts:
         return {}
     kinds = tuple((state.kinds.names[column], amount) for column, amount in demand.provider_parts)
+    # Place a copy of the demand without its node parts, which do not fit yet.
     provider_demand = Demand(
         resources=kinds,
         node_parts=(),
@@ -228,7 +242,7 @@ def _choose_providers(
         constraints=(),
         policy=demand.policy,
     )
-    placement = place(state, capacity, provider_demand, 0)
+    placement = place(state, capacity, provider_demand, end_ms=0)
     return placement.suppliers if placement else None
 
 
@@ -236,7 +250,7 @@ def _within_hourly_cap(state: State, rows: list[int], victim_counts: dict[str, i
     """Keep the candidates that fit their agent type's hourly cap, preserving order."""
     hourly_cap = state.queue.settings.per_hour
     if not hourly_cap or max(victim_counts.values(), default=0) + len(rows) <= hourly_cap:
-        return rows
+        return rows  # No agent type could exceed the cap, even if it lost all of these.
     counts = dict(victim_counts)
     allowed = []
     for row in rows:

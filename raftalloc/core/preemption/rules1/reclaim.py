@@ -17,6 +17,9 @@ strategy. See also docs/concepts/quotas.md.
 
 The search first frees capacity for each member, comparing the `ROWS_MAX` nodes or providers with the
 smallest shortfall by the cost rules of `priority`. It then frees any quota still needed.
+
+A side's *share* measures its borrowing relative to its weight (`fairshare.borrowers`). A *row* on its
+own is a node's or provider's fleet row. Candidates and victims are rows of the allocation table.
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.root import State
 
 ROWS_MAX = 64
+"""Maximum nodes or providers compared for each member."""
 
 Parts = Sequence[tuple[int, int]]
 """`(column, amount)` pairs."""
@@ -90,6 +94,7 @@ def find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
         shortfalls = checks.find_shortfalls(state, charge)
         if any(shortfall.rule != checks.BORROWING for shortfall in shortfalls):
             continue
+        # Taking a borrower below its nominal quota is the last resort.
         for keep_nominal in (True, False):
             search = _ReclaimSearch(
                 state, option, option_demand, members, candidates, keep_nominal=keep_nominal
@@ -106,6 +111,8 @@ def _candidates(state: State, queued: Queued) -> Column:
     settings = state.queue.settings
     columns = {name: column[: table.high_water] for name, column in table.columns.items()}
     own_quota = state.quotas.charged_row(queued.agent_type)
+    # The exemptions are those of `priority._candidates`, except that any priority qualifies, and so
+    # does an allocation without a node.
     eligible = (columns["id"] > 0) & (columns["quota"] != own_quota)
     eligible &= (columns["protected"] == 0) & (columns["reservation_id"] == 0)
     eligible &= (columns["preempt_ms"] == 0) & (columns["preemptor"] == 0)
@@ -119,7 +126,13 @@ def _candidates(state: State, queued: Queued) -> Column:
 
 @dataclass(slots=True)
 class _Selection:
-    """The victims chosen so far. `victim_quotas` maps each to its borrowing quota's row."""
+    """The victims chosen so far. Each row is tried on a fork, and only the best fork is kept.
+
+    Attributes:
+        borrowing: Quota usage with the request charged and the victims refunded.
+        victim_counts: This hour's victims by agent type, including these.
+        victim_quotas: For each victim, the quota row of its side.
+    """
 
     borrowing: BorrowingOverlay
     victim_counts: dict[str, int]
@@ -156,14 +169,15 @@ class _ReclaimSearch:
         self._members = members
         self._keep_nominal = keep_nominal
         self._candidates = candidates
+        # Each candidate's position in victim order. Iteration follows that order too.
         self._ranks = {row: rank for rank, row in enumerate(candidates.tolist())}
         self._quota = state.quotas.charged_row(queued.agent_type)
-        self._request = [(column, amount * members) for column, amount in demand.parts]
+        self._requested_totals = [(column, amount * members) for column, amount in demand.parts]
         self._capacity = FreeCapacity(state).copy()
         self._capacity.planned_starts = state.planned_starts
         self._selection = _Selection(BorrowingOverlay(state), hourly_victim_counts(state))
         self._selection.borrowing.apply_pending_preemptions(queued.request_id)
-        self._selection.borrowing.charge(self._quota, self._request, +1)
+        self._selection.borrowing.charge(self._quota, self._requested_totals, +1)
 
     def plan(self) -> PreemptionPlan | None:
         """Return victims and placements for all members, or None."""
@@ -190,20 +204,21 @@ class _ReclaimSearch:
         state = self._state
         capacity = self._capacity
         demand = self._demand
-        placement = place(state, capacity, demand, 0)
+        placement = place(state, capacity, demand, end_ms=0)
         if placement is not None:
             return placement
+        # Free the providers first, and then a node if the member still does not fit.
         ready = state.fleet.is_ready & uncommitted_rows(state)
         providers = ready & ~state.fleet.is_node
         for column, amount in demand.provider_parts:
             has_free = (providers & (capacity.free[:, column] >= amount)).any()
             if not has_free and not self._free_row(providers, ((column, amount),)):
                 return None
-        placement = place(state, capacity, demand, 0)
+        placement = place(state, capacity, demand, end_ms=0)
         if placement is not None or not demand.node_parts:
             return placement
         freed = self._free_row(accepting_nodes(state, demand) & ready, demand.node_parts)
-        return place(state, capacity, demand, 0) if freed else None
+        return place(state, capacity, demand, end_ms=0) if freed else None
 
     def _free_row(self, eligible: Mask, parts: Parts) -> bool:
         """Free `parts` on the cheapest row and return whether that was possible."""
@@ -233,6 +248,7 @@ class _ReclaimSearch:
             held = (kinds == column) & (amounts > 0)
             np.add.at(releasable, suppliers[held], amounts[held])
             eligible = eligible & (free + releasable >= amount)
+            # Amounts of different kinds are compared as they are, without scaling.
             shortfall = np.maximum(shortfall, amount - free)
         rows = np.flatnonzero(eligible)
         order = np.lexsort((self._state.fleet.serial[rows], shortfall[rows]))
@@ -304,30 +320,32 @@ class _ReclaimSearch:
         return True
 
     def _is_unselected_under(self, victim: int, limiting_row: int) -> bool:
+        """Return whether a candidate is still available and in the limiting quota's subtree."""
         if victim in self._selection.victim_quotas:
             return False
         quota = self._state.allocations.get(victim, "quota")
         return self._state.quotas.in_subtree(quota, limiting_row)
 
     def _kinds_blocked_at(self, kind: int, limiting_row: int) -> Kinds:
+        """Return `(kind,)` for as long as this remains the first borrowing blocker, and then `()`."""
         return (kind,) if self._borrowing_blocker() == (kind, limiting_row) else ()
 
     def _borrowing_blocker(self) -> tuple[int, int] | None:
         """Return `(kind, limiting quota row)` for the first kind without enough headroom."""
         borrowing = self._selection.borrowing
         until_ms = end_time_ms(self._state, self._queued)
-        # Undo two changes for the check: the headroom is compared with the request, and `headroom`
-        # counts pending preemptions itself.
-        borrowing.charge(self._quota, self._request, -1)
+        # Undo two of the overlay's changes for this check, or they would count twice: the request,
+        # which is compared with the headroom, and other preemptions, which `headroom` adds itself.
+        borrowing.charge(self._quota, self._requested_totals, -1)
         borrowing.apply_pending_preemptions(self._queued.request_id, -1)
         blocker = None
-        for kind, amount in self._request:
+        for kind, amount in self._requested_totals:
             headroom = borrowing.headroom(self._quota, kind, until_ms, self._queued.request_id)
             if headroom.amount < amount:
                 blocker = kind, headroom.row
                 break
         borrowing.apply_pending_preemptions(self._queued.request_id)
-        borrowing.charge(self._quota, self._request, +1)
+        borrowing.charge(self._quota, self._requested_totals, +1)
         return blocker
 
     # Victim selection
@@ -348,7 +366,7 @@ class _ReclaimSearch:
                     yield victim
                     if not (kinds := missing_kinds()):
                         return
-                    break
+                    break  # This quota's share has fallen, so ask for the top borrower again.
 
     def _try_select(
         self, selection: _Selection, quota: int, victim: int, missing_kinds: Kinds
@@ -359,6 +377,8 @@ class _ReclaimSearch:
         requester_path = borrowing.path(self._quota)
         victim_path = borrowing.path(quota)
         split = common_prefix_length(requester_path, victim_path)
+        # For a request in root/a/x and a victim in root/b/y, the sides are a and b, and the victim's
+        # branch is (b, y). `borrowed` is usage minus nominal quota, so it can be negative.
         victim_branch = victim_path[split:]
         held = [kind for kind, _, _ in state.allocations.parts(victim) if kind in missing_kinds]
         borrowed_kinds = [
@@ -370,11 +390,12 @@ class _ReclaimSearch:
             return False
         requester_side = requester_path[split]
         victim_side = victim_path[split]
-        within_nominal = all(
-            borrowing.borrowed(requester_side, kind) <= 0 for kind, _ in self._request
+        is_owner = all(
+            borrowing.borrowed(requester_side, kind) <= 0 for kind, _ in self._requested_totals
         )
-        if not within_nominal and not self._may_preempt_as_borrower(victim):
+        if not is_owner and not self._may_preempt_as_borrower(victim):
             return False
+        # Select the victim on trial, to see where that leaves its side.
         share_before = borrowing.share(victim_side)
         borrower_row, _ = victim_side
         self._select(selection, victim, borrower_row)
@@ -383,7 +404,7 @@ class _ReclaimSearch:
             for position in victim_branch
             for kind in borrowed_kinds
         )
-        if within_nominal:
+        if is_owner:
             allowed = not (below_nominal and self._keep_nominal)
         else:
             own_share = borrowing.share(requester_side)
@@ -442,6 +463,7 @@ class _RowShortfall:
         missing_kinds = tuple(
             column for column, amount in self._parts if self._free[column] < amount
         )
+        # The GPU total can suffice while no suitable devices have enough free.
         if self._gpu and not missing_kinds:
             models = self._state.fleet.model_mask(self._demand.models)[self._row : self._row + 1]
             if not fits_devices(self._devices[None, :], models, self._gpu)[0]:

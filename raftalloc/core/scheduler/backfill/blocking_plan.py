@@ -1,7 +1,9 @@
 """Name the plan that blocks a request which would otherwise fit, for rejections and `explain`.
 
-Adding a plan only takes resources away, so bisection finds the shortest prefix of the plans that
-blocks the request. The last plan of that prefix is reported.
+A *plan* is a planned start, which keeps resources for a pending request. A *claim* is a preemptor's
+plan. Adding a plan only takes resources away, so bisection finds the shortest prefix of the plans
+that blocks the request. The last plan of that prefix is reported. For example, 4 CPUs are free, and
+three plans keep 1, 2 and 1 of them. A request for 2 is told about the second plan.
 
 Without the rule `recorded_blockers`, no plan is named.
 """
@@ -22,7 +24,10 @@ from raftalloc.core.state.queue.planned_starts import PlannedStart, PlannedStart
 from raftalloc.core.state.root import State
 
 KEPT_FOR_WAIT = Rejection(rejections.NO_CAPACITY, "priority")
-"""The capacity is kept for a migration or reservation, which may be another tenant's."""
+"""The capacity is kept for a *capacity wait*: a migration or reservation that waits for room.
+
+It is not named, because it may be another tenant's. The second argument is the field to blame.
+"""
 
 
 def check_held(
@@ -34,12 +39,13 @@ def check_held(
     """
     if not state.rules.recorded_blockers or not (state.has_plans or extra_starts):
         return None
-    if isinstance(try_around(state, FreeCapacity(state), queued, demand, ()), Blocked):
-        return None
+    if isinstance(try_around(state, FreeCapacity(state), queued, demand, plans=()), Blocked):
+        return None  # It would not fit even if it could ignore the plans.
     protected = ProtectedStarts(state, queued, extra_starts)
     plans = list(filter(protected.includes, (*state.planned_starts.by_id.values(), *extra_starts)))
-    # The plans whose quota and topology rules count too, and not only their capacity.
-    with_quota = protected.without_claims()
+    # All of `plans` keep capacity. Those below must be passed to the quota and topology checks too,
+    # which count claims by themselves.
+    quota_plans = protected.without_claims()
 
     def blocker_through(last: int) -> Blocked | None:
         """Try the request around only the plans up to index `last`."""
@@ -48,16 +54,19 @@ def check_held(
         for plan in plans[: last + 1]:
             subset.add(plan.event)
         capacity.planned_starts = subset
-        included = [plan for plan in with_quota if plan.event.request_id in subset.by_id]
+        included = [plan for plan in quota_plans if plan.event.request_id in subset.by_id]
         result = try_around(state, capacity, queued, demand, included)
         return result if isinstance(result, Blocked) else None
 
+    # The first index at which the request is blocked, or `len(plans)` if there is none.
     last = bisect_left(range(len(plans)), True, key=lambda index: bool(blocker_through(index)))
     blocker = blocker_through(last)
     if blocker is None:
         # No request's plan is in the way, which leaves the holds of capacity waits.
         return KEPT_FOR_WAIT if state.waits.holds else None
-    return held_rejection(state, plans[last], blocker.shortfall if blocker.held_for else None)
+    # `held_for` is set if a plan keeps the quota headroom, rather than the capacity.
+    rule = blocker.shortfall if blocker.held_for else None
+    return held_rejection(state, plans[last], rule)
 
 
 def held_rejection(state: State, plan: PlannedStart, rule: Shortfall | None = None) -> Rejection:
@@ -66,7 +75,8 @@ def held_rejection(state: State, plan: PlannedStart, rule: Shortfall | None = No
     field = rejections.HELD_FOR
     numbers: tuple[tuple[str, int], ...] = (("request", event.request_id),)
     if not plan.is_claim and event.start_ms > state.now_ms:
-        # A shorter request could still run before the plan starts.
+        # A shorter request could still run before the plan starts, so blame the duration. A claim
+        # bars even that use.
         field = "duration_ms"
         numbers += (("starts_in_ms", event.start_ms - state.now_ms),)
     if rule is None:
