@@ -4,6 +4,10 @@ Pruning never changes a decision. It removes only buckets that an attempt would 
 A *bucket* holds alike requests, and its *slot* is its index in the bucket arrays. A *family* is the
 buckets that differ only in the amounts that they request. To *block* a bucket records what it waits
 for: a status and a quota row, which is -1 unless a quota is the cause.
+
+For example, 32 buckets ask for 1 to 32 cores, and their quota has 10 left. The *probe*, a trial request for the
+group's smallest amount, fits with 1 core, so the group is halved. The probe for 17 cores fails, which
+blocks 16 buckets in one attempt.
 """
 
 from __future__ import annotations
@@ -30,8 +34,10 @@ def prune_oversized(state: State, candidates: SlotMask) -> None:
         return
     fleet = state.fleet
     buckets = state.queue.buckets
+    # The maximum of each kind over ready nodes and providers, which may come from different rows.
     most_free = fleet.matrix.free[np.flatnonzero(fleet.is_ready)].max(axis=0, initial=0)
     fitting = buckets.filter_fitting(most_free, candidates.copy())
+    # The buckets list only the primary demand, and an alternative may be smaller.
     slots = np.flatnonzero(candidates & ~fitting & (buckets.has_alternatives == 0))
     buckets.block(slots, CAPACITY, -1)
     candidates[slots] = False
@@ -43,27 +49,30 @@ def prune_family(state: State, candidates: SlotMask, failed: Queued, keep: list[
     This is branch and bound: if a group's smallest amounts for its shortest duration are blocked,
     so is the whole group. Otherwise it is halved. `failed` must rank ahead of all candidates, so
     that they respect every planned start that it does. The slots in `keep` are left alone.
+
+    `failed` is a request that the pass has just found blocked.
     """
     terms = failed.terms
     buckets = state.queue.buckets
     if terms.unplaced:
-        return  # The buckets do not list these amounts.
+        return  # An external scheduler picks the node, and the buckets do not list node amounts.
     if failed.behind or (failed.gang and (terms.gang_layout or terms.is_placement_sensitive)):
         # A requeued victim (`behind`) takes its rank from its preemptor. And greedy placement may
         # fail for a gang where it succeeds for a larger one.
         return
     requests = state.queue.requests
     family = candidates & (buckets.family == buckets.family[requests[failed.request_id].slot])
-    # A request may use what its own plan keeps, which the probe cannot.
+    # A request may use the capacity that its own planned start keeps, which the probe cannot.
     planned_slots = [requests[owner].slot for owner in state.planned_starts.by_id]
     family[keep + planned_slots] = False
     kinds = [kind for kind, _ in failed.demand]
+    # A FIFO queue of slot arrays. Halving keeps the larger groups near its front.
     groups = [np.flatnonzero(family)]
     for _ in range(PROBES_MAX):
         if not groups or len(groups[0]) < GROUP_MIN:
             return
         slots = groups.pop(0)
-        needs = buckets.needs(slots, [state.kinds.column(kind) for kind in kinds])
+        needs = buckets.needs(slots, [state.kinds.column(kind) for kind in kinds])  # (slots, kinds)
         least = needs.min(axis=0)
         smallest = replace(failed, demand=tuple(zip(kinds, least.tolist(), strict=True)))
         blocker = _common_blocker(state, smallest, slots)
@@ -85,7 +94,7 @@ def _common_blocker(state: State, smallest: Queued, slots: Column) -> tuple[int,
     # Budgets and reservations can admit a request without a duration but no request with one.
     durations = []
     if buckets.has_open_ended[slots].any():
-        durations.append(0)
+        durations.append(0)  # No duration.
     if shortest_ms != NO_DURATION:
         durations.append(shortest_ms)
     blockers = []
@@ -94,5 +103,6 @@ def _common_blocker(state: State, smallest: Queued, slots: Column) -> tuple[int,
         if not isinstance(result, Blocked):
             return None
         blockers.append((result.status, result.quota_row))
-    # There are one or two blockers. If they differ, any release must retry the buckets.
+    # There are one or two blockers. A bucket records only one, so if they differ, record none:
+    # the next pass then retries the buckets.
     return blockers[0] if blockers[0] == blockers[-1] else (UNKNOWN, -1)

@@ -7,6 +7,12 @@ Burst time refills with the clock, but releases 0.1.0 and 0.2.0 retried a blocke
 release in its quota or a full refill. Only the cached blocker of its queue bucket recorded that wait,
 and snapshots omit it. This module derives the blocker from the stored state at the start of each log
 entry, so that every replica has it.
+
+A *bucket* holds alike pending requests. Its *blocker* is `(QUOTA, quota row)` to wait for that quota, or
+`(UNKNOWN, -1)` to be tried in the next admission pass.
+
+For example, a quota exhausts its burst time and a request waits. A second later, a second of burst time
+may be enough to start it. A replica that kept running does not retry it, so a restored one must not.
 """
 
 from __future__ import annotations
@@ -35,6 +41,7 @@ def restore_blockers(state: State) -> None:
     """
     quotas = state.quotas
     buckets = state.queue.buckets
+    # The quota rows whose burst time is refilling. `full_ms` is when it will be complete.
     refilling = [
         row
         for row, record in quotas.bursts.items()
@@ -45,16 +52,20 @@ def restore_blockers(state: State) -> None:
     blockers: dict[int, tuple[int, int]] = {}
     for bucket in work.counted(buckets.by_key.values(), 20):
         queued = state.queue.requests[bucket.head].queued
+        # Examine the first option whose kinds are registered.
         _, demand = next(known_options(state, queued))
         exceeded = exceeded_limits(state, queued, demand, required_members(state, queued))
         limit = next((shortfall for shortfall in exceeded if shortfall.row in refilling), None)
         if limit:
             result = try_start(state, queued, demand)
+            # Hold the bucket back only if its primary demand would start. `result` lists the placements.
+            # Otherwise, leave the decision to the admission pass.
             is_waiting = not isinstance(result, Blocked) and not result[0].alternative
             blockers[bucket.slot] = (QUOTA, limit.row) if is_waiting else (UNKNOWN, -1)
     if not blockers:
         return
-    # Wake-ups from before this entry differ between replicas, so apply them to the other buckets only.
+    # `state.freed` differs between replicas: a restored one retries everything. Turn it into a mark on
+    # each bucket that it would retry, and then overwrite the marks of the buckets found above.
     buckets.block(np.flatnonzero(retry_candidates(state)), UNKNOWN, -1)
     state.freed.retry_unknown_only()
     for slot, blocker in blockers.items():
@@ -68,6 +79,7 @@ def _is_retry_due(state: State, row: int) -> bool:
     the entry ended the burst, the retry came at once and found no burst time.
     """
     previous_ms = state.freed.previous_entry_ms
+    # Only burst time that has risen from zero since the previous entry is in question.
     if row not in burst.refilled_since(state, previous_ms):
         return False
     # Why each allocation that ended at the previous entry's time did so, in order.
@@ -75,5 +87,7 @@ def _is_retry_due(state: State, row: int) -> bool:
     if reasons[-1:] == [PREEMPTED] and not state.queue.settings.grace_ms:
         return True  # Without a grace period, a victim can end in the entry's final `settle`.
     by_timer = bool(reasons) and reasons[-1] in (DURATION_ENDED, LEASE_EXPIRED, PREEMPTED)
+    # Several allocations ended and the quota has none left, so assume that it was back within its
+    # limit before the last of them.
     by_earlier_release = len(reasons) > 1 and not state.quotas.allocations[row]
     return not (by_timer or by_earlier_release)

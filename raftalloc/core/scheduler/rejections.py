@@ -1,6 +1,11 @@
 """Build quota and capacity rejections that identify the shortage and its size.
 
 The rejection's field names the cause. `model.rejections` formats the message.
+
+A `Rejection` is (code, field, subject, numbers). The numbers are named values for the message, capped at
+`NUMBER_MAX` where they could overflow. A *member* is one allocation of a request, a *provider* supplies
+a kind cluster-wide, and a *template* describes a node that an elastic pool could add. Each function
+tests the possible causes in turn, and reports the first that applies.
 """
 
 from __future__ import annotations
@@ -47,6 +52,8 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
 
     The field gives the cause:
 
+        pool            the requested pool has no nodes and cannot add any
+        tolerations     taints exclude every node that matches the constraints
         resources.KIND  the largest node or provider is too small
         constraints     the nodes that are large enough fail the constraints
         gpu_models      no node has enough matching devices
@@ -72,6 +79,7 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
             largest = max(largest, state.kinds.columns(template.capacity).get(column, 0))
         if largest >= amount:
             continue
+        # If a node outside `matching` is large enough, blame the constraints instead of the size.
         node_totals = fleet.matrix.capacity[np.flatnonzero(fleet.is_node), column]
         if on_node and int(node_totals.max(initial=0)) >= amount:
             return constraint_rejection(
@@ -80,11 +88,13 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
         kind = state.kinds.names[column]
         numbers = ((f"asked.{kind}", amount), (f"largest.{kind}", largest))
         return Rejection(rejections.UNSATISFIABLE, f"resources.{kind}", kind, numbers)
+    # Each kind fits somewhere. If a whole member fits too, the number of members is the cause.
     possible = max_members_when_empty(state, demand)
     if possible:
         gang = (("members", members), ("members_possible", min(possible, NUMBER_MAX)))
         return Rejection(rejections.UNSATISFIABLE, "count", "", gang)
     if demand.gpu:
+        # The free units of each GPU on an idle fleet. `model_mask(())` marks every installed GPU.
         empty = np.where(fleet.model_mask(()), DEVICE_UNITS, 0)
         available = max_gpu_available(
             empty[matching], fleet.model_mask(demand.models)[matching], demand.gpu
@@ -98,7 +108,8 @@ def unsatisfiable_rejection(state: State, demand: Demand, members: int) -> Rejec
 
 
 def _dedicated_pool_in_the_way(state: State, demand: Demand, members: int) -> str:
-    """Return a pool that is dedicated to others (*closed*), and that the demand names or needs."""
+    """Return a pool that is dedicated to others (*closed*) and that the demand names or needs, if any."""
+    # `by_tenant` is empty unless some pool is dedicated.
     pools = state.pools.by_name.values() if state.pools.by_tenant else ()
     closed = [pool.name for pool in pools if pool.dedicated_to and pool.name not in demand.admitted]
     if demand.spec.pool in closed:
@@ -123,6 +134,7 @@ def _check_pool_and_taints(state: State, demand: Demand) -> Rejection | None:
     can_grow = pool in state.pools.by_name and state.pools.by_name[pool].max_nodes > 0
     if pool and not can_grow and not pool_nodes(state, pool):
         return Rejection(rejections.UNSATISFIABLE, "pool", pool, numbers)
+    # The caller found no matching node. These pass every test but the taints, so taints are the cause.
     if candidates.any():
         return Rejection(rejections.UNSATISFIABLE, "tolerations", "", numbers)
     return None
@@ -131,7 +143,10 @@ def _check_pool_and_taints(state: State, demand: Demand) -> Rejection | None:
 def constraint_rejection(
     state: State, column: int, amount: int, *, largest: int, matching: int
 ) -> Rejection:
-    """Build `UNSATISFIABLE` for constraints that match no node of sufficient size."""
+    """Build `UNSATISFIABLE` for constraints that match no node of sufficient size.
+
+    `matching` counts the nodes that they do match, and `largest` is the most that one has of the kind.
+    """
     kind = state.kinds.names[column]
     numbers = (
         (f"asked.{kind}", amount),
@@ -152,7 +167,7 @@ def capacity_rejection(
         gpu_models      too little is free on matching devices
         resources       each kind is free somewhere, but not all on one node
         count           the whole gang does not fit
-        duration_ms     a reservation needs the capacity before the request would end
+        duration_ms     a single member fits now, but the capacity is needed before it would end
 
     The code is `NODE_THROTTLED` instead if throttled nodes have the missing capacity.
     """
@@ -173,6 +188,7 @@ def capacity_rejection(
         numbers = (
             (f"asked.{kind}", amount),
             (f"free_most.{kind}", int(free.max(initial=0))),
+            # A row's free amount can be negative, which must not reduce the total.
             (f"free.{kind}", exact_sum(np.maximum(free, 0))),
         )
         return Rejection(rejections.NO_CAPACITY, f"resources.{kind}", kind, numbers + counts)
@@ -185,6 +201,7 @@ def capacity_rejection(
     throttled = find_throttled_node(state, demand, members, allowed_nodes)
     if throttled >= 0:
         return throttled_rejection(state, throttled)
+    # Count the nodes that fit one member or, for a demand without node kinds, the ready providers.
     feasible_count = int(fleet.is_ready[list(fleet.providers())].sum())
     if demand.node_parts:
         feasible_count = int((feasible_nodes(state, FreeCapacity(state), demand) & ready).sum())
@@ -200,7 +217,7 @@ def capacity_rejection(
 def find_throttled_node(
     state: State, demand: Demand, members: int, allowed_nodes: Mask | None
 ) -> int:
-    """Return the first throttled node that fits a member of a blocked request.
+    """Return the row of the oldest throttled node that fits a member of a blocked request.
 
     Return -1 if there is none, or if capacity would be short even without throttling.
     """
@@ -208,11 +225,12 @@ def find_throttled_node(
         return -1
     fleet = state.fleet
     capacity = FreeCapacity(state)
-    capacity.planned_starts = None
+    capacity.planned_starts = None  # Ignore the capacity that is kept for pending requests.
     exempt = replace(demand, throttleable=False)
     feasible = feasible_nodes(state, capacity, exempt)
     rows = np.flatnonzero(feasible if allowed_nodes is None else feasible & allowed_nodes)
     throttled = rows[fleet.is_throttled[rows]]
+    # An elastic gang can start with `gang_min` members. For other requests, that is 0.
     needed = min(demand.spec.gang_min or members, members)
     if not len(throttled) or members_per_node(state, capacity, demand, rows).sum() < needed:
         return -1
@@ -220,13 +238,17 @@ def find_throttled_node(
     is_exact = not (
         demand.spec.gang_layout or demand.spec.has_topology_rules or demand.provider_parts
     )
-    if needed > 1 and not is_exact and not place_gang(state, capacity, exempt, needed, needed, 0):
+    if (
+        needed > 1
+        and not is_exact
+        and not place_gang(state, capacity, exempt, needed, min_members=needed, end_ms=0)
+    ):
         return -1
     return int(throttled[fleet.serial[throttled].argmin()])
 
 
 def throttled_rejection(state: State, row: int) -> Rejection:
-    """Build `NODE_THROTTLED`. The field names the setting that the node exceeded."""
+    """Build `NODE_THROTTLED`. The field names the first threshold that the node exceeded."""
     kind, percent = state.fleet.throttled_by(row)[0]
     numbers = (("threshold", percent),)
     return Rejection(rejections.NODE_THROTTLED, f"{kind}_threshold", state.fleet.ids[row], numbers)

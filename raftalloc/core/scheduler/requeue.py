@@ -7,6 +7,9 @@ preemptor, which `Queued.behind` names (see `order.ranking`).
 
 Only victims ended at their grace deadline are requeued. A release during the grace period means
 that the work is finished.
+
+For example, a gang of 3 is preempted as a whole. Its first two members end without a new request, and
+the third requeues all 3. If only one member is preempted, it returns alone.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ def _members_to_requeue(state: State, row: int) -> int:
     columns = state.allocations.table.columns
     saved_id = state.allocations.get(row, "wish")
     gang_size = decode_saved_request(state.strings.text(saved_id)).gang_size
+    # `gang_size` is 0 unless the allocation belongs to a gang that returns as one.
     if not gang_size:
         return 1
     # The saved request (`wish`) names the gang, so its members share one string ID.
@@ -49,21 +53,27 @@ def _members_to_requeue(state: State, row: int) -> int:
     # `preempt_ms` is the deadline of a victim, and 0 for a member that keeps running.
     if not preempt_times.all():
         return 1
+    # Ended members have left the table, so a single match is this allocation.
     return gang_size if len(preempt_times) == 1 else 0
 
 
 def build_requeued_request(state: State, row: int) -> Queued | None:
-    """Build a victim's new request, or return None if it opted out or the queue is full."""
+    """Build the new request of the victim in `row`, which must still be in the table.
+
+    Return None if it did not opt in, the queue is full, or its replacement or a later member of its
+    gang stands in for it.
+    """
     allocations = state.allocations
-    names = state.strings
+    strings = state.strings
     spec_id = allocations.get(row, "again")
     if not spec_id or state.pending_count() >= pending.PENDING_MAX:
         return None
-    # A migrating allocation has a replacement on another node.
+    # A migrating allocation has a replacement on another node. That is *uncharged* while this one still
+    # bears the quota charge for both.
     replacement = allocations.row(allocations.get(row, "replacement"))
     if replacement >= 0 and state.is_uncharged(replacement):
         return None  # The work lives on in the replacement, which is requeued if it ends too.
-    spec: RequeueSpec = decode_nested(RequeueSpec, names.text(spec_id))
+    spec: RequeueSpec = decode_nested(RequeueSpec, strings.text(spec_id))
     count = _members_to_requeue(state, row)
     if not count:
         return None
@@ -71,10 +81,10 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
         request_id=state.next_id,
         count=count,
         gang=count > 1,
-        agent_id=names.text(allocations.get(row, "agent")),
-        agent_type=names.text(allocations.get(row, "agent_type")),
-        workflow_id=names.text(allocations.get(row, "workflow")),
-        principal=names.text(allocations.get(row, "principal")),
+        agent_id=strings.text(allocations.get(row, "agent")),
+        agent_type=strings.text(allocations.get(row, "agent_type")),
+        workflow_id=strings.text(allocations.get(row, "workflow")),
+        principal=strings.text(allocations.get(row, "principal")),
         priority=allocations.get(row, "priority"),
         demand=spec.demand,
         gpu_models=spec.gpu_models,
@@ -87,7 +97,7 @@ def build_requeued_request(state: State, row: int) -> Queued | None:
         protected=bool(allocations.get(row, "protected")),
         terms=spec.terms,
         requeue=True,
-        again_of=allocations.get(row, "id"),
-        behind=max(0, allocations.get(row, "preemptor")),  # Negative IDs denote quotas.
+        again_of=allocations.get(row, "id"),  # The victim that this request continues.
+        behind=max(0, allocations.get(row, "preemptor")),  # A negative preemptor is a quota.
         tenant=allocation_tenant(state, row),
     )

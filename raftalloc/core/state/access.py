@@ -1,7 +1,10 @@
 """Roles, bindings, bearer tokens, revoked certificates and per-principal limits.
 
-A *binding* gives a principal a role. Bindings made with the rule `strict_delegation` are *strict*, and
-earlier ones are not. Under a strict binding, two permissions reach less far:
+A *principal* is an authenticated caller, and a *binding* gives it a role. A principal that has never had
+a binding gets the default role.
+
+Bindings made with the rule `strict_delegation` are *strict*, and earlier ones are not. Under a strict
+binding, two permissions reach less far:
 
 - `RESERVE` covers only a limited part of the time, unless the principal also has `NON_PREEMPTIBLE`.
   Reserved capacity cannot be preempted, so endless reservations would amount to that permission.
@@ -35,6 +38,7 @@ from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.state.reservations.protected_time import Window
 
 INITIAL_BINDING: Final = RoleBound(LOCAL, ADMIN, "", "", CRITICAL)
+"""The binding of a new cluster: `LOCAL` is an unrestricted administrator, up to the highest priority."""
 _NO_LIMITS: Final = PrincipalLimitsSet("")
 
 
@@ -45,9 +49,11 @@ class Access:
         version: Log index of the last change, or 0.
         bindings: By principal. A principal keeps its entry, even if empty, so that losing its last
             binding does not give it the default role. See `find_forgettable` for the exception.
+        roles: The custom roles by name. The built-in ones are not stored.
         default_role: Empty until it is set; the configuration file decides until then.
         tokens: By digest. Expired tokens remain until the next one is issued.
         revoked: By certificate serial number.
+        limits: By principal.
         node_owners: The principal that owns each node, for the limit on `REGISTER_NODES`.
         protected_time: The recently ended reservation windows of principals with strict bindings.
             They still count toward the limit on `RESERVE`; see `core.access.protection`.
@@ -76,8 +82,9 @@ class Access:
         return [binding for bindings in self.bindings.values() for binding in bindings]
 
     def node_owner(self, node_id: str) -> str:
-        """Return the principal that owns a node, unless it has lost all of its bindings."""
+        """Return the principal that owns a node, or "" if none does or it has lost all of its bindings."""
         owner = self.node_owners.get(node_id, "")
+        # An owner without any entry has the default role, and keeps its nodes.
         return "" if self.bindings.get(owner) == () else owner
 
     def count_unbound(self) -> int:
@@ -88,7 +95,8 @@ class Access:
     def find_forgettable(self) -> str | None:
         """Return the oldest principal without bindings whose removal would grant it nothing.
 
-        A forgotten principal gets the default role, so there is none unless that is `NO_ROLE`.
+        To *forget* a principal is to delete its empty entry in `bindings`. It then gets the default role,
+        so the result is None unless that is `NO_ROLE`.
         """
         if self.default_role != NO_ROLE:
             return None

@@ -4,7 +4,9 @@ A restored replica starts with empty caches and retries every pending request. I
 that never stopped, so a stale entry or a missed wake-up makes replicas diverge.
 
 An *entry* is a log entry. An *admission pass* tries to start the pending requests that some change may
-have unblocked. A *plan* is a planned start, which keeps capacity for a pending request.
+have unblocked. A *plan* is a planned start, which keeps capacity for a pending request. A *bucket* holds
+alike pending requests, and records the *blocker* that they wait for. Dictionaries with None values serve
+as sets with a deterministic order.
 """
 
 from __future__ import annotations
@@ -23,9 +25,10 @@ if TYPE_CHECKING:
     from raftalloc.core.placement.pools import NodeTemplates
 
 RowCache = dict[tuple[int, bool], tuple[Column, Column]]
-"""A fleet row's projected (free capacity, free GPU units), other than those in `Caches.spare`.
+"""A fleet row's projected (free capacity, free GPU units) at future times.
 
-The key is the time, and whether notified victims count as ended.
+The key is the time, and whether allocations with a preemption notice count as ended. The projections
+for the starts of reservations are kept in `Caches.spare` instead.
 
 Allocation starts and ends update it in place. Other changes to the row, including its reservations
 and planned starts, clear it.
@@ -40,11 +43,13 @@ class FreedResources:
         everything: Retry all requests. It starts as true, for a restored replica.
         rows: Fleet rows that gained free capacity.
         quotas: Quota rows that gained headroom.
-        granted: An allocation started while requests with spread or affinity rules were pending.
+        granted: An allocation started while requests with spread or affinity rules were pending. It
+            frees nothing, but changes the counts that those rules test.
         plans: A planned start was dropped or may have lost rank, which can free the quota it kept.
-        next_entry: Retry all requests when the next entry begins.
-        is_entry_start: The first admission pass of this entry has yet to finish.
-        previous_entry_ms: The cluster time before this entry.
+        next_entry: Set `everything` when the next entry begins. See `invalidation.wake_all_soon`.
+        is_entry_start: The first admission pass of this entry has yet to finish. A replica restored just
+            before the entry retries every request in that pass, so older rules time some retries by it.
+        previous_entry_ms: The cluster time before this entry, to tell what the clock alone has changed.
     """
 
     everything: bool = True
@@ -66,6 +71,7 @@ class FreedResources:
         self.granted = True  # This flag starts a pass without reporting any freed capacity.
 
     def clear(self) -> None:
+        """Forget the changes that a pass has handled. The fields about entries remain."""
         self.everything = self.granted = self.plans = False
         self.rows.clear()
         self.quotas.clear()
@@ -83,11 +89,14 @@ class Caches:
         timelines: Projected free capacity by fleet row.
         spare: The capacity left at each reservation's start.
         shares: The fair shares of quotas.
-        released: The key and the last result of freeing some allocations in `placement.timeline`.
-        unplannable: Requests that would not fit even after every known end.
-        new_plans: Requests that got a plan in this entry.
+        released: The last (key, free capacity, free GPU units) that `placement.timeline` computed for a
+            fleet without certain allocations.
+        unplannable: IDs of requests that would not fit even after every known end of an allocation.
+        new_plans: IDs of requests that got a plan in this entry. The next entry checks those plans again,
+            as a restored replica would.
         backfill_key: The queue order for which every request that backfill must not delay had a plan.
-        weights_version: The fleet version for which the `best_fit` weights were checked.
+        weights_version: The fleet version for which the `best_fit` weights were checked, or -1 to force
+            a check.
     """
 
     demands: dict[Hashable, Demand] = field(default_factory=dict)

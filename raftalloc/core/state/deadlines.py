@@ -3,6 +3,9 @@
 The heap is derived and is rebuilt after a restore. An entry is discarded if its subject's deadline
 has changed, so the timers that fire, and their order, depend only on the state. Allocation
 deadlines are too numerous for the heap and come from a `DeadlineIndex`.
+
+A timer is never cancelled. For example, moving a drain's deadline from 50 to 80 pushes a second entry.
+When the entry for 50 reaches the top, the state says 80, so the entry is *stale* and is dropped.
 """
 
 from __future__ import annotations
@@ -18,12 +21,12 @@ from raftalloc.core.columnar.deadline_index import NEVER, DeadlineIndex
 
 
 class TimerType(IntEnum):
-    """The timers that `settle` fires.
+    """The timers that `settle` fires as it brings the state up to the current time.
 
     The numbers break ties, so they affect decisions. Ends precede starts to free capacity first.
     """
 
-    ALLOCATION = 0
+    ALLOCATION = 0  # An allocation's duration, lease, grace period or migration runs out.
     RESERVATION_END = 1
     DRAIN = 2
     RESERVATION_START = 3
@@ -50,6 +53,7 @@ NodeTimerType = Literal[
     TimerType.LOST_NODE,
     TimerType.NODE_THROTTLE,
 ]
+"""The timers whose subject is a node ID."""
 
 
 class RateTimerType(IntEnum):
@@ -61,7 +65,7 @@ class RateTimerType(IntEnum):
 
 
 IMMEDIATELY = 1
-"""A deadline that has always passed, for work that must precede all other timers."""
+"""A deadline that has always passed, for work that must precede all other timers. 0 means none."""
 
 PASSIVE_TIMERS = (
     TimerType.LOST_NODE,
@@ -82,7 +86,10 @@ Timer = tuple[int, int, int | str]
 
 
 class Deadlines:
-    """A timer heap. `current(timer_type, subject)` returns the valid deadline, or 0 if none."""
+    """A timer heap. `current(timer_type, subject)` returns the valid deadline, or 0 if none.
+
+    `allocations` adds the allocation deadlines, which are merged with the heap but never stored in it.
+    """
 
     def __init__(
         self, current: Callable[[int, int | str], int], allocations: DeadlineIndex | None = None
@@ -90,8 +97,9 @@ class Deadlines:
         self._heap: list[Timer] = []
         self._current = current
         self._allocations = allocations
+        # Heap entries outside `PASSIVE_TIMERS`, including stale ones.
         self._clock_sensitive_count = 0
-        self._compacted_size = 0
+        self._compacted_size = 0  # The heap's size after the last `compact`.
 
     def push(self, at_ms: int, timer_type: int, subject: int | str) -> None:
         """Schedule a timer, unless `at_ms` is 0."""
@@ -105,7 +113,7 @@ class Deadlines:
         `first` discards only the entries ahead of the earliest valid timer. The rest could stay
         until their deadlines, which can be years away.
         """
-        if len(self._heap) <= 2 * self._compacted_size + 64:
+        if len(self._heap) <= 2 * self._compacted_size + 64:  # The 64 spares small heaps.
             return
         valid = dict.fromkeys(
             (at_ms, timer_type, subject)
@@ -151,6 +159,7 @@ class Deadlines:
 
         This runs twice per command, and is O(1) when no timer is due.
         """
+        # The heap's top, even if stale, and the index's one-element `earliest_ms` are lower bounds.
         if (not self._heap or self._heap[0][0] > now_ms) and (
             self._allocations is None or self._allocations.earliest_ms.item(0) > now_ms
         ):
@@ -161,6 +170,7 @@ class Deadlines:
     def allocations_due(self, now_ms: int) -> Column:
         """Return a batch of due allocation rows that precede all other timers, in firing order."""
         assert self._allocations is not None, "this heap has no allocation deadline index"
+        # Stop at the time of the next other timer. Allocations win a tie, so that time is included.
         other = self._peek_heap()
         return self._allocations.rows_due(min(now_ms, other[0]) if other else now_ms)
 

@@ -8,6 +8,13 @@ the others at its own count plus the rule's `max_skew`. Nodes ordered beyond tha
 
 For example, zones A and B run 3 and 1 members, and 4 more are pending. A gets 1 and B gets 3. If B
 has room for only 1 and `max_skew` is 1, then B gets 1 and A none.
+
+A *member* is one allocation of a request. A pool is identified by the index of its node *template*,
+which describes the nodes that it orders. Older pools have lower indexes. Room comes from:
+
+    occupied nodes   eligible existing nodes that are not spare
+    spare nodes      the empty nodes that a pool has, expects or may still order
+    unused nodes     the spare nodes that need no new order
 """
 
 from __future__ import annotations
@@ -38,9 +45,10 @@ from raftalloc.core.state.root import State
 def balancing_rule(state: State, spec: PlacementSpec) -> Spread | None:
     """Return the first hard rule that spreads a request's own members over an attribute.
 
-    Without the rule `adaptive_scaling`, pools are not balanced, and there is none.
+    Return None for a gang with a layout, and without the rule `adaptive_scaling`.
     """
     rules = spec.spread if state.rules.adaptive_scaling and not spec.gang_layout else ()
+    # An empty key spreads over single nodes. A rule counts the members only if they have its label.
     own = (rule for rule in rules if rule.key and not rule.soft and rule.label in spec.labels)
     return next(own, None)
 
@@ -51,7 +59,9 @@ class DomainBalancer:
     def __init__(self, state: State, census: NodeCensus) -> None:
         self._state = state
         self._census = census
+        # The cache of `_template_domains`, by attribute key.
         self._domains: dict[str, Column] = {}
+        # Members that earlier calls gave to each domain, by (attribute key, label, tenant).
         self._planned: dict[Hashable, Column] = {}
 
     def split(self, batch: Batch, rule: Spread) -> Shares:
@@ -63,6 +73,7 @@ class DomainBalancer:
         census = self._census
         pools = batch.pools
         has_failed = census.ranking.failed_ms(pools, batch.since_ms) > 0
+        # Of the pools with a failed order, keep marked only those without a ready node.
         has_failed[has_failed] = [
             not census.counts(index).ready for index in pools[has_failed].tolist()
         ]
@@ -80,21 +91,21 @@ class DomainBalancer:
         work.spend(300 + len(node_domains) // 4)
         template_domains = self._template_domains(rule.key)
         pool_domains = template_domains[pools]
-        size = max(node_domains.max(initial=0), template_domains.max()) + 1  # Number of domains.
+        domain_count = max(node_domains.max(initial=0), template_domains.max()) + 1
 
         def by_domain(domains: Column, amounts: Column) -> Column:
-            totals: Column = np.zeros(size, np.int64)
+            totals: Column = np.zeros(domain_count, np.int64)
             np.add.at(totals, domains, amounts)
             return totals
 
         # Count the members that run in each domain, or that earlier batches have put there.
         key = rule.key, rule.label, demand.tenant
-        planned = self._planned.setdefault(key, np.zeros(size, np.int64))
+        planned = self._planned.setdefault(key, np.zeros(domain_count, np.int64))
         has_domain = node_domains >= 0
         labelled = count_by_node(state, rule.label, demand.tenant)
         counts = by_domain(node_domains[has_domain], labelled[has_domain]) + planned
 
-        # Count the room on occupied nodes, on spare nodes, and on those that need no new order.
+        # Count the further members that fit in each domain. `on_unused` is part of `on_spare`.
         eligible = eligible_nodes(state, demand) & has_domain
         occupied = eligible & ~census.is_spare(pools)
         on_occupied = by_domain(*self._room_on_nodes(demand, node_domains, occupied))
@@ -102,14 +113,16 @@ class DomainBalancer:
         on_unused = by_domain(pool_domains, batch.room(state, census.unused(pools)))
         room = np.maximum(on_occupied + on_spare - planned, 0)
 
-        # The domain that fills up at the lowest count caps all others.
+        # The domain that fills up at the lowest count caps all others. Only domains with an eligible
+        # node or one of the pools take part.
         compared = np.concatenate([node_domains[eligible], pool_domains])
         highest_count = (counts + room)[compared].min() + rule.max_skew
         room = np.clip(highest_count - counts, 0, room)
 
         members = batch.startable(int(room.sum()))
-        # Domain numbers follow the fleet's rows, so ties go by the age of the pools instead.
-        oldest_pools = np.full(size, len(template_domains))
+        # Domain numbers follow the fleet's rows, so ties go by the age of the pools instead. A domain
+        # without a pool keeps an index beyond all templates, and so comes last.
+        oldest_pools = np.full(domain_count, len(template_domains))
         np.minimum.at(oldest_pools, pool_domains, pools)
         # The members that each domain can take without a new order.
         paid_for = on_occupied + on_unused - planned
@@ -124,29 +137,33 @@ class DomainBalancer:
         )
 
     def _room_on_nodes(self, demand: Demand, domains: Column, mask: Mask) -> tuple[Column, Column]:
-        """Return the domain of each unreserved node in `mask` that has room, and its members."""
+        """Return two parallel arrays for the unreserved nodes in `mask`: domain, and members that fit."""
         state = self._state
         capacity = FreeCapacity(self._state)
+        # Leave out the spread rules: the caller applies the skew limit to whole domains.
         unspread = replace(demand, spec=replace(demand.spec, spread=()))
         rows = np.flatnonzero(mask & feasible_nodes(state, capacity, unspread))
         if state.reservations.any_upcoming():
             node_ids = work.counted(state.fleet.ids_for_rows(rows.tolist()), 2)
             rows = rows[[not state.reservations.on_supplier(node_id) for node_id in node_ids]]
         fitting = members_per_node(state, capacity, demand, rows)
+        # Hard anti-affinity is taken to allow one member per node.
         is_apart = any(rule.anti and not rule.soft for rule in demand.spec.affinity)
         return domains[rows], np.minimum(fitting, 1) if is_apart else fitting
 
     def _template_domains(self, key: str) -> Column:
-        """Number each template's domain like `Fleet.domains`, with new numbers for empty ones."""
+        """Number each template's domain like `Fleet.domains`, with new numbers for those without nodes."""
         if key not in self._domains:
             fleet = self._state.fleet
             numbers = {}
-            nodes = fleet.domains(key)
+            node_domains = fleet.domains(key)
             templates = node_templates(self._state)
             values = [attributes.get(key, "") for attributes in templates.attributes]
-            for new_number, value in enumerate(dict.fromkeys(values), nodes.max(initial=0) + 1):
+            for new_number, value in enumerate(
+                dict.fromkeys(values), node_domains.max(initial=0) + 1
+            ):
                 has_value = fleet.constraint_mask((Constraint(key, IN, (value,)),))
-                peers = nodes[has_value & (nodes >= 0)]
+                peers = node_domains[has_value & (node_domains >= 0)]
                 numbers[value] = peers[0] if len(peers) else new_number
             self._domains[key] = np.array([numbers[value] for value in values], np.int64)
         return self._domains[key]
@@ -157,7 +174,8 @@ def _level(
 ) -> Column:
     """Return how many members each domain gets if the lowest counts are raised first.
 
-    Ties go to a domain that needs no further order (`paid_for`), and then to the oldest pool.
+    A *level* is the count to which all domains are raised, as far as their room allows. Ties go to a
+    domain whose share is still below `paid_for`, so that it needs no order, and then to the oldest pool.
     """
 
     def up_to(level: int) -> Column:

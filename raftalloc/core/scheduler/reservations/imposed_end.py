@@ -7,6 +7,9 @@ The possible ends, or *cutoffs*, are the starts of reservations at least `DISTAN
 
 For example, a node is free now and reserved from 14:00. A request without a duration that fits
 nowhere else starts on it, and ends at 14:00.
+
+The caller first tries the guess of `likely_run`. Failing that, it checks that `shortest_run` fits, and
+`longest_run` then finds the latest cutoff that does.
 """
 
 from __future__ import annotations
@@ -28,7 +31,10 @@ from raftalloc.core.state.root import State
 
 @dataclass(frozen=True, slots=True)
 class Shortened(Queued):
-    """A request whose duration was imposed. It is used for placement and never stored."""
+    """A request whose duration was imposed. It is used for placement and never stored.
+
+    Only its type differs, which tells the quota checks that the end is not the request's own.
+    """
 
 
 def applies(state: State, queued: Queued) -> bool:
@@ -37,12 +43,12 @@ def applies(state: State, queued: Queued) -> bool:
         state.rules.imposed_ends
         and not (queued.duration_ms or queued.terms.budget)
         and state.reservations.any_upcoming()
-        and state.reservations.earliest_cutoff_ms(state.now_ms) > 0
+        and state.reservations.earliest_cutoff_ms(state.now_ms) > 0  # 0 means no cutoff.
     )
 
 
 def shortest_run(state: State, queued: Queued) -> Queued:
-    """Return the request with the earliest end that may be imposed on it, if any."""
+    """Return the request shortened to the earliest cutoff, or unchanged if no end may be imposed."""
     if not applies(state, queued):
         return queued
     return _shorten(state, queued, state.reservations.earliest_cutoff_ms(state.now_ms))
@@ -54,7 +60,8 @@ def likely_run(
     """Guess the longest run: until the latest time that some suitable node stays unbooked.
 
     If the guess fits, it saves the bisection in `longest_run`. Both agree only if the request also
-    fits until every earlier cutoff. A gang or a plan may prevent that, so those get None.
+    fits until every earlier cutoff. A gang or a planned start may prevent that, so those get None.
+    So do requests with alternatives or without node kinds, which one node's horizon does not settle.
     """
     if queued.gang or queued.terms.alternatives or not demand.node_parts:
         return None
@@ -80,6 +87,7 @@ def longest_run(state: State, shortest: Queued, is_blocked: Callable[[Queued], b
     def run_until(index: int) -> Queued:
         return replace(shortest, duration_ms=cutoffs.item(index) - state.now_ms)
 
+    # Index 0 is the end of `shortest`, so the search starts at 1 and the result is at least 1.
     first_blocked = bisect_left(
         range(len(cutoffs)), x=True, lo=1, key=lambda index: is_blocked(run_until(index))
     )

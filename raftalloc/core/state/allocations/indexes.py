@@ -3,12 +3,14 @@
 The supplier index keeps an array-backed doubly linked list per node or provider. Each element is
 one part (resource kind) of an allocation, encoded as `1 + PARTS_MAX * row + position`. Zero is the
 null link, so zeroed arrays are empty. If a supplier provides several parts of an allocation, only
-the first is linked.
+the first is linked. `row` is the allocation's row in the table, `position` is the part's index within
+the allocation, and a supplier is identified by its fleet row.
 
 For example, the allocations in rows 0 and then 2 take their first part from supplier 5. New parts go
 to the front, so `heads[5]` is `1 + 2 * PARTS_MAX`, `next_links[2, 0]` is 1, and `next_links[0, 0]` is 0.
 
-The fast-path kernel calls `link_part` and `unlink_part`, so they must compile with Numba.
+The fast-path kernel calls `link_part` and `unlink_part`, so they must compile with Numba. They
+are plain functions for that reason, and accept either arrays or memoryviews.
 """
 
 from __future__ import annotations
@@ -40,12 +42,13 @@ class SupplierIndex:
         self._rebind_views()
 
     def ensure_size(self, rows: int, suppliers: int) -> None:
-        """Grow the arrays to fit `rows` allocations and `suppliers` fleet rows."""
+        """Grow the arrays to fit `rows` allocations and `suppliers` fleet rows. They never shrink."""
         if len(self.next_links) < rows:
             self.next_links = grow_column(self.next_links, rows)
             self.prev_links = grow_column(self.prev_links, rows)
         while len(self.heads) < suppliers:
             self.heads = grow_column(self.heads, 2 * len(self.heads))
+        # Growing replaces an array, which leaves its view on the old one.
         heads_view, links_view, _ = self._views
         if len(heads_view) < len(self.heads) or links_view.shape != self.next_links.shape:
             self._rebind_views()
@@ -65,7 +68,7 @@ class SupplierIndex:
         """Index an allocation, given the supplier of each part."""
         for supplier in dict.fromkeys(suppliers):
             if supplier >= len(self.heads):
-                self.ensure_size(0, supplier + 1)
+                self.ensure_size(rows=0, suppliers=supplier + 1)
             link_part(row, suppliers.index(supplier), supplier, *self._views)
 
     def remove(self, row: int, suppliers: Sequence[int]) -> None:
@@ -81,13 +84,14 @@ class SupplierIndex:
         self._rebind_views()
         if not len(rows):
             return
-        self.ensure_size(0, int(suppliers.max()) + 1)
+        self.ensure_size(rows=0, suppliers=int(suppliers.max()) + 1)
         order = suppliers.argsort(kind="stable")
         rows = rows[order]
         positions = positions[order]
         suppliers = suppliers[order]
         parts = 1 + PARTS_MAX * rows + positions
         # After sorting, link each part to the next one if they have the same supplier.
+        # `[:-1]` selects the earlier part of each adjacent pair, and `[1:]` the later.
         same = suppliers[1:] == suppliers[:-1]
         self.next_links[rows[:-1][same], positions[:-1][same]] = parts[1:][same]
         self.prev_links[rows[1:][same], positions[1:][same]] = parts[:-1][same]
@@ -102,7 +106,7 @@ class SupplierIndex:
 def link_part(
     row: int, position: int, supplier: int, heads: Any, next_links: Any, prev_links: Any
 ) -> None:
-    """Insert a part at the head of a supplier's list."""
+    """Insert a part at the head of a supplier's list. Its links must be zero, as `unlink_part` leaves them."""
     part = 1 + PARTS_MAX * row + position
     old_head = heads[supplier]
     if old_head > 0:
@@ -128,7 +132,13 @@ def unlink_part(
 
 
 class NodeCounts(NamedTuple):
-    """Per fleet row: allocations with a label, all allocations, and `Matrix.row_versions` when counted."""
+    """The cached counts for one label. Each array is indexed by fleet row.
+
+    Attributes:
+        matching: Allocations with the label.
+        total: All allocations.
+        versions: `Matrix.row_versions` when the row was counted, to detect stale counts.
+    """
 
     matching: Column
     total: Column
@@ -139,6 +149,7 @@ class LabelIndex:
     """Allocation rows by label."""
 
     def __init__(self) -> None:
+        # The inner dictionaries serve as sets with a deterministic order.
         self._rows: dict[Label, dict[int, None]] = {}
         # Derived: the cache of `placement.label_counts`, by label and tenant.
         self.node_counts: dict[tuple[Label, str], NodeCounts] = {}
@@ -164,5 +175,5 @@ class LabelIndex:
 
 
 def decode_labels(text: str) -> tuple[Label, ...]:
-    """Decode an allocation's labels from their interned string."""
+    """Decode an allocation's labels from the text that its `labels` column refers to."""
     return cast("tuple[Label, ...]", decode_nested(tuple[Label, ...], text))

@@ -12,11 +12,16 @@ Snapshots store the column names, so some terse ones remain:
   two encoded records: `wish`, the parts of the request that are needed to place the allocation again,
   and `again`, how to requeue it after a preemption. Each is 0 if there is none.
 - `protected` marks a non-preemptible allocation. `preemptor` is set on a *victim*, an allocation that
-  has been given notice, to the ID of whatever preempts it at `preempt_ms`.
+  has been given notice, to the ID of whatever preempts it at `preempt_ms`. It is negative for a quota.
 - `quota` and `node` are rows. `node` is -1 for an allocation that uses only providers.
 - `token` is the fencing token, and `index` the log index of the grant.
 - During a migration, `replacement` is set on the original and `replaces` on the replacement. Each
-  holds the ID of the other.
+  holds the ID of the other. `migrate_ms` is the original's deadline.
+- `kind_count` is the number of parts. `kinds`, `amounts` and `suppliers` have one position per part.
+
+`table.columns` holds the numpy arrays, for work on many rows. `table.cells` holds memoryviews of the same
+memory, which are faster for single values. A write to a live row must follow `table.before_write`, as in
+`set`, so that a snapshot in progress still sees the old values.
 """
 
 from __future__ import annotations
@@ -81,6 +86,7 @@ _WIDTHS = {
 }
 _APPENDED = ("labels", "again", "wish", "replacement", "migrate_ms", "replaces")
 """Optional columns, omitted from snapshots when all zero."""
+# These pick several columns at once from `table.columns` or `table.cells`.
 _DEADLINES = itemgetter("expires_ms", "ends_ms", "preempt_ms", "migrate_ms")
 _PARTS = itemgetter("kind_count", "kinds", "amounts", "suppliers")
 _NARROW = (
@@ -107,7 +113,8 @@ class AllocationTable:
     `sync_counts`.
 
     Attributes:
-        by_reservation: The rows allocated from each reservation. Derived.
+        by_reservation: The rows allocated from each reservation, as an ordered set. *Derived*: snapshots
+            omit it, and `rebuild_indexes` restores it.
         victims: The rows that each preemptor has given notice. Derived.
         tombstones: Why recent allocations ended.
     """
@@ -171,11 +178,14 @@ class AllocationTable:
         return earliest_ms
 
     def known_end_ms(self, row: int) -> int:
-        """Return the earlier of the duration and preemption deadlines, or 0."""
+        """Return the earlier of the duration and preemption deadlines, or 0.
+
+        A lease expiry is left out, because it can be renewed.
+        """
         return earlier_deadline(self.get(row, "ends_ms"), self.get(row, "preempt_ms"))
 
     def known_ends(self) -> Column:
-        """Return `known_end_ms` for every row, with shape (rows,)."""
+        """Return `known_end_ms` for every row that was ever used, with 0 for a free one."""
         columns = self.table.columns
         end = self.table.high_water
         return _earlier_deadlines(columns["ends_ms"][:end], columns["preempt_ms"][:end])
@@ -218,6 +228,7 @@ class AllocationTable:
         columns = self.table.columns
         counts = columns["kind_count"][rows]
         suppliers = columns["suppliers"]
+        # Yield at least once, because the callers cannot concatenate an empty list.
         for position in range(max(1, int(counts.max(initial=0)))):
             occupied = rows[counts > position]
             current = suppliers[occupied, position]
@@ -238,11 +249,12 @@ class AllocationTable:
     def reserve(self, extra: int, suppliers: int) -> Column:
         """Grow to fit `extra` more allocations and `suppliers` fleet rows.
 
-        Return the result of `HashIndex.reserve_without_rehash`.
+        If the ID index grew, it is now empty. Return its old slots, which the caller must rehash into it
+        before any lookup. Otherwise, return an empty array.
         """
         self.table.reserve(extra)
         self._rebind_indexes()
-        self.supplier_index.ensure_size(0, suppliers)
+        self.supplier_index.ensure_size(rows=0, suppliers=suppliers)
         return self.id_index.reserve_without_rehash(extra)
 
     def preserve_batch(self, allocation_ids: Column) -> None:
@@ -252,7 +264,10 @@ class AllocationTable:
             self.table.before_write(rows[rows >= 0])
 
     def sync_counts(self, free_count: int, high: int) -> None:
-        """Update the row counts after the fast-path kernel has written to the arrays."""
+        """Update the row counts after the fast-path kernel has written to the arrays.
+
+        `free_count` is the length of the free list, and `high` the first row that was never used.
+        """
         self.table.free_count = free_count
         self.table.high_water = high
         self.id_index.count = self.table.count()
@@ -260,13 +275,14 @@ class AllocationTable:
     def _rebind_indexes(self) -> None:
         """Point the indexes at the current arrays, which are replaced when the table grows."""
         has_grown = self.id_index.ids is not self.table.columns["id"]
+        # The supplier index has no rows only on the first call, from `__init__`.
         if has_grown or not len(self.supplier_index.next_links):
             self.id_index.rebind(self.table.columns["id"])
             self.deadline_index.rebind(self.table.columns["id"], _DEADLINES(self.table.columns))
-            self.supplier_index.ensure_size(self.table.rows_allocated(), 0)
+            self.supplier_index.ensure_size(rows=self.table.rows_allocated(), suppliers=0)
 
     def link(self, row: int, parts: Sequence[Part]) -> None:
-        """Index a filled row by supplier, reservation and preemptor."""
+        """Index a filled row by supplier, reservation and preemptor, and count it in `timed_count`."""
         cells = self.table.cells
         self.supplier_index.add(row, [supplier for _, _, supplier in parts])
         if reservation_id := cells["reservation_id"][row]:
@@ -276,7 +292,11 @@ class AllocationTable:
         self.timed_count += cells["ends_ms"][row] > 0
 
     def unlink(self, row: int) -> None:
-        """Remove a row from the supplier index and from `timed_count`."""
+        """Remove a row from the supplier index and from `timed_count`.
+
+        This undoes only part of `link`. A resize calls it, rewrites the parts and links the row again, while
+        the reservation and preemptor stay the same. `remove` clears those two indexes itself.
+        """
         cells = self.table.cells
         suppliers = cells["suppliers"]
         count = cells["kind_count"][row]
@@ -299,10 +319,10 @@ class AllocationTable:
             if not reservation_rows:
                 del self.by_reservation[reservation_id]
         if cells["preemptor"][row]:
-            self.set_victim(row, 0, 0)
+            self.set_victim(row, preemptor=0, preempt_ms=0)
         if cells["replacement"][row]:  # The original is ending, which completes its migration.
-            self.set_migration(row, 0, 0)
-        if original_id := cells["replaces"][row]:
+            self.set_migration(row, replacement=0, migrate_ms=0)
+        if original_id := cells["replaces"][row]:  # A replacement is ending before its original.
             self.orphaned_migrations[original_id] = None
         self.id_index.remove(row)
         self.deadline_index.remove(row)
@@ -322,8 +342,9 @@ class AllocationTable:
         self.set(row, "preempt_ms", preempt_ms)
 
     def set_migration(self, row: int, replacement: int, migrate_ms: int) -> None:
-        """Start a migration, or cancel it with (0, 0). A `migrate_ms` of 0 sets no deadline."""
+        """Start a migration, or end it with (0, 0). A `migrate_ms` of 0 sets no deadline."""
         replacement_row = self.row(self.get(row, "replacement"))
+        # When a migration ends, its replacement becomes an ordinary allocation.
         if replacement_row >= 0 and not replacement:
             self.set(replacement_row, "replaces", 0)
         self.set(row, "replacement", replacement)
@@ -350,6 +371,7 @@ class AllocationTable:
         self.id_index.rebuild(rows)
         self.by_reservation = {}
         self.victims = {}
+        # List each allocation's first part from each supplier, as parallel rows and positions.
         by_position = [
             (occupied[is_first], position)
             for position, occupied, is_first in self._parts_by_position(rows)
@@ -369,6 +391,7 @@ class AllocationTable:
 def _earlier_deadlines(a_ms: Column, b_ms: Column) -> Column:
     """Apply `earlier_deadline` elementwise."""
     minimum: Column = np.minimum(a_ms, b_ms)
+    # If either is 0, the maximum is the other one.
     return np.where(minimum > 0, minimum, np.maximum(a_ms, b_ms))
 
 
@@ -377,6 +400,7 @@ def pack_devices(devices: Iterable[int]) -> int:
     bits = 0
     for device in devices:
         bits |= 1 << device
+    # The column is int64, so device 63 is the sign bit.
     return bits - (1 << 64) if bits >> 63 else bits
 
 

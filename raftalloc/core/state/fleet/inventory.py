@@ -49,13 +49,20 @@ class Fleet:
     """All nodes and providers. Lists and arrays are indexed by row; an unused row has an empty ID.
 
     Attributes:
+        matrix: The capacity, used, held and free amounts, by row and kind.
+        filters: Cached node filters, cleared when a node's eligibility may have changed.
+        throttled: The event that throttled each row whose measured load is too high.
         drains: The latest attempt of each drain that will be retried.
         lost_ms: When each lost row was lost, including cordoned and draining ones. Empty without the
             rule `lost_node_tracking`.
         registered: Each row's latest registration.
+        states: Each row's state, such as `READY` or `LOST`.
         deadlines_ms: Each row's drain deadline, or 0.
         allocations: The number of allocations on each row.
         serials: Each row's place in the order of registration. `serial` is the same as an array.
+        device_held: The GPU units that are set aside but not allocated. Neither they nor `device_used`
+            are part of `device_free`.
+        is_node: False for providers and unused rows.
         is_elastic: Whether the autoscaler would remove a node if it were idle.
         totals: The fleet's capacity by kind column.
         version: Incremented when a row is registered, removed or changes state.
@@ -80,7 +87,9 @@ class Fleet:
         self.next_serial = 1
         self.node_count = 0
         self.provider_count = 0
-        rows = len(self.matrix.score)
+        rows = len(
+            self.matrix.score
+        )  # The arrays have spare rows, so they can be longer than the lists.
         self.device_used = np.zeros((rows, _DEVICES_MIN), np.int64)
         self.device_held = np.zeros((rows, _DEVICES_MIN), np.int64)
         self.device_free = np.zeros((rows, _DEVICES_MIN), np.int64)
@@ -99,8 +108,8 @@ class Fleet:
         self._constraint_masks: dict[tuple[Constraint, ...], Mask] = {}
         self._model_masks: dict[tuple[str, ...], Mask] = {}
         self._eligible_masks: dict[Hashable, Mask] = {}
-        self._members: dict[str, dict[int, None]] = {}
-        self._dedicated: dict[str, None] = {}
+        self._members: dict[str, dict[int, None]] = {}  # Rows by pool name.
+        self._dedicated: dict[str, None] = {}  # Names of the dedicated pools.
         self._access_masks: dict[tuple[str, ...], Mask] = {}
         # The rows with hard taints under False, and those with soft taints under True.
         self._tainted: dict[bool, dict[int, None]] = {False: {}, True: {}}
@@ -132,7 +141,7 @@ class Fleet:
         return self._providers
 
     def constraint_mask(self, constraints: tuple[Constraint, ...]) -> Mask:
-        """Return a (rows,) mask of the nodes that satisfy all constraints."""
+        """Return a (rows,) mask of the nodes and providers that satisfy all constraints."""
         mask = self._constraint_masks.get(constraints)
         if mask is None:
             if len(self._constraint_masks) >= _MASKS_MAX:
@@ -147,6 +156,7 @@ class Fleet:
         """Return the members of the pools that the constraints name, or else all rows."""
         for constraint in constraints:
             names_pools = constraint.key == POOL_ATTRIBUTE and constraint.operator == IN
+            # `_members` has no entry for an empty pool name, so such a value needs the full scan.
             if names_pools and all(constraint.values):
                 return [row for pool in constraint.values for row in self.members(pool)]
         return self._rows.values()
@@ -275,12 +285,15 @@ class Fleet:
     # Mutations, called only by `evolve` and snapshot restore.
 
     def register(self, event: NodeRegistered, capacity: dict[int, int], kinds: int) -> int:
-        """Add or update a node or provider and return its row. `capacity` is keyed by column."""
+        """Add or update a node or provider and return its row.
+
+        `capacity` is keyed by kind column, and `kinds` is the number of columns that the matrix needs.
+        """
         row = self.row(event.node_id)
         if row < 0:
             row = self._allocate_row(event)
         self._ensure_size(max(len(self.ids), row + 1), kinds, len(event.devices))
-        self._update_totals(row, -1)
+        self._update_totals(row, -1)  # Take out the capacity of any earlier registration.
         self.registered[row] = event
         self._set_attributes(row, dict(event.attributes))
         self.is_node[row] = not event.provider
@@ -310,7 +323,7 @@ class Fleet:
         self.version += 1
 
     def set_stage(self, node: PoolNodeChanged) -> None:
-        """Track the nodes that the autoscaler would remove if they were idle."""
+        """Update `is_elastic` from a node's new stage in its elastic pool."""
         row = self.row(node.node_id)
         is_elastic = node.stage in (ACTIVE, IDLE)
         if row >= 0 and self.is_elastic[row] != is_elastic:
@@ -383,9 +396,9 @@ class Fleet:
         self.states = states
         self.deadlines_ms = deadlines_ms
         self.serials = serials
-        self.allocations = array("q", bytes(8 * rows))
+        self.allocations = array("q", bytes(8 * rows))  # Zeros.
         self.ids = [event.node_id if event else "" for event in registered]
-        self._attributes = [{}] * rows
+        self._attributes = [{}] * rows  # The shared dictionary is replaced below, never changed.
         for row, event in enumerate(registered):
             self._set_attributes(row, dict(event.attributes) if event else {})
         devices = np.array([len(event.devices) if event else 0 for event in registered], np.int64)
@@ -407,9 +420,10 @@ class Fleet:
 
     def ensure_device_columns(self, devices: int) -> None:
         """Widen the GPU arrays to at least `devices` columns."""
-        self._ensure_size(len(self.ids), 0, devices)
+        self._ensure_size(len(self.ids), kinds=0, devices=devices)
 
     def _set_attributes(self, row: int, attributes: dict[str, str]) -> None:
+        """Replace a row's attributes, and move it to the pool that they name."""
         if previous := self.pool(row):
             del self._members[previous][row]
             if not self._members[previous]:
@@ -426,6 +440,7 @@ class Fleet:
         return event
 
     def _allocate_row(self, event: NodeRegistered) -> int:
+        """Give a new node or provider a row, reusing a free one if possible, and the next serial."""
         if self.free_rows:
             row = self.free_rows.pop()
         else:
@@ -448,6 +463,7 @@ class Fleet:
         return row
 
     def _ensure_size(self, rows: int, kinds: int, devices: int) -> None:
+        """Grow the arrays to at least these sizes. Growth drops the cached masks, whose shapes are stale."""
         self.matrix.ensure_size(rows, kinds)
         old_rows, old_devices = self.device_used.shape
         new_rows = len(self.matrix.score)
@@ -478,6 +494,7 @@ class Fleet:
                 self.totals[kind] += sign * amount
 
     def _update_device_free(self, row: int) -> None:
+        """Recompute a row's free GPU units. They are negative on a removed GPU that is still in use."""
         event = self.registered[row]
         count = len(event.devices) if event else 0
         free = self.device_free[row]
@@ -504,6 +521,7 @@ class Fleet:
     def _satisfies(self, row: int, constraints: tuple[Constraint, ...]) -> bool:
         attributes = self._attributes[row]
         if self._matches_ids:
+            # An attribute of the same name overrides the ID.
             attributes = {NODE_ID_KEY: self.ids[row], **attributes}
         return satisfies(attributes, constraints, decimals=self._lenient_matching)
 
@@ -512,6 +530,7 @@ class Fleet:
         return model.encode().lower() if self._lenient_matching else model
 
     def _update_masks(self, row: int) -> None:
+        """Update or drop the cached masks after a row was registered or removed, and advance `version`."""
         self.version += 1
         self._index_taints(row)
         self._clear_eligibility()
@@ -539,7 +558,7 @@ class Fleet:
 
 
 def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool:
-    """Return whether any toleration matches the taint's key and value."""
+    """Return whether any toleration matches a taint. An empty key or list of values matches any."""
     key, value = taint
     return any(
         toleration.key in ("", key) and (not toleration.values or value in toleration.values)

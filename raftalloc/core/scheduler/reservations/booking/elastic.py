@@ -3,6 +3,10 @@
 A request without a duration may fit only until a reservation on its node opens (`imposed_end`). If
 that reservation's elastic pool can add a node in time, the reservation gives up its node and waits
 for a new one. The request then runs without an end.
+
+For example, a pool's only node is reserved from 14:00, and its nodes start within 5 minutes. A request
+at 13:00 would have to end at 14:00. Instead, the reservation is marked *at risk* (`AWAITING_NODE`), which
+leaves it without a node until the pool has added one.
 """
 
 from __future__ import annotations
@@ -40,9 +44,12 @@ def lift_imposed_end(
 
     All upcoming reservations leave the nodes. Those that still fit return at their next check.
     """
+    # The first placement stands for all members. Its `end_ms` is 0 unless an end was imposed.
     if not (placements[0].end_ms and may_defer_bookings(state)):
         return placements, []
+    # Continue with the demand of the alternative that was placed.
     demand = compile_options(state, queued, demand)[placements[0].alternative]
+    # The node is -1 for a member that uses only providers.
     nodes = (placement.node for placement in placements)
     node_ids = dict.fromkeys(state.fleet.ids[node] for node in nodes if node >= 0)
     leaving: list[Reservation] = []
@@ -57,6 +64,7 @@ def lift_imposed_end(
 
 
 def _await_node(reservation: Reservation) -> ReservationAtRisk:
+    """Build the event that takes a reservation off its node."""
     booking = reservation.event
     return ReservationAtRisk(
         booking.reservation_id,
@@ -77,18 +85,20 @@ def _may_run_without_end(
     # Amounts by kind column and supplier row.
     uses: Counter[tuple[int, int]] = Counter()
     for placement in placements:
+        # This member's own demand, as a gang's members may differ. The count of 1 is not used.
         role, _ = demand.by_role(1)[placement.role]
         for column, amount in role.parts:
             uses[column, placement.suppliers[column]] += amount
     for (column, row), amount in work.counted(uses.items(), 5):
         if state.waits.on_supplier(state.fleet.ids[row]):
             return False
+        # Reservations leave only the nodes. A provider must have room despite its bookings.
         if not state.fleet.is_node[row]:
-            free, _ = free_until(state, FreeCapacity(state), row, 0)
+            free, _ = free_until(state, FreeCapacity(state), row, end_ms=0)
             if free[column] < amount:
                 return False
     if isinstance(queued, Replacement):
-        return True  # The migrating allocation bears the charge.
+        return True  # A migration needs no quota: the original allocation bears the charge.
     return not quota_blocker(state, queued, demand, len(placements))
 
 
@@ -97,6 +107,7 @@ def _can_get_nodes(state: State, leaving: list[Reservation]) -> bool:
     templates = node_templates(state)
     for reservation in work.counted(leaving, 10):
         booking = reservation.event
+        # It must name a pool that can add nodes. An empty supplier ID means that it is already at risk.
         if booking.pool not in templates.indexes or not all(booking.suppliers):
             return False
         pool = templates.pools[templates.indexes[booking.pool]]
@@ -105,6 +116,7 @@ def _can_get_nodes(state: State, leaving: list[Reservation]) -> bool:
             return False
     by_id = state.reservations.by_id
     unplaced = leaving + [by_id[reservation_id] for reservation_id in state.reservations.at_risk]
+    # Assume one new node per reservation. Those whose windows do not overlap can use the same one.
     for name in dict.fromkeys(reservation.event.pool for reservation in leaving):
         rivals = [rival for rival in work.counted(unplaced, 2) if rival.event.pool == name]
         if _peak_overlap(rivals) > growth_left(state, state.pools.by_name[name]):
@@ -116,4 +128,5 @@ def _peak_overlap(reservations: list[Reservation]) -> int:
     """Return the most windows that are open at once."""
     openings = [(reservation.event.start_ms, +1) for reservation in reservations]
     closings = [(reservation.until_ms, -1) for reservation in reservations]
+    # At equal times -1 sorts first, so a window that starts as another ends does not overlap it.
     return max(accumulate(change for _, change in sorted(openings + closings)))

@@ -1,6 +1,7 @@
 """Keep a new reservation from taking the resources that are kept for waiting work.
 
-A stream of reservations could otherwise starve that work. A reservation respects:
+A stream of reservations could otherwise starve that work. A *plan* is a `PlannedStart`: capacity on
+certain nodes and providers that is kept for a pending request from a given time. A reservation respects:
 
 - The plan of an *overdue* request, which has aged past every priority.
 - With the rule `booking_precedence`, a *claim*: the plan that keeps what victims free for the request
@@ -8,7 +9,9 @@ A stream of reservations could otherwise starve that work. A reservation respect
 - The *wait holds* that `waits.holds_ahead` selects. These keep capacity for migrations and
   reservations that have found no room.
 
-It ignores all other plans, and those of requests with a lower priority than its own.
+The first two count only if the request's priority is at least the reservation's. All other plans are
+ignored. Below, `_plans` holds the first two sorts and `_wait_holds` the third. A wait hold is a claim
+too if its owner has preempted for it.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class PlansAhead:
         return sorted(dict.fromkeys(ends + [hold.event.end_ms for hold in self._wait_holds]))
 
     def subtract_from(self, capacity: FreeCapacity, start_ms: int, end_ms: int) -> FreeCapacity:
-        """Remove the plans that overlap a window from its capacity, and return that."""
+        """Subtract the plans and holds that overlap a window from `capacity` in place, and return it."""
         for plan in self._during(start_ms, end_ms):
             subtract_plan(self._state, plan, capacity.free, capacity.device_free)
         waits.subtract_plans(self._state, capacity, self._wait_holds, start_ms, end_ms)
@@ -73,15 +76,21 @@ class PlansAhead:
     def check_quota(
         self, parts: tuple[tuple[int, int], ...], start_ms: int, end_ms: int
     ) -> Rejection | None:
-        """Return a rejection if these totals would leave an overlapping plan short of quota."""
+        """Return a rejection if the reservation would leave an overlapping plan short of quota.
+
+        `parts` are its `(kind column, amount)` totals over all nodes. Wait holds are not checked.
+        """
         plans = self._during(start_ms, end_ms)
-        # The quota is checked as for one member without an end.
-        charge = Charge(self._command.agent_type, self._command.agent_id, parts, 1, 0)
+        # The window has already selected the plans, so the charge needs no end.
+        charge = Charge(
+            self._command.agent_type, self._command.agent_id, parts, members=1, until_ms=0
+        )
         # Like a resize, a reservation takes amounts but adds no allocation.
         conflict = find_conflict(self._state, charge, plans, is_resize=True) if plans else None
         return held_rejection(self._state, *conflict) if conflict else None
 
     def _during(self, start_ms: int, end_ms: int) -> list[PlannedStart]:
+        """Return the requests' plans that overlap a window. Wait holds are not included."""
         return [
             plan
             for plan in work.counted(self._plans, 3)
@@ -96,7 +105,7 @@ def _goes_first(state: State, plan: PlannedStart, priority: int) -> bool:
         return False
     if not (is_overdue(state, pending) or (plan.is_claim and state.rules.booking_precedence)):
         return False
-    # Timers can book before the plans of a removed node have been dropped.
+    # Ignore a plan on a removed node. A timer can book a reservation before that plan is dropped.
     return all(state.fleet.row(supplier) >= 0 for supplier in plan.amounts)
 
 
@@ -105,9 +114,10 @@ def _until_ms(state: State, plan: PlannedStart) -> int:
     event = plan.event
     if event.end_ms:
         return event.end_ms
+    # The request has no duration. If it has preempted for the capacity, it keeps it indefinitely.
     if plan.is_claim and state.rules.booking_precedence:
         return FOREVER_MS
-    # A request without a duration may run until a reservation that is at least `DISTANT_MS` away. So
+    # Any other such request may run until a reservation that is at least `DISTANT_MS` away. So
     # it is enough to keep reservations that far from the last time at which the plan lets it start:
     #
     #   start_ms                   expires_ms (0 unless the plan is an overdue hold)

@@ -2,6 +2,9 @@
 
 A *booking* is one resource of a reservation, with its window. Its `slot` is the kind's column, and
 its `start_ms` becomes 0 when the reservation opens.
+
+For example, a quota has a limit of 10 cores. An allocation of 4 runs into the window, and two bookings
+of 3 overlap the window but not each other. The expected usage is 4 + 3, so 3 more can be reserved.
 """
 
 from __future__ import annotations
@@ -39,12 +42,14 @@ def check_window_quota(
     start_ms, end_ms = window
 
     def usage_in_window(row: int, column: int) -> int:
-        booked = _peak_with(state, expected, row, column, window)
+        """Return the expected usage of one kind by the quota in `row` and its descendants."""
+        booked = _peak_booked(state, expected, row, column, window)
         return booked + charged_at(state, row, column, start_ms, evictable)
 
     def agent_booked(column: int) -> int:
+        """Return the amount to add to the agent's current usage. It can be negative."""
         if state.rules.guaranteed_reservations:
-            return _agent_change(state, command, tenant, column, window, evictable)
+            return _agent_usage_change(state, command, tenant, column, window, evictable)
         # Without that rule, all of the agent's upcoming reservations count, whatever their windows.
         kind = state.kinds.names[column]
         booked = state.reservations.upcoming()
@@ -55,13 +60,15 @@ def check_window_quota(
         ]
         return sum(dict(booking.demand).get(kind, 0) for booking in agent_bookings)
 
-    charge = Charge(command.agent_type, command.agent_id, parts, 1, end_ms, tenant=tenant)
-    rules = checks.reservation_headroom(state, charge, usage_in_window, agent_booked)
-    shortfall = next((rule for rule in rules if rule.free < rule.requested), None)
+    charge = Charge(
+        command.agent_type, command.agent_id, parts, members=1, until_ms=end_ms, tenant=tenant
+    )
+    headrooms = checks.reservation_headroom(state, charge, usage_in_window, agent_booked)
+    shortfall = next((room for room in headrooms if room.free < room.requested), None)
     return checks.to_rejection(state, shortfall) if shortfall else None
 
 
-def _peak_with(
+def _peak_booked(
     state: State, expected: BookingColumns | None, quota: int, column: int, window: tuple[int, int]
 ) -> int:
     """Return the most of one kind that upcoming and `expected` bookings take from a quota subtree.
@@ -69,6 +76,7 @@ def _peak_with(
     This avoids `booked_peak`, whose cache every new booking would drop.
     """
     bookings = state.reservations.bookings
+    # Open reservations are already charged to the quota, so `charged_at` counts them.
     is_upcoming = bookings.columns.start_ms > 0
     overlapping = bookings.during(*window, is_upcoming)
     if expected is not None:
@@ -80,7 +88,7 @@ def _peak_with(
     return peak_amount(overlapping.where(is_counted))
 
 
-def _agent_change(
+def _agent_usage_change(
     state: State,
     command: Reserve,
     tenant: str,
@@ -90,8 +98,10 @@ def _agent_change(
 ) -> int:
     """Return the most by which an agent's usage in a window exceeds its current usage.
 
-    That is the peak of its upcoming reservations, less the undrawn amounts of those that
-    close before the window, less its allocations that end before the window or are `evictable`.
+    That is the peak of its upcoming reservations, less what it will have returned by then:
+
+    - the *undrawn* (not yet allocated) amounts of its open reservations that close before the window
+    - its allocations that end before the window or are `evictable`
     """
     start_ms, end_ms = window
     reservations = state.reservations

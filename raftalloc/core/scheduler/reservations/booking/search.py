@@ -11,8 +11,14 @@
 only where another reservation starts. So the times fall into *runs* whose windows reach the same
 reservations. Within a run a later start is never worse, and the run is bisected.
 
+For example, a window lasts 1 hour and another reservation starts at 12:00. The starts 9:00, 10:00 and
+11:00 form one run: their windows all end by then. A start at 11:30 begins the next run.
+
 A *slot* is one node's part of a reservation: its resources and their placement. A command without
-a demand reserves whole nodes.
+a demand reserves whole nodes, and its `Demand` has no `parts`.
+
+Two things besides booked reservations can be in the way: capacity that is kept for waiting work
+(`PlansAhead`), and the occurrences that a recurring reservation has yet to book (`LaterOccurrences`).
 
 Planning changes nothing. `decide.reservations` turns the result into events.
 """
@@ -100,7 +106,7 @@ class Planner:
         self._command = command
         self._demand = demand
         self._evictable = evictable
-        self._plans = PlansAhead(state, command, owner_id)
+        self._plans_ahead = PlansAhead(state, command, owner_id)
         self._series = LaterOccurrences(state, command, owner_id)
         self._eligible = eligible_nodes(state, demand)
         self._node_count = command.nodes
@@ -108,10 +114,14 @@ class Planner:
             # With this rule, "all nodes" includes the cordoned ones.
             if state.rules.booking_precedence:
                 self._eligible = self._eligible | cordoned_nodes(state, demand)
+            # At least 1, so that a fleet without suitable nodes gives a rejection, not an empty plan.
             self._node_count = max(self._count_suited(self._eligible), 1)
 
     def at(self, start_ms: int, end_ms: int = 0, *, may_grow: bool = True) -> Plan | Rejection:
-        """Plan the window from `start_ms`, which by default has the requested duration."""
+        """Plan the window from `start_ms`, which by default has the requested duration.
+
+        `may_grow` allows nodes that the elastic pool has yet to add.
+        """
         state = self._state
         command = self._command
         if not end_ms:
@@ -126,6 +136,7 @@ class Planner:
         slots = self._place(start_ms, end_ms, may_grow=may_grow)
         occupied: tuple[list[int], ...] = ()
         if len(slots) < self._node_count and command.tentative:
+            # With an unlimited horizon, this selects the allocations that have no end.
             ended = expected_to_end(state, FOREVER_MS, state.now_ms)
             if tentative_slots := self.place_after(start_ms, end_ms, ended):
                 slots = tentative_slots
@@ -150,14 +161,14 @@ class Planner:
         return min(plans, key=lambda plan: plan.start_ms) if plans else grown
 
     def _search(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
-        """Return the earliest plan of several sweeps.
+        """Return the earliest plan of several sweeps, or else the rejection at `from_ms`.
 
         A sweep does not try the times at which a request's plan or a series' later occurrence ends,
         so another one begins at each of those.
         """
         best = self._sweep(from_ms, may_grow=may_grow)
         best_ms = best.start_ms if isinstance(best, Plan) else FOREVER_MS
-        for end_ms in sorted(self._plans.ends_ms() + self._series.ends_ms(from_ms)):
+        for end_ms in sorted(self._plans_ahead.ends_ms() + self._series.ends_ms(from_ms)):
             if from_ms < end_ms < best_ms:
                 result = self._sweep(end_ms, may_grow=may_grow)
                 if isinstance(result, Plan) and (
@@ -183,6 +194,7 @@ class Planner:
         def fits(start_ms: int) -> bool:
             return isinstance(attempt(start_ms), Plan)
 
+        # The existing fleet must supply only the nodes that the pool cannot add.
         new_nodes = self._growth() if may_grow else 0
         nodes = max(self._node_count - new_nodes, 0)
         window = from_ms, command.duration_ms
@@ -190,6 +202,7 @@ class Planner:
             state, command.agent_type, self._demand, nodes, window, self._evictable, self._eligible
         )
         for run in improving_runs(state, starts, command.duration_ms):
+            # Within a run, `fits` changes at most once, from false to true.
             if fits(run[0]):
                 return attempt(run[0])
             if fits(run[-1]):
@@ -201,9 +214,10 @@ class Planner:
         state = self._state
         demand = self._demand
         if demand.parts and max_members_when_empty(state, demand) < 1:
-            return unsatisfiable_rejection(state, demand, 1)
+            return unsatisfiable_rejection(state, demand, members=1)
         if demand.parts and self._node_count == 1:
             return None
+        # Whole nodes, or several nodes: count the distinct nodes that could serve.
         pool = state.pools.by_name.get(demand.spec.pool)
         if pool is not None and pool.dedicated_to and pool.name not in demand.admitted:
             return Rejection(rejections.POOL_DEDICATED, "pool", pool.name)
@@ -221,26 +235,33 @@ class Planner:
             (kind, min(amount * self._node_count, NO_LIMIT)) for kind, amount in self._demand.parts
         )
         charge = checks.Charge(
-            self._command.agent_type, self._command.agent_id, parts, 1, 0, tenant=self._tenant
+            self._command.agent_type,
+            self._command.agent_id,
+            parts,
+            members=1,
+            until_ms=0,
+            tenant=self._tenant,
         )
         shortfall = checks.find_permanent_shortfall(self._state, charge)
-        # Allocation counts and budgets apply to its draws.
+        # Allocation counts and budgets do not limit a reservation, only the allocations made from it.
         if shortfall is None or shortfall.rule in (*checks.COUNT_RULES, *checks.BUDGET_RULES):
             return None
         return checks.to_rejection(self._state, shortfall)
 
     def _shortage(self, placed: int) -> Rejection:
+        """Build the rejection for a window in which only `placed` of the nodes have room."""
         if self._node_count == 1 and self._demand.parts:
-            return capacity_rejection(self._state, self._demand, 1)
+            return capacity_rejection(self._state, self._demand, members=1)
         numbers = (("members", self._node_count), ("nodes_able", placed))
         return Rejection(rejections.NO_CAPACITY, "nodes", "", numbers)
 
     def _check_quota(self, demands: list[Vector], start_ms: int, end_ms: int) -> Rejection | None:
+        """Check the sum of the slots' resources against the quota, and against what plans keep of it."""
         totals = Counter[str]()
         for resources in work.counted(demands, 2):
             totals.update(dict(resources))
-        node, provider = self._state.split_demand(tuple(totals.items()))
-        parts = (*node.items(), *provider.items())
+        node_amounts, provider_amounts = self._state.split_demand(tuple(totals.items()))
+        parts = (*node_amounts.items(), *provider_amounts.items())
         rejection = check_window_quota(
             self._state,
             self._command,
@@ -250,7 +271,7 @@ class Planner:
             self._evictable,
             self._series.during(start_ms, end_ms),
         )
-        return rejection or self._plans.check_quota(parts, start_ms, end_ms)
+        return rejection or self._plans_ahead.check_quota(parts, start_ms, end_ms)
 
     def _count_suited(self, mask: Mask) -> int:
         """Count the nodes in `mask` that are large enough."""
@@ -263,7 +284,10 @@ class Planner:
     # Placement
 
     def _place(self, start_ms: int, end_ms: int, *, may_grow: bool) -> list[Slot]:
-        """Use free capacity if it suffices, then preemptible work, then an elastic pool's growth."""
+        """Use free capacity if it suffices, then preemptible work, then an elastic pool's growth.
+
+        Preemption and growth are not combined. The result has too few slots if neither suffices.
+        """
         capacity = self._capacity(start_ms, end_ms)
         slots = self._place_on(capacity)
         if len(slots) < self._node_count and len(self._evictable):
@@ -297,7 +321,8 @@ class Planner:
                 for device, units in placement.devices
             ):
                 short.append(placement.node)
-            # The node comes last, because a reservation remembers only its latest risk.
+            # Each row will be reported as a risk, and a reservation remembers only its latest. Sort
+            # the node after the providers, so that it is the one remembered.
             occupied.append(sorted(dict.fromkeys(short), key=self._state.fleet.is_node.item))
         return tuple(occupied)
 
@@ -306,20 +331,23 @@ class Planner:
         expected = self._series.during(start_ms, end_ms)
         window = partial(window_capacity, self._state, start_ms, end_ms, expected=expected)
         capacity = window(ended=ended)
-        victims = self._plans.victims(start_ms, end_ms)
+        victims = self._plans_ahead.victims(start_ms, end_ms)
         if not victims:
-            return self._plans.subtract_from(capacity, start_ms, end_ms)
+            return self._plans_ahead.subtract_from(capacity, start_ms, end_ms)
         # Either the victims stay or their preemptors start, but never both. Take what is free in
         # each case, and keep the lesser.
         gone = np.unique(victims) if ended is None else np.union1d(victims, ended)
         after_preemption = window(ended=gone)
-        self._plans.subtract_from(after_preemption, start_ms, end_ms)
+        self._plans_ahead.subtract_from(after_preemption, start_ms, end_ms)
         np.minimum(capacity.free, after_preemption.free, out=capacity.free)
         np.minimum(capacity.device_free, after_preemption.device_free, out=capacity.device_free)
         return capacity
 
     def _place_on(self, capacity: FreeCapacity) -> list[Slot]:
-        """Place as many nodes as fit, and subtract them from `capacity`."""
+        """Place as many slots as fit, each on its own node.
+
+        Slots with a demand are subtracted from `capacity`. Whole nodes are not.
+        """
         if not self._demand.parts:
             return self._whole_nodes(capacity)
         slots: list[Slot] = []
@@ -342,7 +370,9 @@ class Planner:
         sizes = fleet.matrix.capacity
         is_free = (capacity.free == sizes).all(axis=1) & suits_whole(state, self._demand)
         rows = np.flatnonzero(is_free & self._eligible)
+        # Reserving an elastic node would keep the autoscaler from removing it.
         is_avoided = fleet.is_elastic[rows] & state.rules.adaptive_scaling
+        # The last key sorts first. The score of an entirely free node is a measure of its size.
         order = np.lexsort((fleet.serial[rows], capacity.score[rows], is_avoided))
         rows = rows[order][: self._node_count]
         slots: list[Slot] = []
@@ -361,8 +391,10 @@ class Planner:
         state = self._state
         command = self._command
         pool = state.pools.by_name.get(command.pool)
+        # `capacity` is the size of the nodes that the pool orders. A fixed pool has none.
         if pool is None or not pool.capacity or command.nodes == ALL_NODES:
             return None
+        # For whole nodes, reserve the size that the next machine is expected to have.
         resources = command.demand or state.pools.as_registered(pool).capacity
         demand = compile_reserved(state, command, resources)
         assert isinstance(demand, Demand), "a node template has an unknown resource kind"
@@ -377,16 +409,21 @@ class Planner:
     def _await_nodes(
         self, capacity: FreeCapacity, count: int, start_ms: int, end_ms: int
     ) -> list[Slot]:
-        """Book providers now and nodes later, if the pool can grow for all that wait for it."""
+        """Return up to `count` slots with providers but no node, which the pool must add later.
+
+        Overlapping reservations that already wait for the pool's nodes are served first. The
+        providers' amounts are subtracted from `capacity`.
+        """
         state = self._state
         demand = self._template_demand()
         assert demand is not None, "the pool cannot grow"
         pool = state.pools.as_registered(state.pools.by_name[self._command.pool])
+        # `packer.add` puts slots on imaginary new nodes, one each (`apart`), and returns how many fit.
         packer = TemplatePacker(state, pool, growth_left(state, pool))
-        for reservation, other, members in missing_nodes(state):
+        for reservation, rival_demand, members in missing_nodes(state):
             overlaps = reservation.event.start_ms < end_ms and start_ms < reservation.until_ms
             is_rival = overlaps and reservation.event.pool == pool.name
-            if is_rival and packer.add(other, members, apart=True) < members:
+            if is_rival and packer.add(rival_demand, members, apart=True) < members:
                 return []  # Earlier reservations already need more than the pool can add.
         slots: list[Slot] = []
         for _ in range(packer.add(demand, count, apart=True)):
@@ -409,7 +446,10 @@ def check_reservation_limit(state: State, added: int) -> Rejection | None:
 
 
 def missing_nodes(state: State) -> list[tuple[Reservation, Demand, int]]:
-    """Return `(first reservation, demand, count)` for each group's nodes that are not placed."""
+    """Return `(first reservation, demand, count)` for each group's nodes that are not placed.
+
+    A *group* is the reservations, one per node, that one command made.
+    """
     unplaced: dict[tuple[int, Vector], list[Reservation]] = {}
     for reservation_id in work.counted(sorted(state.reservations.at_risk), 5):
         reservation = state.reservations.by_id[reservation_id]

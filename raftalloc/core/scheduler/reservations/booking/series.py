@@ -1,8 +1,12 @@
 """Keep a new reservation from taking what a series will need for its later occurrences.
 
-A series books its occurrences only as they come into range, up to `Template.through_ms`. A long or
-distant reservation could take their place first. The later occurrences are therefore treated as
-booked, on the suppliers of the latest booked one.
+A *series* is a recurring reservation, stored as a `Template`. It books an occurrence only once that is
+near enough, or *in range*. A long or distant reservation could take its place first. The later
+occurrences are therefore treated as booked, on the suppliers of the latest booked one.
+
+    start <= through_ms           in range: a real reservation, unless its booking failed
+    later starts in `schedule`    known: expected in exactly their windows
+    after the end of `schedule`   unknown: the series may run at any time
 
 This needs the rule `booking_precedence`. Without it, only booked occurrences count.
 """
@@ -29,13 +33,17 @@ ENDS_MAX: Final = 8
 
 
 class LaterOccurrences:
-    """The series ahead of a reservation: those of higher priority, or the same and older."""
+    """The series ahead of a reservation: those of higher priority, or the same and older.
+
+    `owner_id` is the ID of the new reservation or of its template. A lower ID is older.
+    """
 
     def __init__(self, state: State, command: Reserve, owner_id: int) -> None:
         self._state = state
         self._command = command
         templates = state.templates.by_id if state.rules.booking_precedence else {}
         own_rank = -command.priority, owner_id
+        # `through_ms` is 0 for a template with no occurrence in range yet, which has none to copy.
         self._series = [
             series
             for series_id, series in work.counted(templates.items(), 1)
@@ -49,6 +57,7 @@ class LaterOccurrences:
             for series in work.counted(self._series, 20)
             for _, end_ms in _known_windows(series, from_ms, FOREVER_MS)
         )
+        # A window without a duration overlaps every later occurrence, so a later start does not help.
         return sorted(dict.fromkeys(ends))[:ENDS_MAX] if self._command.duration_ms else []
 
     def during(self, start_ms: int, end_ms: int) -> BookingColumns | None:
@@ -60,6 +69,7 @@ class LaterOccurrences:
             windows = self._windows(series, start_ms, end_ms)
             if not windows:
                 continue
+            # One group of reservations per booked occurrence, in order of start.
             groups = self._state.reservations.booked_by(series.event.reservation_id)
             if groups:
                 expected.append(self._repeat(groups[-1], windows))
@@ -70,10 +80,12 @@ class LaterOccurrences:
     ) -> BookingColumns:
         """Copy the bookings of one occurrence into each of these windows."""
         bookings = self._state.reservations.bookings
+        # Indexes into the table of bookings, which has an entry per reserved resource.
         entries: list[int] = []
         for reservation in occurrence:
             entries += bookings.entries_of(reservation.event.reservation_id)
         work.spend(100 + len(entries))
+        # Pair each window with each entry: windows A, B and entries 1, 2 give A1, A2, B1, B2.
         starts, ends = np.repeat(windows, len(entries), axis=0).T
         copies = bookings.select(np.array(entries * len(windows), np.int64))
         return copies._replace(start_ms=starts, end_ms=ends)
@@ -81,7 +93,8 @@ class LaterOccurrences:
     def _windows(self, series: Template, start_ms: int, end_ms: int) -> list[tuple[int, int]]:
         """Return the times within a window at which a series needs, or may need, its capacity."""
         windows = _known_windows(series, start_ms, end_ms)
-        # A new series (`cron`) is checked only against known occurrences.
+        # The known occurrences are all that count if the window overlaps one, if the new reservation is
+        # itself a series (`cron`), or if the window starts within the range that is already booked.
         if windows or self._command.cron or start_ms <= series.through_ms:
             return windows
         # The stored schedule is finite. After its last occurrence, assume that the series always runs.

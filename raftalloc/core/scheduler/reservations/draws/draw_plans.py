@@ -1,5 +1,8 @@
 """Plan a request that names a reservation, and find the waiting draws that it must not pass.
 
+A *draw* is an allocation from a reservation. A *group* is the reservations, one per node, that were
+booked together. A *member* is one allocation of a request, and a *bucket* holds alike pending requests.
+
 With the rule `flexible_draws`, kinds that are not reserved come from the fleet, under the
 reservation's quota. For example, a request for a GPU and 4 CPUs draws the GPU from a reservation of
 GPUs, and takes the CPUs from the same node's free capacity. Those must be free until the window
@@ -37,26 +40,34 @@ from raftalloc.core.state.reservations.table import Group, Reservation
 from raftalloc.core.state.root import State
 
 BLOCKED_MAX: Final = 64
-"""Blocked buckets of one reservation that a waiting draw may overtake."""
+"""Maximum blocked buckets of one group that are examined, which bounds the work of a pass."""
 
 
 class DrawPlan(NamedTuple):
-    """The reserved demand, each member's reservation, and the places of any unreserved kinds."""
+    """How the members of a request will draw.
+
+    Attributes:
+        reserved: The part of a member's demand that the reservation supplies.
+        reservation_ids: Each member's reservation within the group.
+        unreserved: Each member's placement for the other kinds, or empty if there are none.
+    """
 
     reserved: Demand
     reservation_ids: list[int]
     unreserved: list[Placement]
 
     def placement(self, state: State, queued: Queued, member: int) -> Placement:
-        """Place a member, once the earlier ones have been granted."""
+        """Place a member, once the earlier ones have been granted and so have taken their GPUs."""
         queued = replace(queued, reservation_id=self.reservation_ids[member])
-        own = from_reservation.draw_placement(state, queued, self.reserved)
+        drawn = from_reservation.draw_placement(state, queued, self.reserved)
         if not self.unreserved:
-            return own
-        other = self.unreserved[member]
+            return drawn
+        extra = self.unreserved[member]
         # A part without a node has the node -1. If both have one, it is the same.
         return Placement(
-            max(own.node, other.node), own.suppliers | other.suppliers, own.devices or other.devices
+            max(drawn.node, extra.node),
+            drawn.suppliers | extra.suppliers,
+            drawn.devices or extra.devices,
         )
 
 
@@ -80,10 +91,11 @@ def largest_amounts(group: Group) -> Vector:
 
 
 def plan_draw(state: State, queued: Queued) -> DrawPlan | Rejection:
-    """Plan all members of a request whose kinds are known, regardless of waiting requests."""
+    """Plan all members of a request whose kinds are registered, regardless of waiting requests."""
     subject = str(queued.reservation_id)
     group = state.reservations.find_group(queued.reservation_id)
     if group is None:
+        # The ID may name a template: a recurring or conditional reservation with no booked window.
         is_unbooked = queued.reservation_id in state.templates.by_id
         code = rejections.RESERVATION_NOT_OPEN if is_unbooked else rejections.UNKNOWN_RESERVATION
         return Rejection(code, "reservation_id", subject)
@@ -128,7 +140,8 @@ def check_bypassed_quotas(state: State, payer: str, unreserved: Queued) -> Rejec
             break  # This quota and its ancestors are charged anyway.
         spec = quotas.specs.get(row, NO_QUOTA_SPEC)
         if spec.soft:
-            continue
+            continue  # Its limits may be exceeded anyway.
+        # A kind is rejected if any limit or budget covers it. A `COST` budget covers all kinds.
         budgeted = [budget.kind for budget in spec.budgets + spec.workflow_budgets]
         for kind, _ in unreserved.demand:
             if (
@@ -143,7 +156,11 @@ def check_bypassed_quotas(state: State, payer: str, unreserved: Queued) -> Rejec
 def _check_quota(
     state: State, reservation: Reservation, queued: Queued, extra: Demand
 ) -> Rejection | None:
-    """Check limits for the unreserved kinds, without bursts because nothing could end one."""
+    """Check the payer's limits for the unreserved kinds (`extra`), then counts and budgets for all.
+
+    The charge has no priority, which rules out a burst above a limit: nothing could end a draw's
+    burst.
+    """
     booking = reservation.event
     count = queued.count
     charge = checks.Charge(
@@ -162,13 +179,14 @@ def place_unreserved(
 ) -> DrawPlan | Rejection:
     """Add the unreserved kinds to a plan. A member's node resources all come from one node."""
     capacity = FreeCapacity(state).copy()
+    # The unreserved kinds must not delay the planned starts of pending requests.
     capacity.planned_starts = ProtectedStarts(state, queued)
-    if plan.reserved.node_parts:  # The node is already chosen.
+    if plan.reserved.node_parts:  # The node is already chosen, so drop the rules that choose one.
         extra = replace(extra, spec=replace(extra.spec, spread=(), affinity=()), throttleable=False)
     placements = []
     for reservation_id in work.counted(plan.reservation_ids):
         booking = state.reservations.by_id[reservation_id].event
-        nodes = None
+        nodes = None  # A mask of the allowed fleet rows, or None for any.
         if plan.reserved.node_parts:
             nodes = np.arange(len(capacity.free)) == state.fleet.row(booking.node_id)
         placement = place(state, capacity, extra, booking.end_ms, nodes)
@@ -194,9 +212,13 @@ def rank(state: State, queued: Queued) -> tuple[int, int]:
 
 
 def waiting_heads(state: State, group: Group) -> Iterator[PendingRequest]:
-    """Yield the first request of each bucket that waits for a group, under any of its IDs."""
+    """Yield the first request of each bucket that waits for a group, under any of its IDs.
+
+    A request may name the group's template or any of its reservations.
+    """
     buckets = state.queue.buckets
     for reservation_id in work.counted((group.first.event.template_id, *group.by_id), 1):
+        # A template's ID resolves to one occurrence, which may be another group.
         if (
             reservation_id in buckets.draws
             and state.reservations.find_group(reservation_id) is group
@@ -206,13 +228,18 @@ def waiting_heads(state: State, group: Group) -> Iterator[PendingRequest]:
 
 
 def needs_more_capacity(state: State, group: Group, queued: Queued, rejection: Rejection) -> bool:
-    """Return whether a waiting draw lacks only reserved capacity that other draws will return."""
+    """Return whether a waiting draw lacks only reserved capacity that other draws will return.
+
+    That holds if it would fit were nothing drawn. Only such a request keeps capacity from later ones.
+    """
     if rejection.code != rejections.RESERVATION_EXHAUSTED:
         return False
-    own, _ = split_request(state, largest_amounts(group), next_members(queued))
-    demand = compile_pending(state, own)
-    ids = from_reservation.assign_members(state, group, own, demand, own.count, if_undrawn=True)
-    return len(ids) == own.count
+    reserved_request, _ = split_request(state, largest_amounts(group), next_members(queued))
+    demand = compile_pending(state, reserved_request)
+    ids = from_reservation.assign_members(
+        state, group, reserved_request, demand, reserved_request.count, if_undrawn=True
+    )
+    return len(ids) == reserved_request.count
 
 
 def kept_for_draw(state: State, group: Group, queued: Queued) -> int:

@@ -7,6 +7,13 @@ budgets are not set aside, so they are checked.
 A reservation of several nodes is a group, with one reservation per node. `assign_members` spreads a
 request's members over them. With `if_undrawn`, it pretends that nothing is drawn, and so answers
 whether the request could ever fit. Only such a request may keep capacity from others while it waits.
+
+A *supplier* is the node or provider from which a reservation has one kind. It can change: a reservation
+*moves* when it is placed again, and has no supplier while it is *at risk*. Three things bound a draw:
+
+    _check_remaining               earlier draws have left enough of the reserved amounts
+    _check_available               there is a supplier, and preempted work has vacated it
+    _check_suppliers_and_devices   the supplier suits the request and is serving, and the GPUs fit
 """
 
 from __future__ import annotations
@@ -43,7 +50,7 @@ def plan_reserved(
 ) -> list[int] | Rejection:
     """Return the reservation ID for every member of a request, or a rejection.
 
-    Of several nodes, each takes at most its entry in `limits`, which is indexed by fleet row.
+    `limits` caps the members on each node, by fleet row. It is ignored for a group of one.
     """
     subject = str(queued.reservation_id)
     booking = group.first.event
@@ -81,14 +88,17 @@ def assign_members(
 ) -> list[int]:
     """Return a reservation ID for as many of `members` as fit, filling the nodes in order.
 
-    With `if_undrawn`, assume that the group is open and that nothing is drawn from it.
+    With `if_undrawn`, assume that the group is open and that nothing is drawn from it. With topology
+    rules or a gang layout, gang placement chooses the nodes instead of the order.
     """
     if not (demand.node_parts and (demand.spec.has_topology_rules or demand.spec.gang_layout)):
         return _fill(state, group, demand, members, if_undrawn=if_undrawn, limits=limits)
     fitting = work.counted(_fitting(state, group, demand, if_undrawn, limits), 2)
+    # The most members that each reservation may take, by its ID.
     room = {reservation.event.reservation_id: min(count, members) for reservation, count in fitting}
     count_fitting = _count_undrawn if if_undrawn else _count_available
-    # The amounts give an upper bound. Check only the chosen nodes, and repeat if one falls short.
+    # The amounts give an upper bound. Checking suppliers and GPUs costs more, so do that only for the
+    # chosen nodes, and repeat if one falls short. Each round lowers `room`, so the loop ends.
     while True:
         ids = _place_in_room(state, room, queued, demand, members)
         short = {}
@@ -147,7 +157,7 @@ def _place_in_room(
     by_row = {
         fleet.row(by_id[reservation_id].event.node_id): reservation_id for reservation_id in room
     }
-    by_row.pop(-1, None)
+    by_row.pop(-1, None)  # Reservations that have no node.
     counts = np.array([room[reservation_id] for reservation_id in by_row.values()], np.int64)
     # Reuse gang placement on a made-up fleet, where each node has room for just its count.
     capacity.planned_starts = None
@@ -156,14 +166,17 @@ def _place_in_room(
     for column, amount in demand.node_parts:
         capacity.free[list(by_row), column] = amount * counts
     layout = demand.spec.gang_layout if queued.gang else GANG_ANY
+    # Keep only the hard rules. Scores mean nothing on that fleet, and the providers are already chosen.
     spec = replace(demand.spec, scorers=(), gang_layout=layout)
     on_nodes = replace(demand, provider_parts=(), policy=FIRST_FIT, spec=spec, throttleable=False)
-    placements = place_gang(state, capacity, on_nodes, members, required_members(state, queued), 0)
+    placements = place_gang(
+        state, capacity, on_nodes, members, required_members(state, queued), end_ms=0
+    )
     return [by_row[placement.node] for placement in placements or ()]
 
 
 def _count_available(state: State, reservation: Reservation, demand: Demand, most: int) -> int:
-    """Count how many of `most` members, which its remaining amounts cover, it can supply now."""
+    """Count the members that a reservation can supply now. Its remaining amounts must cover `most`."""
 
     def is_blocked(count: int) -> bool:
         device_checks = count if demand.gpu else 0
@@ -180,7 +193,7 @@ def _count_available(state: State, reservation: Reservation, demand: Demand, mos
 
 
 def _count_undrawn(state: State, reservation: Reservation, demand: Demand, most: int) -> int:
-    """Count how many of `most` members, which its amounts cover, it could supply without draws."""
+    """Count the members that a reservation could supply if unused. Its amounts must cover `most`."""
     work.spend(20)
     is_placed = all(reservation.supplier(kind) for kind, _ in demand.resources)
     if not is_placed or _check_suppliers(state, reservation, demand):
@@ -228,7 +241,10 @@ def _check_draw(
 def check_growth(
     state: State, reservation: Reservation, growth: Queued, demand: Demand
 ) -> Rejection | None:
-    """Return a rejection unless a reservation can add amounts to a draw. Devices are not checked."""
+    """Return a rejection unless a reservation can add amounts to a draw. Devices are not checked.
+
+    This serves a resize. `growth` requests only the added amounts.
+    """
     return (
         _check_remaining(reservation, growth)
         or _check_available(state, reservation, demand, 1)
@@ -263,7 +279,10 @@ def is_left_behind(state: State, row: int) -> bool:
 
 
 def check_replacement(state: State, row: int, demand: Demand) -> Rejection | None:
-    """Return a rejection unless a draw's reservation has room for its replacement."""
+    """Return a rejection unless a draw's reservation has room for its replacement.
+
+    A *replacement* is the new allocation to which the draw in allocation row `row` migrates.
+    """
     reservation = state.reservations.by_id[state.allocations.get(row, "reservation_id")]
     # Provider amounts need new room only if the reservation has changed their provider.
     moving = tuple(
@@ -282,7 +301,8 @@ def _check_available(
 ) -> Rejection | None:
     """Check that the reserved capacity has suppliers, and that departing work has vacated it.
 
-    Only with the rule `guaranteed_reservations` can a reservation be booked over running work.
+    Only with the rule `guaranteed_reservations` can a reservation be booked over running work, or lack
+    a supplier.
     """
     if not state.rules.guaranteed_reservations:
         return None
@@ -316,8 +336,9 @@ def _check_counts(state: State, reservation: Reservation, queued: Queued) -> Rej
     """Check the limits on the number of allocations, along the owner's quota path."""
     if not state.rules.guaranteed_reservations:
         return None
+    # A charge without amounts can exceed only the limits on counts.
     charge = checks.Charge(
-        queued.agent_type, queued.agent_id, (), queued.count, 0, tenant=queued.tenant
+        queued.agent_type, queued.agent_id, (), queued.count, until_ms=0, tenant=queued.tenant
     )
     chain = list(state.quotas.chain(state.quotas.row(reservation.event.agent_type)))
     shortfall = next(checks.exceeded_rules(state, charge, chain), None)
@@ -327,7 +348,10 @@ def _check_counts(state: State, reservation: Reservation, queued: Queued) -> Rej
 def _check_agent_limits(
     state: State, reservation: Reservation, queued: Queued, demand: Demand
 ) -> Rejection | None:
-    """Keep the users of a shared or named reservation within per-agent limits. Its owner already is."""
+    """Check per-agent limits for a draw from a shared or named reservation.
+
+    The owner is exempt: the whole reservation was checked against its limits when it was booked.
+    """
     booking = reservation.event
     is_owner = agent_of(state, queued).owns(state, booking.agent_id, booking.agent_type)
     if is_owner or not (booking.shared_with or state.templates.name(booking.template_id)):
@@ -338,7 +362,7 @@ def _check_agent_limits(
         queued.agent_id,
         demand.parts,
         queued.count,
-        0,
+        until_ms=0,
         priority=CRITICAL,
         tenant=queued.tenant,
     )
@@ -353,8 +377,9 @@ def _check_budgets(
 ) -> Rejection | None:
     """Check the owner's budgets: a reservation holds capacity, but no budget."""
     booking = reservation.event
-    # Without the rule `draw_budgets`, only the budgets of rate kinds are checked. The exception is a
-    # requeued victim (`again_of`) that has a blocker: see `over_budget.await_budget`.
+    # Without the rule `draw_budgets`, only the budgets of rate kinds (see `quota.commitments`) are
+    # checked. The exception is a requeued victim (`again_of`) that has a blocker, which would otherwise
+    # be granted and preempted forever: see `over_budget.await_budget`.
     checks_all = state.rules.draw_budgets or bool(queued.again_of and queued.blocker)
     rates = tuple(
         (column, amount)
@@ -362,6 +387,7 @@ def _check_budgets(
         if commitments.applies(state, state.kinds.names[column])
     )
     others = tuple(part for part in demand.parts if checks_all and part not in rates)
+    # The draw's end, or 0 if it has no duration.
     until_ms = 0
     if queued.duration_ms:
         until_ms = min(reservation.until_ms, state.now_ms + queued.duration_ms)
@@ -408,7 +434,7 @@ def _check_suppliers(state: State, reservation: Reservation, demand: Demand) -> 
 def _check_suppliers_and_devices(
     state: State, reservation: Reservation, demand: Demand, count: int
 ) -> Rejection | None:
-    """Check the suppliers and devices of a reservation with enough left."""
+    """Check the suppliers and GPUs for `count` members. The caller has checked the amounts."""
     if rejection := _check_suppliers(state, reservation, demand):
         return rejection
     if demand.gpu and not _devices_suffice(state, reservation, demand, count):
@@ -458,7 +484,8 @@ def free_device_units(state: State, reservation: Reservation, remaining: dict[in
     row = state.fleet.row(reservation.event.node_id)
     free: Column = np.zeros_like(state.fleet.device_free[row])
     for device, amount in remaining.items():
-        # Preempted allocations may still be using the device.
+        # Preempted allocations may still be using the device. If 1000 units are held and 600 vacant,
+        # 400 cannot be drawn yet. `remaining` may be less than is held: see `_devices_suffice`.
         vacant = DEVICE_UNITS - state.fleet.device_used.item(row, device)
         free[device] = amount - max(0, reservation.devices[device] - vacant)
     return free

@@ -1,5 +1,8 @@
 """Grant the requests that name a reservation, at once or after a wait.
 
+A *draw* is an allocation from a reservation, and a *group* is the reservations, one per node, that were
+booked together. A *template* defines a reservation that is booked later or repeatedly.
+
 Waiting draws start by priority class and then in arrival order. One that lacks reserved capacity
 keeps it from those behind, so that small draws cannot starve a large one.
 
@@ -35,7 +38,10 @@ from raftalloc.core.state.root import State
 
 
 def plan_in_turn(state: State, queued: Queued) -> DrawPlan | Rejection:
-    """Plan a draw, unless the capacity is kept for a waiting request that ranks ahead."""
+    """Plan a draw, unless the capacity is kept for a waiting request that ranks ahead.
+
+    That may be a sharer's request or another named draw. The rejection then gives its ID.
+    """
     plan = _plan_among_sharers(state, queued)
     if isinstance(plan, Rejection):
         return plan
@@ -58,12 +64,13 @@ def start_new(state: State, queued: Queued) -> Generator[Event, None, Rejection 
     """Grant all members of a new request, or none."""
     plan = plan_in_turn(state, queued)
     if isinstance(plan, DrawPlan) and plan.unreserved and state.queue.requests:
-        # The unreserved kinds come from the fleet, where they may overtake pending requests.
+        # The unreserved kinds come from the fleet, where they may overtake pending requests. Give those
+        # their planned starts first, and then plan the draw again around them.
         yield from planning.plan_starts_ahead(state, queued)
         plan = plan_in_turn(state, queued)
     if isinstance(plan, Rejection):
         return plan
-    yield from _grant(state, queued, plan, 0, 0)  # No member has started or waited.
+    yield from _grant(state, queued, plan, started=0, waited_ms=0)
     return None
 
 
@@ -75,7 +82,8 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
         return Rejection(rejections.UNKNOWN_RESERVATION, "reservation_id", subject)
     if not may_draw(state, booking, queued.principal, queued.agent_type):
         return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {subject}")
-    if isinstance(booking, ReservationDefined):
+    # Find the amounts per node, and the number of nodes.
+    if isinstance(booking, ReservationDefined):  # A template.
         reserved = booking.demand
         # A template for all nodes has no count yet, so allow a node for each member.
         nodes = booking.nodes if booking.nodes > 0 else queued.count
@@ -88,6 +96,7 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
     )
     # A template for whole nodes has no amounts until it is booked.
     checked = reserved_request.demand if reserved else ()
+    # Even with the members spread evenly, some node must take this many.
     members_per_node = -(-reserved_request.count // nodes)  # Rounded up.
     for kind, amount in checked:
         needed = amount * members_per_node
@@ -101,6 +110,7 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
         return None
     if rejection := draw_plans.check_bypassed_quotas(state, booking.agent_type, unreserved_request):
         return rejection
+    # The reservation's quota pays for the unreserved kinds, so they must fit within its limits.
     charged = replace(unreserved_request, agent_type=booking.agent_type)
     return check_satisfiable(state, charged, compile_pending(state, unreserved_request))
 
@@ -108,9 +118,11 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
 def serve_reservations(state: State) -> Iterator[Event]:
     """Serve the requests that name a reservation, then those that share one.
 
-    Work beyond `ADMITTED_MAX` grants stays due.
+    Each of the two stops at about `ADMITTED_MAX` grants. It then leaves `has_sharing_changed` set, the
+    flag that makes `settle` call this function, so that a later call continues.
     """
     grants_left = ADMITTED_MAX
+    # The open groups that requests wait for. Several reservation IDs can name the same group.
     groups = {}
     for reservation_id in work.counted(sorted(state.queue.buckets.draws), 5):
         group = state.reservations.find_group(reservation_id)
@@ -127,7 +139,8 @@ def serve_reservations(state: State) -> Iterator[Event]:
         yield from sharing.serve_pending(state)
     else:
         state.reservations.has_sharing_changed = False
-    # A sharer's request that has started no longer keeps capacity from the draws behind it.
+    # A sharer's request that has started no longer keeps capacity from the named draws behind it, so
+    # ask for another call.
     has_granted = state.token != last_token  # Every grant takes a new fencing token.
     if groups and has_granted:
         state.reservations.has_sharing_changed = True
@@ -150,10 +163,11 @@ def _serve(state: State, group: Group, most: int) -> Generator[Event, None, int]
         if isinstance(plan, Rejection):
             if draw_plans.needs_more_capacity(state, group, queued, plan):
                 break  # What remains is kept for this draw.
-            blocked += 1
+            blocked += 1  # Something else blocks it, so other buckets may pass.
             continue
         yield from _grant(state, queued, plan, pending.started, state.now_ms - pending.queued_ms)
         granted += len(plan.reservation_ids)
+        # The grant has been applied. The bucket's head is now the next request, or the rest of this one.
         if bucket.requests:
             heapq.heappush(heads, rank(state, queue.requests[bucket.head].queued))
     return granted
@@ -172,6 +186,7 @@ def _withdraw(state: State, reservation_id: int) -> Iterator[Withdrawn]:
 def _grant(
     state: State, queued: Queued, plan: DrawPlan, started: int, waited_ms: int
 ) -> Iterator[Event]:
+    """Grant the planned members, numbering them after the `started` ones of the same request."""
     for member, reservation_id in enumerate(plan.reservation_ids):
         drawing = replace(queued, reservation_id=reservation_id)
         placement = plan.placement(state, queued, member)

@@ -7,6 +7,10 @@ duration draws only if it ends within the window.
 `plan_new_draws` serves a request on arrival, and `serve_pending` serves the queue. In both,
 `sharing_order` decides whose turn it is. Requests that name the reservation and rank ahead can keep
 its capacity too (`kept_for_draw`).
+
+A *draw* is an allocation from a reservation, and a *group* is the reservations, one per node, that were
+booked together. A request has *members*. Those of a *gang* start together, from one group, and an
+*elastic* gang may start with fewer. Those of an *array* start independently.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ Option = tuple[int, Queued, Demand]
 
 
 class Draw(NamedTuple):
-    """The reservation ID for each member of one of a request's options. 0 is the primary."""
+    """A planned draw: the option's number (0 for the primary), its demand, and each member's reservation."""
 
     alternative: int
     demand: Demand
@@ -51,11 +55,12 @@ def plan_new_draws(
 ) -> Iterator[Draw]:
     """Plan up to `members` of a request that has just arrived, lazily and one group at a time.
 
-    Only as a last resort is an elastic gang reduced, or a request without a duration given a window
-    that is about to close.
+    The caller tries this before the rest of the fleet, and again with `is_last_resort` if the fleet has
+    no room. Only then is an elastic gang reduced, or a request without a duration given a window that
+    closes within `DISTANT_MS`.
     """
     options = _options(state, queued)
-    waiting: WaitingSharers | None = None
+    waiting: WaitingSharers | None = None  # Built on first use, because it scans the queue.
     for group in _groups(state, state.reservations.shared, state.tenant_names(queued.agent_type)):
         is_closing = group.first.until_ms < state.now_ms + DISTANT_MS and not queued.duration_ms
         if is_closing and not is_last_resort:
@@ -77,10 +82,13 @@ def plan_new_draws(
 def draw_new(
     state: State, queued: Queued, started: int, *, is_last_resort: bool = False
 ) -> Generator[Event, None, int]:
-    """Grant a new request what shared reservations can supply. Return the members now started."""
+    """Grant a new request what shared reservations can supply.
+
+    Return how many of its members have started, including the `started` ones from before.
+    """
     members = queued.count - started
     for draw in plan_new_draws(state, queued, members, is_last_resort=is_last_resort):
-        yield from _grant(state, queued, draw, started, 0)
+        yield from _grant(state, queued, draw, started, waited_ms=0)
         started += len(draw.reservation_ids)
     return started
 
@@ -107,7 +115,7 @@ def serve_pending(state: State) -> Generator[Event, None, None]:
         turns = Turns(state, group, waiting)
         while group.amounts.may_fit(waiting.smallest) and (pending := turns.first()):
             if granted >= ADMITTED_MAX:
-                return
+                return  # `has_sharing_changed` stays set, so a later call continues.
             queued = pending.queued
             options = _options(state, queued)
             # An array gets one member per turn, because each draw changes the shares.
@@ -123,7 +131,7 @@ def serve_pending(state: State) -> Generator[Event, None, None]:
 
 
 def find_suitable(state: State, queued: Queued) -> Group | None:
-    """Return an open or upcoming shared reservation that suits a request, draws aside."""
+    """Return an open or upcoming shared reservation that could serve a request if it were unused."""
     reservations = state.reservations
     if not (reservations.shared or reservations.shared_later):
         return None
@@ -139,7 +147,10 @@ def find_suitable(state: State, queued: Queued) -> Group | None:
 
 
 def _groups(state: State, index: dict[str, dict[int, None]], tenants: Iterable[str]) -> list[Group]:
-    """Return the groups that are shared with any of these quotas, earliest end first."""
+    """Return the groups that are shared with any of these quotas, earliest end first.
+
+    `index` lists group IDs by quota name: `shared` for open groups, or `shared_later` for upcoming ones.
+    """
     ids = dict.fromkeys(group_id for tenant in tenants for group_id in index.get(tenant, ()))
     work.spend(5 + 2 * len(ids))
     groups = [state.reservations.groups[group_id] for group_id in sorted(ids)]
@@ -154,6 +165,7 @@ def _options(state: State, queued: Queued) -> list[Option]:
     # with a delegated budget do only with the rule `delegated_draws`.
     if terms.roles or terms.unplaced or (terms.budget and not state.rules.delegated_draws):
         return []
+    # An option with an unregistered kind has no `Demand`, and is left out.
     return [
         (number, option, demand)
         for number, option, demand in request_options(state, queued)
@@ -162,6 +174,7 @@ def _options(state: State, queued: Queued) -> list[Option]:
 
 
 def _ends_in_time(state: State, group: Group, queued: Queued) -> bool:
+    """Return whether a request would end within the window. A duration of 0, for none, counts as instant."""
     first = group.first
     return max(state.now_ms, first.event.start_ms) + queued.duration_ms <= first.until_ms
 
@@ -196,7 +209,10 @@ def _count_within_quota(
 def _suits(
     state: State, group: Group, options: list[Option], *, ignore_quota: bool = False
 ) -> bool:
-    """Return whether a request would start if nothing were drawn from a group."""
+    """Return whether a request would start if nothing were drawn from a group.
+
+    `ignore_quota` skips the quota rules, except for a request with a delegated budget.
+    """
     for _, option, demand in options:
         members = required_members(state, option)
         if not _ends_in_time(state, group, option):
@@ -211,7 +227,7 @@ def _suits(
 
 
 def _kept_for(state: State, group: Group, waiting: WaitingSharers, queued: Queued) -> int:
-    """Return the waiting request that keeps a group's remaining capacity from a new one, or 0."""
+    """Return the ID of a waiting request that keeps a group's capacity from `queued`, or 0."""
     if not waiting.tenants:
         return 0
     turns = Turns(state, group, waiting)
@@ -219,11 +235,12 @@ def _kept_for(state: State, group: Group, waiting: WaitingSharers, queued: Queue
         ahead = pending.queued
         if turns.would_keep(pending, queued) and _suits(state, group, _options(state, ahead)):
             return ahead.request_id
-        turns.skip(keeps_capacity=False)
+        turns.skip(keeps_capacity=False)  # Only move on: this pass grants nothing.
     return 0
 
 
 def _grant_pending(state: State, pending: PendingRequest, draw: Draw) -> Iterator[Event]:
+    """Grant a waiting request's draw, and withdraw the members that an elastic gang does without."""
     queued = pending.queued
     yield from _grant(state, queued, draw, pending.started, state.now_ms - pending.queued_ms)
     left = queued.count - len(draw.reservation_ids)

@@ -5,8 +5,11 @@ class, then by the dominant share of the reservation that their sharer holds, th
 agent type, and then by age. A share is divided by the quota's weight. Ageing lifts a request only as
 far as the critical class, or one sharer's backlog would end the sharing.
 
+A *dominant share* is the largest fraction held of any reserved kind. An *agent type* is the quota that a
+request names: the sharer itself, or one below it. A *draw* is an allocation from the reservation.
+
 Alike requests wait in a queue *bucket*, in arrival order. Its *head* is its first request, its *slot*
-is its index in the bucket arrays, and its *level* is the priority classes that the head has gained
+is its index in the bucket arrays, and its *level* is the number of priority classes that the head has gained
 by ageing. A request is *overdue* once it has aged past every priority. A *group* is the reservations,
 one per node, that were made together and are shared as one.
 
@@ -41,6 +44,7 @@ from raftalloc.core.state.root import State
 BLOCKED_MAX: Final = 16
 """Blocked requests of one agent type and priority class that a smaller one may overtake."""
 _SHARE_ONE: Final = 10**9
+"""The share of a quota of weight 1 that holds all of some kind. Shares are integers."""
 _NEWEST: Final = 1 << 62
 """A request ID that loses every tie."""
 
@@ -63,7 +67,7 @@ class WaitingSharers:
     Attributes:
         tenants: For each sharer's name, its agent types that have pending requests, as the numbers
             that `buckets.agent_type` holds.
-        smallest: The amounts that each of those requests needs at least.
+        smallest: The `(kind, amount)` minimum over those requests, without the kinds that some do not need.
     """
 
     def __init__(self, state: State) -> None:
@@ -76,6 +80,7 @@ class WaitingSharers:
             for name in state.tenant_names(buckets.agent_type_name(number)):
                 if name in state.reservations.shared:
                     self.tenants.setdefault(name, []).append(number)
+        # The sharers' buckets, and the amounts that one member of each needs, with shape (slots, kinds).
         self._slots = slots[self._belongs_to(slots, self.tenants)]
         self._needs = buckets.needs(self._slots, list(range(len(state.kinds.names))))
         # An alternative may need less than the primary demand, so assume no minimum.
@@ -97,6 +102,7 @@ class WaitingSharers:
         work.spend(40 + len(self._slots) // 10)
         limits = [amounts.get(kind, 0) for kind in self._state.kinds.names]
         slots: Column = self._slots[(self._needs <= limits).all(axis=1)]
+        # Draws may have emptied some buckets since this object was built.
         slots = slots[self._state.queue.buckets.status[slots] != EMPTY]
         own: Column = slots[self._belongs_to(slots, group.first.event.shared_with)]
         return own
@@ -117,8 +123,9 @@ class _Shares:
             state.kinds.column(kind): int(by_node.sum())
             for kind, by_node in group.amounts.reserved.items()
         }
+        # This is the group's own dictionary, which changes as each draw is applied.
         self._by_type = _usage(state, group)
-        self._sharers: dict[str, str] = {}
+        self._sharers: dict[str, str] = {}  # The cache of `sharer`.
         self._by_sharer: defaultdict[str, Counter[int]] = defaultdict(Counter)
         for agent_type, used in work.counted(self._by_type.items(), 8):
             self._by_sharer[self.sharer(agent_type)].update(used)
@@ -170,6 +177,7 @@ def _usage(state: State, group: Group) -> dict[str, Counter[int]]:
             for row in allocations.by_reservation.get(reservation_id, ())
         )
         for row in work.counted(rows, 10):
+            # Count a migrating draw once, and leave out the kinds that it took from the fleet.
             if not state.is_uncharged(row):
                 unreserved = state.unreserved_parts(row)
                 drawn = [part for part in allocations.parts(row) if part not in unreserved]
@@ -208,7 +216,7 @@ class _Ranking:
         return min(heads, default=None)
 
     def pop(self, agent_type: str) -> None:
-        """Remove the entry that `first` returned."""
+        """Remove the entry that `first` returned, which is on top of its sharer's heap."""
         heapq.heappop(self._by_sharer[self._shares.sharer(agent_type)])
 
 
@@ -251,16 +259,19 @@ class Turns:
     def __init__(self, state: State, group: Group, waiting: WaitingSharers) -> None:
         self._state = state
         self._shares = _Shares(state, group)
+        # The longest duration that still ends within the window.
         self._longest_ms = group.first.until_ms - state.now_ms
         self._heaps: dict[tuple[int, str], _BucketHeap] = {}
         # By priority class: the requests still to try, and the skipped ones that keep capacity.
         self._waiting: dict[int, _Ranking] = {}
         self._blocked: dict[int, _Ranking] = {}
         self._is_overdue_blocked = False
-        # By slot, for buckets in which some request is too long: the others that remain.
+        # By slot, for buckets in which some request is too long: the IDs of the untried short ones.
         self._cursors: dict[int, Iterator[int]] = {}
         # The priority class and agent type of the request that `first` returned.
         self._current = 0, ""
+        # Filter by the reserved amounts, not the remaining ones: a request that does not fit yet can
+        # still keep capacity.
         largest = {kind: int(by_node.max()) for kind, by_node in group.amounts.reserved.items()}
         self._add_buckets(waiting.within(group, largest))
 
@@ -297,6 +308,8 @@ class Turns:
         for priority_class in sorted(self._waiting, reverse=True):
             while head := self._waiting[priority_class].first():
                 rank, agent_type = head
+                # The rest of this class ranks later still, so it is kept out too. A lower class may hold
+                # a smaller share, and is tried next.
                 if self._is_kept(priority_class, rank):
                     break
                 self._current = priority_class, agent_type
@@ -307,7 +320,10 @@ class Turns:
         return None
 
     def skip(self, *, keeps_capacity: bool) -> None:
-        """Pass over the bucket of the first request, which cannot start now."""
+        """Pass over the bucket of the first request, which cannot start now.
+
+        With `keeps_capacity`, `first` no longer returns the requests that this one keeps out.
+        """
         priority_class, agent_type = self._current
         heap = self._heaps[self._current]
         if keeps_capacity:
@@ -328,7 +344,7 @@ class Turns:
         # its last member has started.
         if request_id not in queue.requests:
             if queue.buckets.status[slot] == EMPTY:
-                request_id = 0
+                request_id = 0  # The bucket has no more requests.
             elif slot in self._cursors:
                 request_id = self._next_short_enough(slot)
             else:
@@ -342,6 +358,7 @@ class Turns:
         priority_class, _ = self._current
         first = self._state.queue.requests[self._heaps[self._current].first_id].queued
         own_class = min(self._state.queue.base_class(queued.priority), CRITICAL)
+        # Negate the classes, so that the lower tuple goes first.
         own = -own_class, self._shares.rank(queued)
         return (-priority_class, self._shares.rank(first)) < own
 
@@ -354,7 +371,11 @@ class Turns:
         return ranking.priority_class(self._state, pending.queued.priority, pending) == OVERDUE
 
     def _is_kept(self, priority_class: int, rank: Rank) -> bool:
-        """Return whether a skipped request keeps the remaining capacity from this rank."""
+        """Return whether a skipped request keeps the remaining capacity from this rank.
+
+        It must be of the same or a higher class, and have the lower `Rank`. So unless it is overdue, a
+        higher class alone does not keep capacity from a sharer that holds less.
+        """
         # An overdue request ranks in the critical class, so it is ahead of every lower one.
         if self._is_overdue_blocked and priority_class < CRITICAL:
             return True
@@ -387,5 +408,6 @@ class Turns:
         if request_id:
             heapq.heappush(heap.heads, (request_id, slot))
         self._waiting[priority_class].pop(agent_type)
+        # Rank the agent type again with its next request, unless too many of its buckets are blocked.
         if heap.heads and heap.blocked <= BLOCKED_MAX:
             self._waiting[priority_class].push(agent_type, heap.first_id)
