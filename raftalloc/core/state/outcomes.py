@@ -1,5 +1,8 @@
 """Store one session's outcomes compactly, in arrival order.
 
+A client numbers the commands of its *session* in sequence. Their outcomes are kept so that a retry
+gets the same answer. Commands can arrive out of order, so the rows are not sorted by sequence number.
+
 A session can hold thousands of outcomes, and a cluster thousands of sessions. An outcome is therefore
 a row of seven int64 values (56 bytes) in one buffer per session, and becomes an object only when a
 retry asks for it. The few outcomes that carry a rejection keep its details in a dictionary.
@@ -49,11 +52,11 @@ class SessionOutcomes:
     def __init__(self) -> None:
         # Deleting from the front of a bytearray does not move the rest.
         self._buffer = bytearray()
-        self._rejections: dict[int, Rejection] = {}
+        self._rejections: dict[int, Rejection] = {}  # By sequence number.
         self._is_shared = False
         """Whether a snapshot may be reading the buffer and the rejections."""
         self.max_sequence = 0
-        """The highest sequence number seen."""
+        """The highest sequence number ever added, even if it has since been evicted."""
 
     def __len__(self) -> int:
         return len(self._buffer) // _ROW.size
@@ -87,14 +90,17 @@ class SessionOutcomes:
         self.max_sequence = max(self.max_sequence, max_sequence)
 
     def add_rejection(self, sequence: int, rejection: Rejection) -> None:
-        """Store the rejection of an outcome. Call this in arrival order."""
+        """Store the rejection of an outcome. Equal ones in a row share an object."""
         self._unshare()
-        # A client that polls gets the same rejection many times, so share the object.
+        # A client that polls gets the same rejection many times.
         previous = next(reversed(self._rejections.values()), None)
         self._rejections[sequence] = previous if previous and previous == rejection else rejection
 
     def evict(self, floor: int) -> None:
-        """Evict outcomes in arrival order, stopping at the first sequence above `floor`."""
+        """Evict outcomes in arrival order, stopping at the first sequence above `floor`.
+
+        An outcome at or below `floor` that arrived after that one stays until a later call.
+        """
         count = self._count_leading_up_to(floor)
         if not count:
             return
@@ -111,6 +117,7 @@ class SessionOutcomes:
         return FrozenOutcomes(rows, self._rejections)
 
     def _unshare(self) -> None:
+        """Copy the storage before a write, if `freeze` has handed it out."""
         if self._is_shared:
             self._buffer = self._buffer.copy()
             self._rejections = self._rejections.copy()
@@ -120,6 +127,7 @@ class SessionOutcomes:
         """Count the outcomes before the first whose sequence is above `floor`."""
         if self.max_sequence <= floor:
             return len(self)
+        # The outcome of `max_sequence` is above the floor, so the searches below find a row.
         # Most calls evict at most one outcome, and an array would cost more than two reads.
         for position in range(2):
             if self._row(position)[SEQUENCE] > floor:

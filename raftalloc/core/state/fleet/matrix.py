@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 Column = NDArray[np.int64]
+"""An int64 array of any shape."""
 
 WEIGHT_UNIT = 1 << 48
 """A kind's weight is `WEIGHT_UNIT // fleet capacity`. The whole fleet then scores 2^48 per kind,
@@ -38,7 +39,8 @@ class Matrix:
         self.free = _zeros(_ROWS_MIN, _KINDS_MIN)
         self.score = np.zeros(_ROWS_MIN, np.int64)
         self.weights = np.zeros(_KINDS_MIN, np.int64)
-        # Derived: the `version` at which each row last changed, for incremental cache updates.
+        # Derived: `version` counts the changes to single rows, and `row_versions` has its value at
+        # each row's last change, so that caches update only those rows. New weights do not count.
         self.row_versions = np.zeros(_ROWS_MIN, np.int64)
         self.version = 0
 
@@ -83,10 +85,11 @@ class Matrix:
             new_held = self.held.item(cell) + held
             self.held[cell] = new_held
             assert new_held >= 0, "negative held capacity"
-        before = self.free.item(cell)
-        after = before - used - held
-        self.free[cell] = after
-        gained = (after if after > 0 else 0) - (before if before > 0 else 0)
+        old_free = self.free.item(cell)
+        new_free = old_free - used - held
+        self.free[cell] = new_free
+        # The score counts only positive free capacity.
+        gained = (new_free if new_free > 0 else 0) - (old_free if old_free > 0 else 0)
         self.score[row] = self.score.item(row) + gained * self.weights.item(kind)
         self.version += 1
         self.row_versions[row] = self.version
@@ -126,8 +129,9 @@ def score_rows(free: Column, weights: Column) -> Column:
 
 def exact_sum(amounts: Column) -> int:
     """Sum non-negative amounts, adding high and low bits separately to avoid overflow."""
-    low = (1 << 25) - 1
-    return (int((amounts >> 25).sum()) << 25) + int((amounts & low).sum())
+    # Split in the middle of the 50 bits of `AMOUNT_MAX`, which leaves ample room in both sums.
+    low_mask = (1 << 25) - 1
+    return (int((amounts >> 25).sum()) << 25) + int((amounts & low_mask).sum())
 
 
 def _zeros(rows: int, kinds: int) -> Column:

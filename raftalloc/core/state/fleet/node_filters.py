@@ -21,16 +21,16 @@ FILTERS_MAX: Final = 128
 
 
 class NodeFilters:
-    """Filters by key. A number stays valid until `clear`, so a search must not call that.
+    """Filters by key. `clear` invalidates every number, so it must not run during a search.
 
     Attributes:
         numbers: Each filter's row in the arrays.
         tiers: (filters, rows) a node's tier, from 0, or `CLOSED`. Fewer untolerated soft taints rank
             first. With the rule `adaptive_scaling`, fixed nodes then precede elastic ones.
         tier_counts: (filters,) the number of tiers other than `CLOSED`.
-        excluded: (filters, rows) bit masks: a node's GPUs of other models, or the kind columns that
-            a provider may not supply. Most rows stay zero, and so take no memory.
-        epoch: Changes whenever a number may have changed its meaning.
+        excluded: (filters, rows) bit masks. For a node, bit i means that GPU i is not of a requested
+            model. For a provider, it means that the provider may not supply kind column i.
+        epoch: Incremented when numbering restarts at 0, which invalidates caches keyed by number.
     """
 
     def __init__(self) -> None:
@@ -46,8 +46,11 @@ class NodeFilters:
         return len(self.numbers) == FILTERS_MAX
 
     def add(self, key: Hashable, tiers: Octets, tier_count: int, excluded: Column) -> int:
-        """Store a filter and return its number. The table must not be full."""
-        if not self.numbers:
+        """Store a filter and return its number. The table must not be full.
+
+        `tiers` and `excluded` have one value per fleet row.
+        """
+        if not self.numbers:  # Only an empty cache can change its width without losing filters.
             self.epoch += 1
             if self.tiers.shape[1] != len(tiers):
                 self._allocate(len(tiers))
@@ -55,7 +58,7 @@ class NodeFilters:
         self.numbers[key] = number
         self.tiers[number] = tiers
         self.tier_counts[number] = tier_count
-        # Write only the differences, since writing a zero would commit its page of memory.
+        # Most masks are zero, and pages of zeros take no memory until written. So write only changes.
         (rows,) = (excluded != self.excluded[number]).nonzero()
         self.excluded[number, rows] = excluded[rows]
         return number

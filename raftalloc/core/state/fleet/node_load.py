@@ -1,9 +1,12 @@
 """Measured load reported by nodes.
 
-A report gives each kind's utilization in thousandths, including usage outside any allocation. It
-never affects capacity. Load-balancing policies (`spread`, `worst_fit`) treat the
-excess over allocated amounts as used, so a node's load is max(allocated, measured) at report time
-plus later grants. A report expires at `until_ms`.
+A report gives each kind's utilization in thousandths, including usage outside any allocation. These
+values are called `shares`, and are unrelated to fair shares. A report never affects capacity, and
+expires at `until_ms`.
+
+*Excess load* is the measured amount above the allocated one at report time. Load-balancing policies
+(`spread`, `worst_fit`) treat it as used. For example, a node that reports 6 busy cores with 4
+allocated has an excess of 2. After a grant of 1 more core, it counts as using 7.
 
 A node whose CPU or memory use exceeds a configured threshold is throttled: it accepts only critical
 or reserved work (see `placement.pressure`). Reports and settings only schedule that transition. It
@@ -34,6 +37,7 @@ def resume_level(percent: int) -> int:
 
     For example, a threshold of 80% gives 720.
     """
+    # Both `percent` and `RESUME_PERCENT` are percentages.
     return percent * FULL_UTILIZATION * RESUME_PERCENT // (100 * 100)
 
 
@@ -93,6 +97,7 @@ class LoadReports:
             self._row_counts[column] = self._row_counts.get(column, 0) + 1
 
     def discard(self, row: int) -> None:
+        """Drop a row's report and its excess load, if it has a report."""
         if self.by_row.pop(row, None) is None:
             return
         for column in np.flatnonzero(self._excess[row]).tolist():
@@ -107,6 +112,7 @@ class LoadReports:
         return self._excess
 
     def _resize(self, shape: tuple[int, int]) -> None:
+        """Catch up with the capacity matrix, which may have grown since the last call."""
         old_shape = self._excess.shape
         if old_shape != shape:
             grown = np.zeros(shape, np.int64, order="F")

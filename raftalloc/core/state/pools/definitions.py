@@ -1,7 +1,8 @@
 """Pool definitions, moved nodes and the nodes that the autoscaler manages.
 
-An *elastic* pool has a node template, from which the autoscaler *orders* machines. See
-`decide.pools.scaling` for the stages through which such a *managed* node passes.
+An *elastic* pool has a node template, from which the autoscaler *orders* machines. Such a
+*managed* node is `ORDERED` until it registers, then `ACTIVE` or `IDLE`, and `REMOVING` until its
+machine's deletion is confirmed (`REMOVED`). See `decide.pools.scaling`.
 
 A node is *moved* when an operator assigns it to another pool. An *eviction* then clears it of the work
 that may not run in that pool.
@@ -33,8 +34,9 @@ class Pools:
         assigned: The pool of each moved node, which overrides the attribute that it registers.
         evictions: The latest attempt to clear each moved node, by node ID.
         managed: The stage of each ordered node, until its removal is confirmed.
-        machines: With `backoffs`, what each pool has learned from its orders; see `history`. Empty
-            without the rule `adaptive_scaling`.
+        machines: What each pool expects of its next machine; see `history`.
+        backoffs: Each pool's recent failed orders. This and `machines` are empty without the rule
+            `adaptive_scaling`.
         ordering: The pools that have open orders. Derived.
         idle: The managed nodes in stage `IDLE`. Derived.
         by_tenant: The dedicated pools that name each quota. Derived.
@@ -48,13 +50,14 @@ class Pools:
         self.machines: dict[str, Machines] = {}
         self.backoffs: dict[str, Backoff] = {}
         self.ordering: dict[str, None] = {}
-        self._stage_counts = Counter[tuple[str, str]]()
+        self._stage_counts = Counter[tuple[str, str]]()  # Managed nodes by (pool, stage).
         self.idle: dict[str, None] = {}
         self.by_tenant: dict[str, dict[str, None]] = {}
         self._managed_by_pool: dict[str, dict[str, None]] = {}
         self._eviction_ids: dict[int, None] = {}
 
     def set(self, pool: PoolSet) -> None:
+        """Add a pool or replace its definition."""
         self._unindex(pool.name)
         self.by_name[pool.name] = pool
         for tenant in pool.dedicated_to:
@@ -68,6 +71,7 @@ class Pools:
         self._managed_by_pool.pop(name, None)
 
     def _unindex(self, name: str) -> None:
+        """Remove a pool from `by_tenant`, if it is defined."""
         previous = self.by_name.get(name)
         for tenant in dict.fromkeys(previous.dedicated_to if previous else ()):
             del self.by_tenant[tenant][name]
@@ -75,7 +79,7 @@ class Pools:
                 del self.by_tenant[tenant]
 
     def elastic(self) -> list[PoolSet]:
-        """Return the pools that have a node template."""
+        """Return the pools that have a node template, which is those that set `capacity`."""
         return [pool for pool in self.by_name.values() if pool.capacity]
 
     def managed_in(self, name: str) -> list[PoolNodeChanged]:
@@ -91,12 +95,15 @@ class Pools:
         return self.count(name, ORDERED, ACTIVE, IDLE)
 
     def as_registered(self, pool: PoolSet) -> PoolSet:
-        """Return a pool with the template that its next machine is expected to match."""
-        seen = self.machines.get(pool.name)
-        if seen is None or not seen.boot_ms:
+        """Return a pool with its template corrected by the machines that have registered, if any."""
+        estimate = self.machines.get(pool.name)
+        if estimate is None or not estimate.boot_ms:  # No machine has registered yet.
             return pool
         return replace(
-            pool, capacity=seen.capacity, devices=seen.devices, attributes=seen.attributes
+            pool,
+            capacity=estimate.capacity,
+            devices=estimate.devices,
+            attributes=estimate.attributes,
         )
 
     def retry_ms(self, pool: PoolSet) -> int:
@@ -118,6 +125,7 @@ class Pools:
         return node_id in self.managed and self.managed[node_id].stage == REMOVING
 
     def set_stage(self, node: PoolNodeChanged) -> None:
+        """Record a managed node's new stage. `REMOVED` forgets the node."""
         self.idle.pop(node.node_id, None)
         if before := self.managed.get(node.node_id):
             self._count_stage(before, -1)
@@ -132,6 +140,7 @@ class Pools:
             self.idle[node.node_id] = None
 
     def _count_stage(self, node: PoolNodeChanged, change: int) -> None:
+        """Add `change` to the count of a node's pool and stage, and update `ordering`."""
         key = node.pool, node.stage
         self._stage_counts[key] += change
         if not self._stage_counts[key]:
@@ -142,7 +151,7 @@ class Pools:
             self.ordering.pop(node.pool, None)
 
     def mark_used(self, node_ids: Iterable[str]) -> None:
-        """Stop the countdown to removal of the idle nodes among these, however briefly they are used."""
+        """Make any idle nodes among these active, so that even a brief use cancels their removal."""
         for node_id in node_ids:
             if node_id in self.idle:
                 self.set_stage(replace(self.managed[node_id], stage=ACTIVE, deadline_ms=0))
@@ -156,5 +165,5 @@ class Pools:
             del self._eviction_ids[eviction.eviction_id]
 
     def is_eviction(self, preemptor: int) -> bool:
-        """Return whether the preemptor that a victim names is a pool eviction."""
+        """Return whether a victim's preemptor ID is that of an eviction rather than a request."""
         return preemptor in self._eviction_ids

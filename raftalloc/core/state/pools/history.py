@@ -21,7 +21,7 @@ USUAL_DEVIATION_PERCENT: Final = 10
 BACKOFF_TIMEOUTS_MAX: Final = 3
 """The longest delay after a failure, in startup timeouts."""
 HOLD_TIMEOUTS_MAX: Final = 18
-"""The same for a pool that has shrunk since the failure."""
+"""The longest delay for a pool that has shrunk since the failure, in startup timeouts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +31,12 @@ class Machines:
     Attributes:
         first_order_id: Earlier orders were for another template.
         boot_ms: The time from the latest machine's order to its registration, or 0 if none has come.
-        capacity: With `devices` and `attributes`, what to expect of the next machine.
-        last_capacity: With the remaining fields, what the latest one registered.
+        capacity: The amounts to expect of the next machine.
+        devices: The GPUs to expect of it.
+        attributes: The values to expect for the template's attribute keys.
+        last_capacity: The amounts that the latest machine registered.
+        last_devices: Its GPUs.
+        last_attributes: Its values for the template's attribute keys.
     """
 
     pool: str
@@ -55,28 +59,32 @@ class Machines:
         node_capacity = dict(node.capacity)
         last_capacity = dict(self.last_capacity)
         node_attributes = dict(node.attributes)
-        seen = tuple((key, node_attributes[key]) for key, _ in template.attributes)
-        is_confirmed = self.boot_ms and template.devices and node.devices == self.last_devices
-        devices = node.devices if is_confirmed else template.devices
+        reported = tuple((key, node_attributes[key]) for key, _ in template.attributes)
+        # A nonzero `self.boot_ms` means that there is a previous machine to compare with.
+        are_devices_confirmed = (
+            self.boot_ms and template.devices and node.devices == self.last_devices
+        )
+        devices = node.devices if are_devices_confirmed else template.devices
         expected = {}
-        for kind, stated in template.capacity:
+        for kind, in_template in template.capacity:
             amount = node_capacity.get(kind, 0)
             if self.boot_ms:
                 previous = last_capacity.get(kind, 0)
             else:  # The first machine counts twice if it is near the template, or else not at all.
-                is_usual = abs(amount - stated) * 100 <= stated * USUAL_DEVIATION_PERCENT
-                previous = amount if is_usual else stated
-            _, median, _ = sorted((stated, previous, amount))
+                is_usual = abs(amount - in_template) * 100 <= in_template * USUAL_DEVIATION_PERCENT
+                previous = amount if is_usual else in_template
+            _, median, _ = sorted((in_template, previous, amount))
+            # The GPU amount must agree with the list of devices, so it takes no median.
             expected[kind] = len(devices) * DEVICE_UNITS if kind == GPU else median
         return replace(
             self,
-            boot_ms=max(boot_ms, 1),
+            boot_ms=max(boot_ms, 1),  # 0 would mean that no machine has registered.
             capacity=tuple((kind, amount) for kind, amount in expected.items() if amount),
             devices=devices,
-            attributes=seen if seen == self.last_attributes else template.attributes,
+            attributes=reported if reported == self.last_attributes else template.attributes,
             last_capacity=node.capacity,
             last_devices=node.devices,
-            last_attributes=seen,
+            last_attributes=reported,
         )
 
 
@@ -87,9 +95,10 @@ class Backoff:
     Attributes:
         failures: Attempts in a row that failed. Orders that were open together count once.
         reason: The removal reason of the latest failed order.
-        next_order_id: The first ID of the next attempt.
+        next_order_id: A failed order with at least this ID counts as a new attempt.
         stock: The registered and ordered machines that the pool had left after the failure.
-        peak: The most registered machines that it has had since the first failure.
+        peak: The most registered machines that it has had since the first failure. Exceeding it
+            shows progress, and resets `failures` to 1.
     """
 
     pool: str
@@ -110,6 +119,7 @@ class Backoff:
         With a timeout of 10 minutes, successive delays are 1, 4, 16 and then 30 minutes. For a pool
         that has shrunk, they are 4, 16, 64 and then 180.
         """
+        # From the fifth failure on, the delay is past both maximums, so the exponent can stop there.
         growth: int = 4 ** min(self.failures - 1, 4)
         delay_ms = pool.startup_ms * growth // 10
         if machines < self.stock:
@@ -118,4 +128,5 @@ class Backoff:
 
     def is_recent(self, pool: PoolSet, now_ms: int) -> bool:
         """Return whether another failure would continue this run instead of starting a new one."""
+        # A run is remembered for twice the longest delay, plus the pool's cooldown.
         return now_ms < self.failed_ms + 2 * HOLD_TIMEOUTS_MAX * pool.startup_ms + pool.cooldown_ms

@@ -71,12 +71,16 @@ def bucket_key(queued: Queued, *, per_agent: bool = False, per_workflow: bool = 
         queued.gpu_models,
         queued.constraints,
         queued.policy,
+        # Only a gang must fit all of its members at once.
         queued.count if queued.gang else 0,
         queued.terms,
+        # Spread and affinity rules can refer to the request's own agent or workflow.
         (queued.agent_id, queued.workflow_id) if queued.terms.has_topology_rules else (),
         queued.agent_id if per_agent else "",
         queued.workflow_id if per_workflow else "",
+        # The right to draw from a reservation depends on the principal.
         (queued.reservation_id, queued.principal) if queued.reservation_id else (),
+        # Agent IDs, workflow IDs and labels are resolved within the tenant.
         queued.tenant if per_agent or per_workflow or queued.terms.has_topology_rules else "",
     )
 
@@ -102,8 +106,12 @@ class QueueBuckets:
         candidate: The request by which each bucket is ranked. It is the head, except while an
             admission pass tries a later request.
         candidate_version: Incremented by `set_candidate`.
-        topology_request_count: The requests whose fit depends on where other allocations run.
-        requeued_count: The requeued victims that must stay behind their preemptor.
+        per_agent: Whether agents get separate buckets; see `bucket_key`. Likewise `per_workflow`.
+        quota_row: The quota that blocks each bucket of status `QUOTA`. A new slot has -1.
+        topology_request_count: The number of requests with spread, affinity or gang roles. Even a
+            grant to another request can make these fit.
+        requeued_count: The number of preempted requests that are back in the queue and name a
+            preemptor that they must not overtake (`Queued.behind`).
     """
 
     def __init__(self) -> None:
@@ -115,13 +123,15 @@ class QueueBuckets:
         self.requeued_count = 0
         self.status = np.zeros(_SLOTS_MIN, np.int64)
         self.quota_row = np.zeros(_SLOTS_MIN, np.int64)
-        # Sort keys for `scheduler.order.ranking`: the head's ID, priority, ageing level and agent type.
+        # Sort keys for `scheduler.order.ranking`. `level` is the number of priority classes that the
+        # head has gained by ageing. `pending.Queue` writes it, and the head's other fields below.
         self.candidate = np.full(_SLOTS_MIN, _NO_CANDIDATE, np.int64)
         self.priority = np.zeros(_SLOTS_MIN, np.int64)
         self.subpriority = np.zeros(_SLOTS_MIN, np.int64)
         self.level = np.zeros(_SLOTS_MIN, np.int64)
-        self.agent_type = np.zeros(_SLOTS_MIN, np.int64)
-        # Dominant kind of each demand as of fleet version `dominant_version`; -1 if not computed.
+        self.agent_type = np.zeros(_SLOTS_MIN, np.int64)  # A number in `_types`.
+        # The kind of which each demand takes the largest share of the fleet, as of fleet version
+        # `dominant_version`; -1 if not computed.
         self.dominant = np.full(_SLOTS_MIN, -1, np.int64)
         self.dominant_version = -1
         # For `scheduler.order.overdue`: the head's ID, arrival time and next planning attempt.
@@ -130,21 +140,25 @@ class QueueBuckets:
         self.next_plan_ms = np.zeros(_SLOTS_MIN, np.int64)
         # For `scheduler.backfill.shortest_first`: the head's duration.
         self.duration_ms = np.zeros(_SLOTS_MIN, np.int64)
-        # For `scheduler.pruning`. Buckets of one family differ only in amounts. The durations are
-        # bounds: they include requests that have left the bucket.
-        self.family = np.zeros(_SLOTS_MIN, np.int64)
+        # For `scheduler.pruning`. Buckets of one family differ only in amounts.
+        self.family = np.zeros(_SLOTS_MIN, np.int64)  # A number in `_families`.
+        # Set for alternative demands and for gang roles, which the `needs` arrays do not describe.
         self.has_alternatives = np.zeros(_SLOTS_MIN, np.int64)
         self.has_topology_rules = np.zeros(_SLOTS_MIN, np.int64)
+        # The shortest duration, and whether some request has none. Both are only bounds, since they
+        # are not updated when a request leaves.
         self.shortest_ms = np.zeros(_SLOTS_MIN, np.int64)
         self.has_open_ended = np.zeros(_SLOTS_MIN, np.int64)
         self._families = StringPool()
         self._types = StringPool()
+        # Each bucket's demand by kind column, split by the type of supplier that serves the kind.
         self._node_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
         self._provider_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
         # Kinds that any bucket has ever requested. Only these columns are compared.
         self._node_kinds: dict[int, None] = {}
         self._provider_kinds: dict[int, None] = {}
         self._slots: list[QueueBucket | None] = [None] * _SLOTS_MIN
+        # The empty slots. New ones are in descending order, so that `pop` takes the lowest first.
         self._free = list(range(_SLOTS_MIN - 1, -1, -1))
 
     def add(
@@ -198,7 +212,7 @@ class QueueBuckets:
         return self.by_key.get(self.key_of(queued))
 
     def sweep_names(self) -> None:
-        """Free some of the numbers of agent types and families that have no bucket."""
+        """Recycle some of the pooled agent type and family names that no bucket uses any more."""
         self._types.sweep_periodically()
         self._families.sweep_periodically()
 
@@ -216,6 +230,7 @@ class QueueBuckets:
     def has_agent_type(self, name: str) -> bool:
         """Return whether an agent type has pending requests."""
         number = self._types.find(name)
+        # An unknown name gives -1, and 0 is the value of every empty slot.
         return number > 0 and bool((self.agent_type == number).any())
 
     def agent_type_name(self, number: int) -> str:
@@ -229,13 +244,13 @@ class QueueBuckets:
         return bucket
 
     def block(self, slot: int | Column, status: int, quota_row: int) -> None:
-        """Record why one or several buckets are blocked."""
+        """Record why one or several buckets are blocked. `quota_row` matters only for `QUOTA`."""
         self.status[slot] = status
         self.quota_row[slot] = quota_row
 
     def clear_blocker(self, queued: Queued) -> None:
         """Reset a request's bucket to `UNKNOWN` so that it is retried."""
-        self.block(self.bucket_for(queued).slot, UNKNOWN, -1)
+        self.block(self.bucket_for(queued).slot, UNKNOWN, quota_row=-1)
 
     def set_candidate(self, slot: int, request_id: int) -> None:
         """Rank a bucket by the given request until its head is restored as the candidate."""
@@ -255,7 +270,8 @@ class QueueBuckets:
 
     def above(self, queued: Queued) -> SlotMask:
         """Select the buckets of a higher priority, or of the same and a higher subpriority."""
-        # Counting a higher subpriority as one more class breaks ties, and changes nothing else.
+        # Adding 1 for a higher subpriority lifts an equal priority above the request's. A lower
+        # priority can at most draw level, so it stays unselected.
         has_higher_subpriority = self.subpriority > queued.terms.subpriority
         slots: SlotMask = self.priority + has_higher_subpriority > queued.priority
         return slots
@@ -315,6 +331,7 @@ class QueueBuckets:
         return int(np.where(slots, self.candidate, _NO_CANDIDATE).argmin())
 
     def _open(self, key: BucketKey) -> QueueBucket:
+        """Create a bucket in an empty slot, with no recorded blocker."""
         if not self._free:
             self._grow()
         slot = self._free.pop()
@@ -334,6 +351,7 @@ class QueueBuckets:
         self.priority[slot] = queued.priority
         self.subpriority[slot] = queued.terms.subpriority
         self.agent_type[slot] = self._types.acquire(queued.agent_type)
+        # The family is the bucket key with all amounts zeroed, numbered through its text.
         without_amounts = replace(queued, demand=tuple((kind, 0) for kind, _ in queued.demand))
         self.family[slot] = self._families.acquire(repr(self.key_of(without_amounts)))
         self.has_alternatives[slot] = bool(queued.terms.alternatives or queued.terms.roles)
@@ -351,6 +369,7 @@ class QueueBuckets:
             self._provider_kinds[column] = None
 
     def _close(self, bucket: QueueBucket) -> None:
+        """Drop a bucket that has no requests, and reset its slot for reuse."""
         slot = bucket.slot
         del self.by_key[bucket.key]
         self._slots[slot] = None
@@ -378,6 +397,7 @@ class QueueBuckets:
         self._free = list(range(old_slots * 2 - 1, old_slots - 1, -1))
 
     def _resize(self, slots: int, kinds: int) -> None:
+        """Grow the arrays to exactly `slots`, and the demand arrays to at least `kinds` columns."""
         old_slots, width = self._node_needs.shape
         while width < kinds:
             width *= 2

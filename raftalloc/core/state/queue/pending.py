@@ -47,6 +47,7 @@ OVERDUE = CRITICAL + 1
 HOLD_INTERVALS = 4
 """Length of a request's first hold, in ageing intervals."""
 NOT_OVERDUE_YET = -1
+"""The `long_running_ms` of a request for which no hold has been attempted."""
 
 
 @dataclass(slots=True)
@@ -58,8 +59,8 @@ class PendingRequest:
         level: Priority classes gained by ageing.
         next_search_ms: Time of the next victim search, if it may preempt.
         next_plan_ms: Earliest time of the next attempt to plan a start.
-        long_running_ms: Its holds do not wait for open-ended allocations granted before this time.
-            `NOT_OVERDUE_YET` until the first attempt to plan a hold.
+        long_running_ms: A timestamp. Its holds do not wait for open-ended allocations granted before
+            it. The first attempt to plan a hold copies it from `Queue.long_running_ms`.
         expired_holds: Number of its holds that expired. Each doubles the length of the next.
         expires_ms: When its lease expires, or 0 if it needs no renewal while it waits.
         slot: Slot of its queue bucket. Derived.
@@ -84,7 +85,7 @@ class PendingRequest:
 
     @property
     def withdraw_ms(self) -> int:
-        """The end of the wait, or of the lease if that is earlier."""
+        """When it leaves the queue ungranted: at its deadline, or earlier if its lease expires."""
         return min(self.queued.deadline_ms, self.expires_ms or self.queued.deadline_ms)
 
 
@@ -95,13 +96,16 @@ class Queue:
         requests: The requests by ID, in arrival order.
         buckets: The groups of equivalent requests. Each has a *slot*: its index in their arrays.
         columns: The sort keys of every request, as arrays.
-        configured: Whether `settings` have ever been set.
+        configured: Whether `settings` have ever been set. If so, a server's initial ones are ignored.
+        principal_counts: The number of requests of each principal, for its pending limit. Derived.
+        exclusive_counts: The number of exclusive requests by (principal, agent ID). An agent that
+            has one counts as busy. Derived.
     """
 
     def __init__(self) -> None:
         self.requests: dict[int, PendingRequest] = {}
-        self.principal_counts: Counter[str] = Counter()  # Derived.
-        self.exclusive_counts: Counter[tuple[str, str]] = Counter()  # Derived; (principal, agent).
+        self.principal_counts: Counter[str] = Counter()
+        self.exclusive_counts: Counter[tuple[str, str]] = Counter()
         self.buckets = QueueBuckets()
         self.columns = QueueColumns()
         # Derived: incremented by every change to the order, except for shares and settings.
@@ -145,10 +149,10 @@ class Queue:
         if not self.principal_counts[queued.principal]:
             del self.principal_counts[queued.principal]
         if queued.terms.exclusive:
-            holder = queued.principal, queued.agent_id
-            self.exclusive_counts[holder] -= 1
-            if not self.exclusive_counts[holder]:
-                del self.exclusive_counts[holder]
+            agent_key = queued.principal, queued.agent_id
+            self.exclusive_counts[agent_key] -= 1
+            if not self.exclusive_counts[agent_key]:
+                del self.exclusive_counts[agent_key]
         self.columns.remove(request_id)
         if self._by_type is not None and not queued.reservation_id:
             del self._by_type[queued.agent_type][request_id]
@@ -185,7 +189,9 @@ class Queue:
     def mark_long_running(self, before_ms: int, first_id: int) -> None:
         """Stop requests from `first_id` on from waiting for allocations granted before a time.
 
-        Earlier overdue requests are unaffected, or a stream of later ones could starve them.
+        `first_id` is the request whose hold expired or was abandoned. Older overdue requests keep
+        their own cutoff, or a stream of later ones could starve them. Requests that are not yet
+        overdue will take the queue's.
         """
         self.long_running_ms = max(self.long_running_ms, before_ms)
         for request_id, pending in work.counted(self.requests.items(), 1):
@@ -193,12 +199,14 @@ class Queue:
                 pending.long_running_ms = max(pending.long_running_ms, before_ms)
 
     def _index_order(self, pending: PendingRequest) -> None:
+        """Write a request's sort keys to `columns`, replacing any that it had."""
         queued = pending.queued
         self.columns.put(
             queued.request_id, pending.slot, pending.queued_ms, pending.level, queued.behind
         )
 
     def _index_head(self, head: PendingRequest) -> None:
+        """Copy the fields of a bucket's head into the bucket arrays."""
         buckets = self.buckets
         slot = head.slot
         buckets.head[slot] = head.queued.request_id
@@ -211,7 +219,7 @@ class Queue:
         self, split_demand: SplitDemand, kinds: int, *, per_agent: bool, per_workflow: bool
     ) -> None:
         """Regroup all requests in O(pending), optionally into separate buckets per agent or workflow."""
-        pending = list(self.requests.values())
+        all_pending = list(self.requests.values())
         self.requests = {}
         self._by_type = None
         self.principal_counts.clear()
@@ -220,13 +228,14 @@ class Queue:
         self.buckets.per_agent = per_agent
         self.buckets.per_workflow = per_workflow
         self.buckets.ensure_kinds(kinds)
-        for request in work.counted(pending):
+        for request in work.counted(all_pending):
             self.add(request, *split_demand(request.queued.demand))
 
     def by_type(self) -> Mapping[str, OrderedDict[int, int]]:
         """Return enqueue times by agent type and request ID, in arrival order.
 
-        The index is built on first use and maintained from then on.
+        `quota.adjustment` reads this to see which agent types are waiting. The index is built on
+        first use and maintained from then on.
         """
         if self._by_type is None:
             self._by_type = {}
@@ -237,7 +246,7 @@ class Queue:
     def _index_by_type(self, pending: PendingRequest) -> None:
         assert self._by_type is not None, "the agent type index has not been built"
         if pending.queued.reservation_id:
-            return  # More quota would not open its window.
+            return  # It waits for its reservation, so a larger quota would not help it.
         enqueue_times = self._by_type.setdefault(pending.queued.agent_type, OrderedDict())
         enqueue_times[pending.queued.request_id] = pending.queued_ms
 
@@ -261,7 +270,8 @@ class Queue:
         """Return a request's priority class before ageing.
 
         Orders that ignore priority put all requests in one class. Under FIFO that is `OVERDUE`, which
-        is served in arrival order. Under fair sharing it is one below, so that requests can still age.
+        is served in arrival order. Under fair sharing it is `CRITICAL`, one below, so that a request
+        becomes overdue after one ageing interval.
         """
         if self.settings.order == FIFO:
             return OVERDUE
@@ -285,22 +295,25 @@ class Queue:
 
     def hold_ms(self, pending: PendingRequest) -> int:
         """Return how long a request's next hold waits for open-ended allocations."""
+        # With ageing turned off, use the default interval.
         interval_ms = self.settings.ageing_ms or QueueSet().ageing_ms
         return (HOLD_INTERVALS * interval_ms) << pending.expired_holds
 
     def search_due_ms(self, pending: PendingRequest) -> int:
         """Return when a bucket's head next searches for victims, or 0 if it cannot preempt."""
+        # A grade combines priority and subpriority. Nothing ranks below `GRADE_MIN`.
         may_preempt = (
             self.settings.preemption == LOWER_PRIORITY
             and preemptor_grade(pending.queued) > GRADE_MIN
         )
+        # Reclaim takes back quota that others have borrowed.
         may_reclaim = self.settings.reclaim != NO_RECLAIM
         if pending.queued.reservation_id or not (may_preempt or may_reclaim):
             return 0
         return pending.next_search_ms
 
     def backfill_depth(self) -> int:
-        """Return the number of leading buckets that backfill protects."""
+        """Return how many buckets at the front of the queue backfill must not delay."""
         if self.settings.backfill == GREEDY:
             return 0
         return 1 if self.settings.backfill == EASY else self.settings.depth

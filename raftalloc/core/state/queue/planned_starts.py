@@ -61,16 +61,19 @@ class PlannedStart:
 
     @property
     def missed_ms(self) -> int:
-        """When the plan is dropped if its request has not started."""
+        """The time from which the plan counts as missed: a hold's expiry, or just after the start."""
         return self.event.expires_ms or self.event.start_ms + 1
 
     def is_active(self, at_ms: int) -> bool:
-        """Return whether the planned run covers `at_ms`."""
+        """Return whether the planned run covers `at_ms`. An `end_ms` of 0 means no end."""
         return self.event.start_ms <= at_ms and not 0 < self.event.end_ms <= at_ms
 
 
 class ProtectedStarts(Protocol):
-    """The planned starts that a placement must respect, looked up lazily per supplier."""
+    """The planned starts that a placement must respect, looked up lazily per supplier.
+
+    In this module, a `node_id` parameter may also be the ID of a provider.
+    """
 
     def on_supplier(self, node_id: str, /) -> Sequence[PlannedStart]:
         """Return the plans that use a node or provider."""
@@ -100,7 +103,8 @@ class PlannedStarts:
     """All planned starts by request ID, in creation order. Implements `ProtectedStarts`.
 
     Attributes:
-        unchecked: Requests whose suppliers changed since their plan was validated. Derived.
+        unchecked: Requests whose plan may have become invalid, as when a supplier changed.
+            `scheduler.backfill.validation` checks them. Derived.
         claims: Requests whose plan is a claim. Derived.
         version: Incremented on every change. Derived.
         dropped_count: Incremented when a plan is dropped or replaced. Derived.
@@ -116,7 +120,7 @@ class PlannedStarts:
 
     def add(self, event: Promised) -> None:
         """Add a plan, replacing the request's previous one."""
-        self.drop(event.request_id)
+        self.drop(event.request_id)  # This increments `version` even if there was no plan.
         plan = build_planned_start(event)
         self.by_id[event.request_id] = plan
         if plan.is_claim:
@@ -138,25 +142,31 @@ class PlannedStarts:
     def consume(self, granted: Granted) -> tuple[str, ...]:
         """Remove the member closest to a grant from its request's plan; return its suppliers.
 
-        The members must be identical. This is called only for the claims of arrays that start member
-        by member, since a gang, which may have roles, drops its whole plan at once.
+        This serves the claim of an *array*: a request whose identical members start one by one. A
+        gang's members may differ, but they start together and the whole plan is dropped instead.
         """
         plan = self.by_id[granted.request_id]
         event = plan.event
         member = _closest_member(event, granted)
-        (node_id,), nodes = _split(event.nodes, member, event.members)
-        used_suppliers, suppliers = _split(event.suppliers, member, event.members)
-        used_devices, devices = _split(event.devices, member, event.members)
+        (node_id,), nodes_left = _split(event.nodes, member, event.members)
+        used_suppliers, suppliers_left = _split(event.suppliers, member, event.members)
+        used_devices, devices_left = _split(event.devices, member, event.members)
         # Update the totals in place, since rebuilding them for each member would be quadratic.
         for device, units in used_devices:
             _reduce(plan.devices, node_id, int(device), units)
         for (kind, amount), supplier in zip(event.demand, used_suppliers, strict=True):
-            if supplier == UNPLACED:
+            if supplier == UNPLACED:  # `build_planned_start` leaves it out of the totals.
                 continue
             _reduce(plan.amounts, supplier, kind, amount)
             if supplier not in plan.amounts:
                 self._unindex(supplier, event.request_id)
-        rest = replace(event, members=len(nodes), nodes=nodes, suppliers=suppliers, devices=devices)
+        rest = replace(
+            event,
+            members=len(nodes_left),
+            nodes=nodes_left,
+            suppliers=suppliers_left,
+            devices=devices_left,
+        )
         self.by_id[event.request_id] = replace(plan, event=rest)
         self.version += 1
         return used_suppliers
@@ -190,10 +200,14 @@ class PlannedStarts:
 
 
 def _closest_member(event: Promised, granted: Granted) -> int:
-    """Return the planned member with a grant's placement, else the last on its node, else the last."""
+    """Return the index of the planned member that a grant replaces.
+
+    Prefer the first member with the grant's placement, then the last member on the grant's node, then
+    the last member of all.
+    """
     kind_count = len(event.demand)
     device_count = len(event.devices) // event.members
-    member = -1
+    member = -1  # The latest member found on the grant's node, if any.
     while True:
         try:  # `index` skips the members on other nodes much faster than a loop would.
             member = event.nodes.index(granted.node_id, member + 1)
@@ -232,7 +246,9 @@ def build_planned_start(event: Promised) -> PlannedStart:
     nodes = iter(event.nodes)
     suppliers = iter(event.suppliers)
     planned_devices = iter(event.devices)
+    # Each group of members with one demand takes its slices from the iterators in turn.
     for demand, count in member_demands(event.demand, event.members, event.roles):
+        # Without roles there is only one group, which has all of the devices.
         devices_per_member = len(event.devices) // max(1, count)
         if event.roles:  # The slices differ in length: one entry for each whole or partial GPU.
             gpu = dict(demand).get(GPU, 0)

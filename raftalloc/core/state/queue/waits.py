@@ -6,9 +6,11 @@ takes one of three forms:
 - Without suppliers, it keeps no capacity yet, and only records what the owner needs.
 - With suppliers, it has a *hold*: capacity freed on them is kept from the requests that do not
   outrank the wait.
-- With a `claim_id` too, the hold is a *claim*, which no request may use. The migration has preempted
-  victims, whose notices name that ID as their preemptor. It is a new ID, taken by the request that
-  was built for the victim search, whereas `owner_id` is that of the running allocation.
+- With a `claim_id` too, the hold is a *claim*, which no request may use. This is for a migration
+  that has preempted other allocations to make room.
+
+A claim thus has two IDs. `owner_id` is the running allocation that must move. `claim_id` is the
+request that was built to search for victims, and their preemption notices name it as the preemptor.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ class Waits:
         self.claims: dict[int, int] = {}
 
     def add(self, wait: CapacityAwaited) -> None:
+        """Record a wait, and index its hold and claim if it has them."""
         self.by_id[wait.owner_id] = wait
         if wait.claim_id:
             self.claims[wait.claim_id] = wait.owner_id
@@ -48,7 +51,7 @@ class Waits:
         wait = self.by_id.pop(owner_id)
         self.claims.pop(wait.claim_id, None)
         self.holds.pop(owner_id, None)
-        for node_id in dict.fromkeys(wait.suppliers):
+        for node_id in dict.fromkeys(wait.suppliers):  # A supplier is listed once per kind.
             del self.by_supplier[node_id][owner_id]
             if not self.by_supplier[node_id]:
                 del self.by_supplier[node_id]
@@ -60,12 +63,12 @@ class Waits:
 
 def _to_planned_start(wait: CapacityAwaited) -> PlannedStart:
     """Express a hold as a planned start, so that placement can treat both alike."""
-    # No pending request stands behind it. `request_id` is the preemptor of a claim's victims, or else 0.
+    # A wait has no pending request, so `request_id` is the claim's ID, or 0 for an ordinary hold.
     event = Promised(
         request_id=wait.claim_id,
         start_ms=wait.start_ms,
         end_ms=wait.end_ms,
-        held=bool(wait.claim_id),
+        held=bool(wait.claim_id),  # `Promised.held` marks a claim, not a hold.
         members=len(wait.nodes),
         demand=wait.demand,
         nodes=wait.nodes,

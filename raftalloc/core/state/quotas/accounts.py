@@ -10,7 +10,10 @@ A rolling budget divides its length into `ROLLING_STEPS` *steps*. It counts the 
 many previous ones. This covers every window of the budget's length, at the cost of refunding spending
 one step late.
 
-API calls add lump sums.
+Budgets of cost or tokens also pay for calls to external APIs, in lump sums. A call can first be billed
+at an estimate, which a later report corrects.
+
+A *threshold* is a fraction of the budget in thousandths: one of its warnings, or `EXHAUSTED` (1000).
 
 Example: an account has spent 400 of 1,000 unit-ms at time 0, and its rate is 2. It reaches the 80%
 threshold at 200 ms and is exhausted at 300 ms, unless the rate changes first.
@@ -43,7 +46,8 @@ class Commitments:
 
     Attributes:
         short_rate: Canonical units of the allocations that last at most `period_ms`.
-        weighted_ends: Sum of amount * end time over those allocations.
+        weighted_ends: Sum of amount * end time over those allocations. What they have yet to spend
+            is then `weighted_ends - short_rate * now`.
         long_rate: Canonical units of the longer allocations, which commit whole periods.
     """
 
@@ -74,7 +78,8 @@ class Account:
     """Spending against one budget of one quota.
 
     Attributes:
-        ends_ms: End of the current period or rolling step.
+        column: The budget's kind column. It is negative for cost and tokens, which have none.
+        ends_ms: End of the current period or rolling step. An idle account's may be in the past.
         spent: Unit-ms spent in this period or step, up to `as_of_ms`.
         rate: Canonical units in use since `as_of_ms`.
         reached: Highest threshold already reported, in thousandths.
@@ -83,9 +88,10 @@ class Account:
         load: For cost and workflow budgets, the exact sum of the allocations' rates, from which
             `rate_of` gives `rate`. Other budgets take their rate from the quota's usage.
         calls: The part of `spent` that API calls caused.
-        estimated: The part of `calls` that can still be taken back.
-        calls_since_ms: Time of the first call in this period or step.
-        waivers: Kept for the renewal that follows in the same log entry.
+        estimated: The part of `calls` that is still an estimate, and so can be refunded.
+        calls_since_ms: Time of the first call in this period or step, or 0 while `calls` is 0.
+        waivers: Those not yet applied because the period has ended. `renew` applies them in the same
+            log entry.
     """
 
     budget: Budget
@@ -123,7 +129,7 @@ class Account:
 
     def set_rate(self, rate: int, now_ms: int) -> None:
         """Accrue spending up to `now_ms`, then switch to the new rate."""
-        if self.ends_ms <= now_ms:
+        if self.ends_ms <= now_ms:  # An idle account has no renewal timer, so it catches up here.
             assert self.idle, "an expired period must be renewed before its rate changes"
             self.ends_ms = period_end_ms(self.budget.period, self.budget.length_ms, now_ms)
         self.spent += self.rate * (now_ms - self.as_of_ms)
@@ -142,12 +148,16 @@ class Account:
         self.load = load
 
     def bill(self, amount: int, estimated: int, estimated_ms: int, now_ms: int) -> None:
-        """Add the cost of calls, of which `estimated` is the change in estimates.
+        """Add the net cost of calls. `estimated` is the part of `amount` that changes estimates.
+
+        For example, a call is billed at an estimate with amount=10 and estimated=10. A report that it
+        cost 7 follows with amount=-3 and estimated=-10.
 
         A negative amount corrects estimates made up to `estimated_ms`. Only those that this period
         paid for are refunded.
         """
-        self.set_rate(self.rate, now_ms)
+        self.set_rate(self.rate, now_ms)  # Bring `spent` and the period up to date.
+        # An estimate from before this period's first call was paid in an earlier period.
         refundable = self.estimated if estimated_ms >= self.calls_since_ms else 0
         amount = max(amount, -refundable)
         self.spent += amount
@@ -164,7 +174,7 @@ class Account:
         """Leave parts of the time since `as_of_ms` uncharged."""
         if self.rate:
             self.waivers = waivers
-            if now_ms < self.ends_ms:
+            if now_ms < self.ends_ms:  # Otherwise `renew` spreads them over the elapsed periods.
                 self._apply_waivers(now_ms)
 
     def _apply_waivers(self, now_ms: int) -> None:
@@ -203,15 +213,17 @@ class Account:
         if self.idle:
             return 0
         if self.reached < EXHAUSTED:
-            upcoming = EXHAUSTED
+            next_threshold = EXHAUSTED
             for threshold in self.budget.warnings:
-                if self.reached < threshold < upcoming:
-                    upcoming = threshold
-            missing = self._threshold_amount(upcoming) - self.spent - sum(self.past_steps)
-            if missing <= 0:
+                if self.reached < threshold < next_threshold:
+                    next_threshold = threshold
+            until_threshold = (
+                self._threshold_amount(next_threshold) - self.spent - sum(self.past_steps)
+            )
+            if until_threshold <= 0:  # Already reached but not yet reported, so it is due at once.
                 return min(self.as_of_ms, self.ends_ms)
             if self.rate:
-                return min(self.as_of_ms + _divide_up(missing, self.rate), self.ends_ms)
+                return min(self.as_of_ms + _divide_up(until_threshold, self.rate), self.ends_ms)
         return self.ends_ms
 
     def exhaustion_ms(self, now_ms: int) -> int:
@@ -222,20 +234,22 @@ class Account:
         if not self.rate:
             return 0
         at_ms = now_ms + _divide_up(remaining, self.rate)
+        # A rolling budget's `ends_ms` ends only a step, and does not reset the spending.
         return at_ms if at_ms < self.ends_ms or self.budget.period == ROLLING else 0
 
     def renew(self, now_ms: int) -> int:
         """Close all elapsed periods and return the unit-ms spent in the first."""
         period = self.budget.period
         length_ms = self.budget.length_ms
-        closed = self._accrued(self.ends_ms)
+        first_period_spent = self._accrued(self.ends_ms)
         while self.ends_ms <= now_ms:
-            spent = self._accrued(self.ends_ms) if period == ROLLING else 0
+            step_spent = self._accrued(self.ends_ms) if period == ROLLING else 0
             self.spent = 0
             self.as_of_ms = self.ends_ms
             if period == ROLLING:
-                self.past_steps = (*self.past_steps, spent)[-ROLLING_STEPS:]
-                # After a long gap, skip the steps that fall outside the window.
+                self.past_steps = (*self.past_steps, step_spent)[-ROLLING_STEPS:]
+                # After a long gap, skip the steps that fall outside the window. The loop still visits
+                # enough of the last ones to refill `past_steps`.
                 skipped_steps = (now_ms - self.ends_ms) // step_ms(length_ms) - ROLLING_STEPS - 1
                 self.ends_ms += max(0, skipped_steps) * step_ms(length_ms)
                 self.as_of_ms = self.ends_ms
@@ -246,14 +260,16 @@ class Account:
         self.estimated = 0
         self.calls_since_ms = 0
         self._lower_reached(now_ms)
-        return closed
+        return first_period_spent
 
     def renews_ms(self, now_ms: int) -> int:
         """Return the end of the current period or step, or 0 while a workflow's allocations run."""
         if self.ends_ms <= now_ms:  # The account has been idle since its period ended.
             return period_end_ms(self.budget.period, self.budget.length_ms, now_ms)
-        is_open = self.budget.period == LIFETIME and self.ends_ms > now_ms + WORKFLOW_IDLE_MS
-        return 0 if is_open else self.ends_ms
+        # A lifetime ends `WORKFLOW_IDLE_MS` after the workflow's last activity. While allocations run,
+        # `budgets._restart_lifetimes` sets a far later placeholder.
+        is_running = self.budget.period == LIFETIME and self.ends_ms > now_ms + WORKFLOW_IDLE_MS
+        return 0 if is_running else self.ends_ms
 
     def _lower_reached(self, now_ms: int) -> None:
         """Allow the thresholds that spending has fallen below to be reported again."""

@@ -25,7 +25,16 @@ class AgentUsage:
 
 
 class AgentUsageTracker:
-    """Per-agent limits by quota row, and usage by agent, then by charged row and agent type."""
+    """The per-agent limits of all quotas, and every agent's usage.
+
+    Attributes:
+        limits: The limits on amounts, by quota row and kind column.
+        count_limits: The limits on the number of allocations, by quota row.
+        nested: The quotas whose limits apply in addition to their ancestors'. `Quotas.set_spec`
+            maintains it.
+        by_agent: Usage by agent ID, then by (charged quota row, agent type). It is not summed into
+            the ancestors.
+    """
 
     __slots__ = ("by_agent", "count_limits", "limits", "nested")
 
@@ -41,7 +50,7 @@ class AgentUsageTracker:
         return bool(self.limits or self.count_limits)
 
     def set_limits(self, row: int, limits: Mapping[int, int], count: int) -> None:
-        """Replace a quota's per-agent limits. The caller rebuilds usage if they are the first."""
+        """Replace a quota's per-agent limits. If none existed before, the caller must rebuild usage."""
         if limits:
             self.limits[row] = dict(limits)
         else:
@@ -63,22 +72,23 @@ class AgentUsageTracker:
         allocations: int = 0,
     ) -> None:
         """Add signed amounts to an agent's usage under a quota."""
-        rows = self.by_agent.setdefault(agent, {})
-        usage = rows.setdefault((row, agent_type), AgentUsage())
+        usages = self.by_agent.setdefault(agent, {})
+        usage = usages.setdefault((row, agent_type), AgentUsage())
         usage.allocations += allocations
         for column, amount in amounts.items():
             usage.amounts[column] = usage.amounts.get(column, 0) + amount
             if not usage.amounts[column]:
                 del usage.amounts[column]
         if not usage.allocations and not usage.amounts:
-            del rows[row, agent_type]
-            if not rows:
+            del usages[row, agent_type]
+            if not usages:
                 del self.by_agent[agent]
 
     def for_agent(self, agent: str) -> dict[tuple[int, str], AgentUsage]:
         """Return an agent's usage by quota row and agent type.
 
-        They differ for a draw from a shared reservation, which is charged to the reservation's quota.
+        The row is usually the agent type's own. An allocation from a shared reservation is charged to
+        the reservation's quota instead.
         """
         return self.by_agent.get(agent, {})
 

@@ -29,8 +29,11 @@ from raftalloc.core.state.quotas.accounts import Account, Waiver
 
 _NUMBER_MAX: Final = (1 << 63) - 1
 WORKFLOWS_MAX: Final = 20_000
-"""Workflows per quota, beyond which a new one replaces the one that has been idle the longest."""
+"""Workflows per quota, beyond which a new one replaces an old one that has no allocations. The limit
+is soft: the table grows if `_drop_longest_idle` finds none.
+"""
 _EVICTION_CANDIDATES: Final = 16
+# The timer types. A quota timer's subject is its row, and a workflow timer's is "ROW WORKFLOW".
 _QUOTA_TIMER: Final = 0
 _WORKFLOW_TIMER: Final = 1
 
@@ -43,6 +46,7 @@ class Budgets:
         workflow_budgets: Each quota's workflow budgets, with their kind columns.
         workflows: Accounts by quota row and workflow, least recently charged first.
         prices: The prices that budgets are charged at.
+        deadlines: One timer per quota or workflow, for its next threshold or renewal.
     """
 
     __slots__ = ("by_row", "deadlines", "dirty_rows", "prices", "workflow_budgets", "workflows")
@@ -78,7 +82,8 @@ class Budgets:
     ) -> Iterator[tuple[int, str, list[Account]]]:
         """Yield (quota row, workflow or "", accounts) for the budgets that some work spends.
 
-        A new workflow gets blank accounts. Pass changed ones to `store`.
+        `chain` is the work's quota and its ancestors. Work without a workflow ID shares the accounts
+        of `NO_WORKFLOW`. A new workflow gets blank accounts. Pass changed ones to `store`.
         """
         workflow = workflow_id or NO_WORKFLOW
         for row in chain:
@@ -88,11 +93,15 @@ class Budgets:
                 yield row, workflow, self.accounts(row, workflow)
 
     def accounts(self, row: int, workflow: str) -> list[Account]:
-        """Return the accounts of a quota or workflow that has budgets."""
+        """Return the stored accounts, or else blank ones for a workflow that has spent nothing."""
         return self.stored(row, workflow) or self._blank(row)
 
     def _blank(self, row: int) -> list[Account]:
-        return [Account(budget, column, 0, 0) for budget, column in self.workflow_budgets[row]]
+        """Return unstored accounts for a new workflow. Their period starts with the first charge."""
+        return [
+            Account(budget, column, ends_ms=0, as_of_ms=0)
+            for budget, column in self.workflow_budgets[row]
+        ]
 
     def store(self, row: int, workflow: str, accounts: list[Account], now_ms: int) -> bool:
         """Record a charge to the accounts. Return whether it displaced another workflow's."""
@@ -108,6 +117,7 @@ class Budgets:
         return has_displaced
 
     def _on_changed(self, row: int, workflow: str) -> None:
+        """Reschedule the accounts' timer, and forget a workflow whose accounts are all idle."""
         if workflow and all(account.idle for account in self.workflows[row][workflow]):
             del self.workflows[row][workflow]
         self._update_deadline(row, workflow)
@@ -120,11 +130,11 @@ class Budgets:
         return any(budget.at_zero == PREEMPT for budget, _ in self.workflow_budgets.get(row, ()))
 
     def recheck_exhausted(self) -> None:
-        """Flag exhausted budgets for re-evaluation, since they may apply to a spared victim."""
+        """Flag exhausted budgets after a preemption is cancelled: they may now have to preempt its victim."""
         self.dirty_rows.update((row, None) for row in self.by_row if self.may_preempt(row))
 
     def invalidate_commitments(self) -> None:
-        """Drop the derived totals after allocations have moved between subtrees."""
+        """Drop each `Account.commitments` after allocations have moved between subtrees."""
         for accounts in self.by_row.values():
             for account in accounts:
                 account.commitments = None
@@ -132,7 +142,10 @@ class Budgets:
     def set_budgets(
         self, row: int, spec: QuotaSpec, column: Callable[[str], int], now_ms: int
     ) -> None:
-        """Replace a quota's budgets. Spending carries over if kind and period are unchanged."""
+        """Replace a quota's budgets. Spending carries over if kind and period are unchanged.
+
+        `column` gives the column of a kind.
+        """
         old_accounts = self.by_row.pop(row, [])
         tracked = self.workflows.pop(row, OrderedDict())
         old_workflow_budgets = self.workflow_budgets.pop(row, [])
@@ -149,11 +162,12 @@ class Budgets:
         self.dirty_rows[row] = None
 
     def _carry_over_workflows(self, row: int, now_ms: int) -> None:
+        """Adapt the accounts of a quota's workflows to its changed workflow budgets."""
         tracked = self.workflows[row]
         for workflow in work.counted(list(tracked), 20):
             was_running = any(account.load for account in tracked[workflow])
             tracked[workflow] = _carry_over(tracked[workflow], self.workflow_budgets[row], now_ms)
-            if was_running:
+            if was_running:  # A new lifetime budget must not expire while the allocations run.
                 _restart_lifetimes(tracked[workflow], now_ms)
             self._on_changed(row, workflow)
 
@@ -166,6 +180,7 @@ class Budgets:
             if account.column < 0:  # Cost and tokens are not resource kinds.
                 continue
             rate = used(row, account.column)
+            # Usage has grown under an exhausted budget, so there may be more to preempt.
             if account.must_preempt and rate > account.rate:
                 self.dirty_rows[row] = None
             account.set_rate(rate, now_ms)
@@ -191,6 +206,7 @@ class Budgets:
         else:
             account.renew(now_ms)
         self._on_changed(row, event.workflow)
+        # A workflow's event can change the victims only if its budget preempts.
         if not event.workflow or account.budget.at_zero == PREEMPT:
             self.dirty_rows[row] = None
 
@@ -203,9 +219,10 @@ class Budgets:
                 continue
             budget = account.budget
             if account.ends_ms <= now_ms:
-                after = replace(account)  # Use a copy: only `evolve` may change the state.
-                spent = split_unit_ms(after.renew(now_ms))
-                yield BudgetRenewed(name, *budget.key, *spent, after.ends_ms, workflow)
+                renewed = replace(account)  # Use a copy: only `evolve` may change the state.
+                # `spent` fills two fields of the event, and `budget.key` three: kind, period and length.
+                spent = split_unit_ms(renewed.renew(now_ms))
+                yield BudgetRenewed(name, *budget.key, *spent, renewed.ends_ms, workflow)
             else:
                 spent = split_unit_ms(account.spent_at(now_ms))
                 reached = account.threshold_at(now_ms)
@@ -263,13 +280,13 @@ def _carry_over(
         account = by_key.get(budget.key) or Account(budget, column, ends_ms, now_ms)
         if account.budget != budget:
             account.budget = budget
-            account.reached = 0
+            account.reached = 0  # The thresholds may have moved, so report them again.
         accounts.append(account)
     return accounts
 
 
 def _restart_lifetimes(accounts: Sequence[Account], now_ms: int) -> None:
-    """Postpone the end of a workflow's lifetime budgets, which last until it has been idle."""
+    """End a workflow's lifetime budgets `WORKFLOW_IDLE_MS` from now, or far later if it is running."""
     is_running = any(account.load for account in accounts)
     for account in accounts:
         if account.budget.period == LIFETIME:
@@ -282,11 +299,12 @@ def _drop_longest_idle(tracked: OrderedDict[str, list[Account]]) -> bool:
         if not any(account.load for account in tracked[workflow]):
             del tracked[workflow]
             return True
-        tracked.move_to_end(workflow)
+        tracked.move_to_end(workflow)  # Let the next call look at other workflows.
     return False
 
 
 def _pack_account(account: Account) -> list[object]:
+    """Return five fixed values, four optional ones (`billed`) and the list of past rolling steps."""
     billed = account.load, account.calls, account.estimated, account.calls_since_ms
     past = [str(step) for step in account.past_steps]
     return [
@@ -301,6 +319,7 @@ def _pack_account(account: Account) -> list[object]:
 
 
 def _unpack_account(account: Account, packed: Sequence[object]) -> None:
+    """Fill an account from the output of `_pack_account`."""
     *values, past_steps = packed
     assert isinstance(past_steps, list), "rolling steps must be a list"
     numbers = [int(str(value)) for value in values]

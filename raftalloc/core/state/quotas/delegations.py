@@ -6,7 +6,10 @@ overspent, even across leader changes or late timers. Child delegations are prep
 When a delegation ends, its balance returns to its source immediately, and refunds follow as its
 allocations end.
 
-Events use unit-seconds; balances here use unit-ms.
+Events use unit-seconds; balances here use unit-ms (one unit of a kind for one millisecond).
+
+Example: a delegation has 100 GPU-seconds. An allocation of 2 GPUs for 30 s leaves 40 `remaining`.
+After 10 s, `unspent` is 40 + 2 * 20 = 80. A release at that time makes `remaining` 80 too.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from raftalloc.core.model.events import BudgetDelegated
 from raftalloc.core.model.quota_spec import SECOND_MS
 
 DELEGATIONS_MAX: Final = 4_096
+# The reasons for which a delegation ends.
 RETURNED: Final = "RETURNED"
 EXPIRED: Final = "EXPIRED"
 
@@ -28,7 +32,8 @@ class Delegation:
     """The balance of one delegation.
 
     Attributes:
-        remaining: Uncommitted unit-ms, by kind.
+        event: Its creation. `event.parent` is the delegation that funds it, or 0 if the quota does.
+        remaining: Unit-ms not yet paid to allocations or child delegations, by kind.
         closed: The delegation has ended but still has allocations or children.
         rate: Canonical units in use, by kind. Derived.
         weighted_ends: Sum of amount * end time over its allocations, by kind. Derived.
@@ -44,6 +49,7 @@ class Delegation:
 
     def unspent(self, kind: str, now_ms: int) -> int:
         """Return the balance plus prepaid future usage, in unit-ms."""
+        # This is the sum of amount * (end - now), without visiting the allocations.
         prepaid = self.weighted_ends.get(kind, 0) - self.rate.get(kind, 0) * now_ms
         return self.remaining.get(kind, 0) + max(0, prepaid)
 
@@ -56,7 +62,7 @@ class Delegations:
     def __init__(self) -> None:
         self.by_id: dict[int, Delegation] = {}
         self.by_quota: dict[str, dict[int, None]] = {}
-        self.by_token: dict[str, Delegation] = {}
+        self.by_token: dict[str, Delegation] = {}  # By digest.
 
     def add(self, event: BudgetDelegated) -> Delegation:
         """Create a delegation with its full balance."""
@@ -74,7 +80,8 @@ class Delegations:
     def credit(self, delegation_id: int, amounts: Mapping[str, int]) -> None:
         """Add signed amounts to a delegation, or to its nearest open ancestor if it is closed.
 
-        With no open ancestor, the amounts implicitly return to the quota.
+        With no open ancestor, the amounts return to the quota. That needs no update, since the quota
+        sets aside only what `unspent_amounts` yields.
         """
         delegation = self.by_id.get(delegation_id)
         while delegation is not None and delegation.closed:

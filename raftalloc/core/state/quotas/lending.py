@@ -13,8 +13,13 @@ with children c:
                             quota(n) - private(n) - shared_load(n) + borrowing_limit(n))
     available(root) = quota(root) - load(root), or unbounded if root has no nominal quota
 
+In words: `quota` is a node's own plus what its children lend, and `private` is the part that it never
+lends. `load` is its usage, less what fits in its descendants' private quota. `shared_load` is the part
+of that which its parent sees. "Node" here means a quota in the tree, not a machine.
+
 A node without a nominal quota borrows everything from its parent. A kind that no node configures is
-unbounded; any nominal quota on the root, even 0, bounds the whole tree.
+unbounded. Any nominal quota on the root, even 0, bounds the whole tree, unless the root is *soft*:
+then it is not enforced and available(root) is unbounded. Borrowing limits below it still apply.
 
 Invariant (KEP-79): let T(n) be a node's unused quota, counting children's up to their lending
 limits. Then T(n) >= -borrowing_limit(n), where the root's limit is 0. Any charge within `available`
@@ -45,6 +50,7 @@ NO_LIMIT = 1 << 60
 UNSET = -1
 """Marks a missing nominal quota."""
 
+# The name of each array of `Lending`, and its value for a quota without settings.
 _FILLS = (
     ("nominal", UNSET),
     ("borrowing", NO_LIMIT),
@@ -77,7 +83,11 @@ def resized(array: Rows, rows: int, kinds: int, fill: int) -> Rows:
 
 
 class Lending:
-    """Lending settings for each quota, and the derived `quota`, `private` and `load` arrays."""
+    """Lending settings for each quota, and the derived `quota`, `private` and `load` arrays.
+
+    `nominal`, `borrowing` and `lending` hold the settings; the last two are limits, not amounts in use.
+    `configured_rows` lists the quotas that have any of them.
+    """
 
     __slots__ = (
         "borrowing",
@@ -121,26 +131,27 @@ class Lending:
         """Return the headroom of `chain[0]` for a kind, in O(depth).
 
         `booked(row)` is an additional commitment in a subtree, such as upcoming reservations. It is
-        not counted against private quota.
+        subtracted in full from that row's bound, as if no private quota could absorb it.
         """
         return self._walk(chain, kind, lambda row: int(self.load[row, kind]), booked)
 
     def bounds(
         self, chain: list[int], kind: int, booked: Callable[[int], int] | None = None
     ) -> Iterator[Headroom]:
-        """Yield the headroom under each bound separately, leaf first. `available` is the least."""
-        unused_private = 0  # The ancestors' bounds do not restrict this.
+        """Yield the headroom under each borrowing limit and then the root. `available` is the least."""
+        # The idle private quota from the leaf up to `row`. No bound at or above `row` restricts it.
+        unused_private = 0
         for row in chain[:-1]:
             private = int(self.private[row, kind])
             load = int(self.load[row, kind])
             unused_private += max(0, private - load)
             borrowing = int(self.borrowing[row, kind])
             if borrowing != NO_LIMIT:
-                shared = int(self.quota[row, kind]) - private
-                bound = shared - max(0, load - private) + borrowing + unused_private
+                lendable = int(self.quota[row, kind]) - private
+                bound = lendable - max(0, load - private) + borrowing + unused_private
                 yield Headroom(bound - (booked(row) if booked else 0), row)
         root = self._root_headroom(chain[-1], kind, lambda row: int(self.load[row, kind]), booked)
-        if root.row >= 0:
+        if root.row >= 0:  # Otherwise the root sets no bound.
             yield Headroom(root.amount + unused_private, root.row)
 
     def potential(self, chain: list[int], kind: int) -> Headroom:
@@ -171,12 +182,12 @@ class Lending:
             load = get_load(row)
             borrowing = int(self.borrowing[row, kind])
             if borrowing != NO_LIMIT:
-                shared = int(self.quota[row, kind]) - private
-                bound = shared - max(0, load - private) + borrowing
+                lendable = int(self.quota[row, kind]) - private
+                bound = lendable - max(0, load - private) + borrowing
                 bound -= booked(row) if booked else 0
                 if bound < headroom.amount:
                     headroom = Headroom(bound, row)
-            if private > load:
+            if private > load:  # Idle private quota is available whatever the bounds above.
                 headroom = Headroom(headroom.amount + private - load, headroom.row)
         return headroom
 
@@ -226,8 +237,8 @@ class Lending:
     ) -> None:
         """Replace the settings of `chain[0]`. Omitted kinds become unset."""
         row = chain[0]
-        quota, load = self._contribution(row)
-        old_nominal = np.maximum(self.nominal[row], 0)
+        old_quota, old_load = self._contribution(row)
+        old_nominal = np.maximum(self.nominal[row], 0)  # `UNSET` counts as 0.
         for table, fill, amounts in (
             (self.nominal, UNSET, nominal),
             (self.borrowing, NO_LIMIT, borrowing),
@@ -239,7 +250,7 @@ class Lending:
         self.quota[row] += np.maximum(self.nominal[row], 0) - old_nominal
         self._set_private(row)
         new_quota, new_load = self._contribution(row)
-        self._propagate(chain[1:], new_quota - quota, new_load - load)
+        self._propagate(chain[1:], new_quota - old_quota, new_load - old_load)
 
     def add_subtree(self, row: int, chain: list[int], sign: int) -> None:
         """Add a subtree's contribution to a chain of ancestors (+1), or remove it (-1)."""
@@ -263,20 +274,21 @@ class Lending:
         load: Rows = np.maximum(0, self.load[row] - self.private[row])
         return self.quota[row] - self.private[row], load
 
-    def _propagate(self, chain: Iterable[int], quota: Rows, load: Rows) -> None:
+    def _propagate(self, chain: Iterable[int], quota_delta: Rows, load_delta: Rows) -> None:
         """Apply a change in a child's contribution to its ancestors, nearest first."""
         for row in chain:
-            if not quota.any() and not load.any():
+            if not quota_delta.any() and not load_delta.any():
                 return
             old_quota, old_load = self._contribution(row)
-            self.quota[row] += quota
-            self.load[row] += load
+            self.quota[row] += quota_delta
+            self.load[row] += load_delta
             self._set_private(row)
             new_quota, new_load = self._contribution(row)
-            quota = new_quota - old_quota
-            load = new_load - old_load
+            quota_delta = new_quota - old_quota
+            load_delta = new_load - old_load
 
     def _set_private(self, row: int) -> None:
+        """Recompute a node's private quota, which is 0 for the kinds without a lending limit."""
         limited = self.lending[row] != NO_LIMIT
         private = np.maximum(0, self.quota[row] - self.lending[row])
         self.private[row] = np.where(limited, private, 0)

@@ -62,17 +62,23 @@ def to_millionths(share: Share) -> int:
 class ShareCache:
     """Derived results of `core.fairshare`, keyed by quota row unless stated otherwise.
 
+    A *group* is a quota with children. In Fair Tree, a quota's *level* is its historical usage over its
+    weight, both relative to its siblings.
+
     Attributes:
         by_row: Each quota's share.
         groups: Rescaled usage of a quota's children, for hierarchical DRF.
         paths: Share paths, by top-level row and then by (row, kind).
-        dominant: Dominant kind, by demand.
-        historical: Fair Tree usage of a subtree. The key `~row` holds the quota's direct usage.
+        dominant: By demand, the kind column of which it takes the largest share.
+        historical: Fair Tree usage of a subtree. The negative key `~row` holds only the usage that
+            is charged to the quota itself.
         weights: Fair Tree weight total of a quota's children.
-        child_groups: Children that have children of their own.
-        groups_by_level: The same groups by level, valid until usage changes.
+        child_groups: A quota's children that are groups.
+        groups_by_level: Those children as (row, level), by parent and then by a hash of the level.
+            Valid until any usage changes.
         groups_depth: Maximum nesting of groups, or -1 if not computed.
-        watched: Quotas on whose usage a cached queue order depends. Emptied when one changes.
+        watched: Quotas on whose usage a cached queue order depends. A change to any of them empties
+            the whole set, which marks that order as stale.
     """
 
     by_row: dict[int, Share] = field(default_factory=dict)
@@ -108,6 +114,6 @@ class ShareCache:
             self.paths.pop(row, None)
             if row in self.watched:
                 self.watched.clear()
-            if self.historical:
+            if self.historical:  # Skip two lookups when Fair Tree is not in use.
                 self.historical.pop(row, None)
                 self.historical.pop(~row, None)

@@ -1,7 +1,10 @@
 """Resolve a scoped caller's agent IDs, workflow IDs and labels within its tenant.
 
-A tenant is the quota that the caller is bound to. The names in its requests refer only to work whose
-agent type lies in that subtree. The empty tenant, that of an unscoped caller, is the whole cluster.
+A caller is *scoped* if its role bindings confine it to some quotas. The *tenant* of its request is the
+highest of those that contains the request's agent type. The names in the request refer only to work
+whose agent type lies in that subtree.
+
+The empty tenant, that of an unscoped caller, is the whole cluster.
 Without the rule `tenant_names`, every caller is treated as unscoped.
 """
 
@@ -23,7 +26,7 @@ from raftalloc.core.state.root import State
 
 
 class TenantRecord(Protocol):
-    """A request or a quota charge."""
+    """A request or a quota charge: anything that names an agent, an agent type and a tenant."""
 
     @property
     def agent_id(self) -> str: ...
@@ -43,7 +46,7 @@ def tenants_of(state: State, principal: str) -> list[str]:
         if ALLOCATE in permissions or RESERVE in permissions:
             if binding.quota:
                 tenants.append(binding.quota)
-            elif not binding.pool:  # A cluster-wide binding overrides the scoped ones.
+            elif not binding.pool:  # With neither quota nor pool, it covers the whole cluster.
                 return []
     return tenants
 
@@ -62,20 +65,20 @@ def allocation_tenant(state: State, row: int) -> str:
 
 
 def current_tenant(state: State, record: TenantRecord) -> str:
-    """Return a request's tenant, unless its quota has since been moved out of it."""
+    """Return a request's recorded tenant, or "" if its agent type has since left that subtree."""
     return record.tenant if in_tenant(state, record.tenant, record.agent_type) else ""
 
 
 def widest(state: State, quotas: Iterable[str], agent_type: str) -> str:
     """Return the highest of `quotas` that contains an agent type, or an empty string."""
-    path = state.tenant_names(agent_type)
+    path = state.tenant_names(agent_type)  # From the agent type up to the root.
     containing = [quota for quota in quotas if quota in path]
     return max(containing, key=path.index, default="")
 
 
 def in_tenant(state: State, tenant: str, agent_type: str) -> bool:
     """Return whether an agent type lies in a tenant's subtree."""
-    if not tenant or tenant == agent_type:
+    if not tenant or tenant == agent_type:  # Equal names match even before the quota exists.
         return True
     quotas = state.quotas
     return quotas.in_subtree(quotas.charged_row(agent_type), quotas.row(tenant))
@@ -105,11 +108,15 @@ def former_ancestors(state: State, name: str) -> list[str]:
     if not parent:
         return []
     deletion = lineage.changes[name][-1]
+    # Look just before the deleting entry, which may have changed the ancestors too.
     return path_at(state, parent, deletion.entry - 1)
 
 
 def was_deleted(state: State, name: str) -> bool:
-    """Return whether a quota was deleted from a group, whose limits its agent type would now escape."""
+    """Return whether a quota was deleted from under a parent other than `root` or `default`.
+
+    Its agent type would now be charged to `default`, and so escape that parent's limits.
+    """
     return state.quotas.lineage.last_parent(name) not in ("", ROOT, DEFAULT)
 
 
@@ -132,6 +139,7 @@ def tenant_rows(state: State, tenant: str, rows: Column) -> Column:
     if not (tenant and len(rows)):
         return rows
     types = state.allocations.table.columns["agent_type"][rows]
+    # Test each distinct agent type once, and map the answers back to the rows.
     numbers, indices = np.unique(types, return_inverse=True)
     names = map(state.strings.text, work.counted(numbers.tolist(), 2))
     is_inside = np.array([in_tenant(state, tenant, name) for name in names])
@@ -161,7 +169,7 @@ class Agent(NamedTuple):
         return tenant_rows(state, self.tenant, rows[agents == state.strings.find(self.agent_id)])
 
     def bookings(self, state: State, column: int) -> BookingColumns:
-        """Return the agent's upcoming and open bookings of one kind."""
+        """Return the amounts of one kind in the agent's upcoming and open reservations."""
         booked = state.reservations.bookings_of(self.agent_id, column)
         if not self.tenant:
             return booked

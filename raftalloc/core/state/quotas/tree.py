@@ -55,16 +55,26 @@ class Quotas:
     """The quota tree. Lists and arrays are indexed by row; a free row has an empty name.
 
     Attributes:
+        implicit: Whether each quota was created on demand for an unconfigured agent type. Such quotas
+            are *collected*, that is, deleted, once idle; see `quota.collection`.
         last_used_ms: When each implicit quota was created or its work last ended.
-        is_collecting: Whether the latest entry collected implicit quotas; see `quota.collection`.
-        was_collecting: The same for the entry before it.
+        is_collecting: Whether the latest log entry collected quotas.
+        was_collecting: Whether the entry before it did. If so, the search for idle quotas continues
+            without waiting for its next interval.
         allocations: The number of active allocations in each subtree.
         child_rows: The children of each quota that has any.
         used: The amounts allocated in each subtree.
         held: The amounts that open reservations in each subtree have not yet allocated.
-        specs: The specs that differ from the default. `soft`, `nominal_shares`, `burstable` and
-            `allocations_max` index the quotas whose spec has that setting.
-        overruns: The time at which each exceeded quota begins to preempt.
+        specs: The specs that differ from the default. The next four attributes index them.
+        soft: The quotas whose violations are recorded instead of rejected.
+        nominal_shares: The quotas whose nominal quota is a share of their parent's.
+        burstable: The quotas that may exceed their limits for a time, in a *burst*.
+        allocations_max: The limits on the number of allocations.
+        bursts: The state of each burst that is running or recharging.
+        adjustments: The rules that change limits and weights automatically. `limit` and `weights`
+            hold the adjusted values.
+        versions: The version of each quota, if nonzero.
+        overruns: The time at which each quota whose usage is above its limits begins to preempt.
         needs_overrun_check: Derived: whether a quota may have become exceeded since the last check.
         version: The highest version of any change, including deletions.
     """
@@ -105,8 +115,8 @@ class Quotas:
         # By (row, kind): the positions of a quota and its ancestors in the flattened arrays.
         self._chain_offsets: dict[tuple[int, int], list[int]] = {}
         self._rebind_views()
-        self.add(ROOT, -1, implicit=False)
-        self.add(DEFAULT, 0, implicit=False)
+        self.add(ROOT, parent=-1, implicit=False)
+        self.add(DEFAULT, parent=0, implicit=False)
 
     # Queries.
 
@@ -167,6 +177,7 @@ class Quotas:
         """Return the time of the next usage history reset, or 0 if none is needed."""
         if not self.history.ends_ms:
             return 0
+        # The root sums all usage. If it has neither charges nor history, a reset changes nothing.
         root = self._rows[ROOT]
         if self.used[root].any() or self.held[root].any():
             return self.history.ends_ms
@@ -256,6 +267,7 @@ class Quotas:
             return
         _set_or_remove(self.specs, row, spec, present=spec != NO_QUOTA_SPEC)
         _set_or_remove(self.soft, row, None, present=spec.soft)
+        # The root, row 0, has no parent to take a share of.
         _set_or_remove(self.nominal_shares, row, None, present=spec.nominal_from_parent and row > 0)
         _set_or_remove(self.agent_usage.nested, row, None, present=spec.nested_agent_limits)
         _set_or_remove(self.burstable, row, None, present=spec.burst > 0)
@@ -266,9 +278,11 @@ class Quotas:
         self.agent_usage.set_limits(row, to_columns(spec.agent_limits), spec.agent_allocations_max)
         self.adjustments.replace(row, spec.adjustments)
         has_lending = bool(spec.nominal or spec.borrowing or spec.lending)
-        if has_lending or row in self.lending.configured_rows:
+        if has_lending or row in self.lending.configured_rows:  # Old settings must be cleared too.
             if not self.lending.active:
-                self.lending.load[:] = self.used + self.held  # No quota is private yet.
+                # Loads are not maintained while lending is off. No quota is private yet, so each
+                # load is simply the subtree's usage.
+                self.lending.load[:] = self.used + self.held
             self.set_lending(row, to_columns(spec.nominal), to_columns(spec.borrowing), to_columns)
             self.lending.mark_configured(row, has_rules=has_lending)
         self.lending.soft_root = self._rows[ROOT] in self.soft
@@ -285,7 +299,7 @@ class Quotas:
         self.lending.configure(
             list(self.chain(row)),
             nominal,
-            {} if spec.soft else borrowing,
+            {} if spec.soft else borrowing,  # A soft quota's borrowing limit is not enforced.
             to_columns(spec.lending),
         )
 
@@ -306,12 +320,14 @@ class Quotas:
             return self.overruns.get(row, 0)
         if row not in self.bursts:
             return 0
+        # `until_ms` is set only during a burst. `full_ms` is when a whole burst is available again.
         return self.bursts[row].until_ms or self.bursts[row].full_ms
 
     def remove(self, row: int) -> None:
         """Remove a quota that has no allocations or children."""
         assert not self.allocations[row], "cannot remove a quota that has allocations"
         assert not self.child_counts[row], "cannot remove a quota that has children"
+        # Take the quota out of the spec indexes. The default spec has no amounts to convert.
         self.set_spec(row, NO_QUOTA_SPEC, lambda _: {})
         self.lending.clear_row(row)
         self.history.clear_row(row)
@@ -365,7 +381,7 @@ class Quotas:
             self.rescale_history()
 
     def rescale_history(self) -> None:
-        """Rescale the usage history if its weights have grown too large. Call after a charge."""
+        """Rescale the usage history if its decay weights have grown too large. Call after a charge."""
         if self.history.needs_rescale():
             self.configure_history(self.history.half_life_ms, self.history.reset)
 
@@ -405,7 +421,10 @@ class Quotas:
         free_rows: list[int],
         weights: list[int],
     ) -> None:
-        """Load the tree structure from a snapshot. The caller restores limits and usage."""
+        """Load the tree structure from a snapshot. The caller restores limits and usage.
+
+        `order` lists the occupied rows in creation order.
+        """
         count = len(names)
         self.names = list(names)
         self.parents = array("q", parents)
@@ -416,7 +435,7 @@ class Quotas:
         self.weights = list(weights)
         self._rows = {names[row]: row for row in order}
         self.implicit_count = sum(implicit)
-        self.mark_all_used(0)
+        self.mark_all_used(0)  # This sizes `last_used_ms`. The caller restores the real times.
         self.child_rows = {}
         for row in order:
             if parents[row] >= 0:

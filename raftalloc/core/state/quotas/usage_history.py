@@ -9,7 +9,8 @@ Sampled every s ms, this is Kueue's `usage = (1 - A) * usage + A * charged` with
 half_life)` (KEP-4136). Up to a common factor, it is also the decayed usage of Slurm and KAI.
 
 The implementation uses forward decay (Cormode et al., ICDE 2009), so stored values need no periodic
-update. With w(t) = 2^(t / half_life), or w(t) = t under a reset:
+update: later charges get larger *weights* instead. These are unrelated to fair-share weights. Time t is
+measured from a *landmark*. With w(t) = 2^(t / half_life), or w(t) = t under a reset:
 
     usage(t) = (charged(t) * w(t) - offset) / w(t)
     offset   = sum over changes of delta * w(time of change)
@@ -64,12 +65,12 @@ _ROOTS: Final = _roots()
 
 def power_of_two(numerator: int, denominator: int) -> int:
     """Return 2^(numerator / denominator) in fixed point, rounded down and monotonic."""
-    doublings, rest = divmod(numerator, denominator)
-    bits = (rest << _EXPONENT_BITS) // denominator
+    doublings, remainder = divmod(numerator, denominator)
+    fraction_bits = (remainder << _EXPONENT_BITS) // denominator
     result = FIXED_ONE
     # Multiply by 2^(1/2), 2^(1/4), ... for each bit that is set in the exponent's binary fraction.
     for bit, root in enumerate(_ROOTS, 1):
-        if bits >> (_EXPONENT_BITS - bit) & 1:
+        if fraction_bits >> (_EXPONENT_BITS - bit) & 1:
             result = result * root // FIXED_ONE
     return result << doublings
 
@@ -77,8 +78,13 @@ def power_of_two(numerator: int, denominator: int) -> int:
 class UsageHistory:
     """Forward-decay offsets by quota row, relative to the landmark time `since_ms`.
 
-    `ends_ms` is the next reset, or 0 if none. It is derived, as are `enabled` and the cached
-    weights.
+    Attributes:
+        half_life_ms: The half-life, or 0 for no decay.
+        reset: The calendar period after which usage is forgotten, or 0 for none.
+        now_ms: The time at which charges are recorded.
+        offsets: The module's `offset` of each subtree, by kind column.
+        enabled: Whether there is a half-life or a reset. Derived.
+        ends_ms: The time of the next reset, or 0 if none. Derived.
     """
 
     __slots__ = (
@@ -164,8 +170,9 @@ class UsageHistory:
         separately so that subtrees still sum exactly. `charged` must hold all current charges by
         row.
         """
+        # Usage scaled by the old weight must be read before the settings and the landmark change.
         old_weight = self.weight(self.now_ms) if self.enabled else 0
-        used = self._used_by_row(charged) if old_weight else {}
+        old_usage = self._scaled_usage_by_row(charged) if old_weight else {}
         self.half_life_ms = half_life_ms
         self.reset = reset
         self.enabled = bool(half_life_ms or reset)
@@ -173,11 +180,12 @@ class UsageHistory:
         self.offsets = {}
         weight = self.weight(self.now_ms) if self.enabled else 0
         if not weight:
-            return  # A new period starts with no usage.
+            return  # History is off, or a reset period begins: there w(0) = 0 and there is no usage.
         for row, amounts in charged.items():
             self.offsets[row] = {kind: amount * weight for kind, amount in amounts.items()}
-        # These offsets mean no historical usage. Subtract each quota's, converted to the new weight.
-        for row, direct_usage in _direct_amounts(used, parents).items():
+        # With offset = charged * weight, historical usage is zero. Lowering an offset raises it, so
+        # subtract each quota's old usage, converted to the new weight, all the way up to the root.
+        for row, direct_usage in _direct_amounts(old_usage, parents).items():
             for kind, amount in direct_usage.items():
                 rescaled = amount * weight // old_weight
                 ancestor = row
@@ -196,8 +204,8 @@ class UsageHistory:
         self.ends_ms = next_period_start(self.reset, since_ms) if self.reset else 0
         self._weights.clear()
 
-    def _used_by_row(self, charged: Mapping[int, Amounts]) -> dict[int, Amounts]:
-        rows = {**charged, **self.offsets}
+    def _scaled_usage_by_row(self, charged: Mapping[int, Amounts]) -> dict[int, Amounts]:
+        rows = {**charged, **self.offsets}  # The quotas with current charges or with history.
         return {row: self.scaled_usage(row, charged.get(row, {}), self.now_ms) for row in rows}
 
 

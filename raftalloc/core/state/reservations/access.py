@@ -1,8 +1,8 @@
 """Decide which reservations a request may *draw* from, that is, allocate from.
 
 A request gives an ID or a name. An ID can stand for a booked reservation (`ReservationMade`) or for a
-template that books them (`ReservationDefined`); a `booking` here is either event. Only templates have
-names.
+template that books them (`ReservationDefined`); a `booking` here is either event. A template is a
+recurring, conditional or named reservation. Only templates have names.
 """
 
 from __future__ import annotations
@@ -26,18 +26,20 @@ def may_draw(
 ) -> bool:
     """Return whether a caller may allocate from a reservation.
 
-    Its owner may, and so may the quotas that it is shared with. A named reservation is also open to
-    its own quota.
+    The principal that made it may, and so may any agent type under a quota that it is shared with. A
+    named reservation is also open to the subtree of its own quota.
     """
     if booking.principal == principal:
         return True
     quotas = booking.shared_with
     if _name(state, booking):
         quotas = (*quotas, booking.agent_type)
+    # `tenant_names` gives the agent type and the quotas above it.
     return any(quota in quotas for quota in state.tenant_names(agent_type))
 
 
 def _name(state: State, booking: ReservationMade | ReservationDefined) -> str:
+    """Return a template's name, or that of the template that booked a reservation; empty if none."""
     if isinstance(booking, ReservationMade):
         return state.templates.name(booking.template_id)
     return booking.name
@@ -50,6 +52,7 @@ def resolve_name(state: State, command: Allocate, principal: str) -> int:
     then the oldest reservation that the caller may draw from.
     """
     by_quota = state.templates.by_name.get(command.reservation, {})
+    # These need no `may_draw` check: a named reservation is open to its own quota's subtree.
     for quota in state.tenant_names(command.agent_type):
         if quota in by_quota:
             return by_quota[quota].event.reservation_id
@@ -58,7 +61,7 @@ def resolve_name(state: State, command: Allocate, principal: str) -> int:
         for template in work.counted(by_quota.values(), 5)
         if may_draw(state, template.event, principal, command.agent_type)
     ]
-    return min(usable_ids, default=UNKNOWN_NAME)
+    return min(usable_ids, default=UNKNOWN_NAME)  # IDs ascend, so the lowest is the oldest.
 
 
 def find_booking(state: State, command: Allocate, principal: str) -> tuple[Vector, int] | None:
@@ -75,7 +78,7 @@ def find_booking(state: State, command: Allocate, principal: str) -> tuple[Vecto
     if not may_draw(state, event, principal, command.agent_type):
         return None
     if isinstance(event, ReservationMade):
-        return event.demand, max(0, event.end_ms - event.start_ms)
+        return event.demand, max(0, event.end_ms - event.start_ms)  # `end_ms` is 0 if endless.
     return event.demand, event.duration_ms
 
 

@@ -5,6 +5,9 @@ bookings that overlap in time. That is the maximum of a step function, which ris
 amount at its start and falls at its end. For example, 4 cores from 1:00 to 3:00 and 2 cores from
 2:00 to 4:00 give the levels 4, 6, 2 and 0, with a peak of 6.
 
+A reservation is *upcoming* until its window starts, and *open* from then on. The quota peaks count only
+upcoming ones, because an open one is already charged to its quota as used or held.
+
 The index is derived. The order of its entries can differ between replicas, and no result depends
 on it.
 """
@@ -28,7 +31,7 @@ class Booking(NamedTuple):
 
     Attributes:
         quota: The row of the quota that it is charged to.
-        row: Fleet row, or -1 if it is *unplaced*: no supplier can serve it.
+        row: Its supplier's fleet row, or -1 if it is *unplaced*: no supplier can serve it.
         slot: Which resource: a kind column, or `~number` for a GPU, so that GPU 0 is -1.
         start_ms: 0 once the reservation is open.
     """
@@ -72,7 +75,10 @@ class Steps(NamedTuple):
 
 
 def accumulate(keys: Column, times: Column, deltas: Column) -> Steps:
-    """Sum timed changes into one step function per key, each starting from 0."""
+    """Sum timed changes into one step function per key, each starting from 0.
+
+    The steps are sorted by key and then by time.
+    """
     order = np.lexsort((times, keys))
     keys = keys[order]
     times = times[order]
@@ -97,9 +103,11 @@ class Bookings:
     - `_quota_steps`, for `quota_peak`, until any change: a step function and its running maximum, by
       quota row and kind column.
     - `_quota_peaks`, for `quota_peaks`, which recomputes only `_changed_quotas` and their ancestors.
+      A cell of -1 is not computed.
     """
 
     def __init__(self) -> None:
+        # One row per field of `Booking`. `columns` holds views of those rows, and sees every write.
         self._table = np.zeros((len(Booking._fields), 0), np.int64)
         self.columns = BookingColumns(*self._table)
         self._unused: list[int] = []
@@ -115,12 +123,18 @@ class Bookings:
 
     def replace(self, reservation_id: int, bookings: Sequence[Booking]) -> None:
         """Replace a reservation's bookings, in amortized constant time."""
-        old = self._entries.pop(reservation_id, [])
-        if any(booking.row < 0 for booking in bookings) or (self.columns.row[old] < 0).any():
+        old_entries = self._entries.pop(reservation_id, [])
+        if (
+            any(booking.row < 0 for booking in bookings)
+            or (self.columns.row[old_entries] < 0).any()
+        ):
             self.awaited_rows = None
-        changed = *self.columns.quota[old].tolist(), *(booking.quota for booking in bookings)
-        self._changed_quotas.update(dict.fromkeys(changed))
-        for entry in old:
+        affected_quotas = (
+            *self.columns.quota[old_entries].tolist(),
+            *(booking.quota for booking in bookings),
+        )
+        self._changed_quotas.update(dict.fromkeys(affected_quotas))
+        for entry in old_entries:
             self._table[:, entry] = 0
             self._unused.append(entry)
         for booking in bookings:
@@ -158,10 +172,14 @@ class Bookings:
     def during(
         self, from_ms: int, until_ms: int, among: NDArray[np.bool_] | None = None
     ) -> BookingColumns:
-        """Return the placed bookings that are open or overlap `[from_ms, until_ms)`."""
+        """Return the bookings that are open or overlap `[from_ms, until_ms)`.
+
+        `among` is a mask of the entries to consider. By default, these are the placed ones.
+        """
         columns = self.columns
         among = columns.row >= 0 if among is None else among
         overlaps = (columns.start_ms < until_ms) & (columns.end_ms > from_ms)
+        # Unused entries start at 0 too, but have no amount.
         is_open = (columns.start_ms == 0) & (columns.amount > 0)
         return self.select(np.flatnonzero((overlaps | is_open) & among))
 
@@ -179,16 +197,20 @@ class Bookings:
         until_ms: int,
         in_subtree: Callable[[int, int], bool],
     ) -> int:
-        """Return the peak of a subtree's upcoming bookings that overlap `[from_ms, until_ms)`."""
+        """Return the peak of a subtree's upcoming bookings of one kind within `[from_ms, until_ms)`.
+
+        `quota` is the row of the subtree's top, and `in_subtree(row, ancestor)` tests membership.
+        """
         if (quota, column) not in self._quota_steps or until_ms <= from_ms:
             bookings = self._upcoming(column)
             inside = [row for row in np.unique(bookings.quota).tolist() if in_subtree(row, quota)]
-            amounts = bookings.amount * np.isin(bookings.quota, inside)
+            amounts = bookings.amount * np.isin(bookings.quota, inside)  # 0 outside the subtree.
             # The interval is empty or reversed for an allocation that is past its end, but whose timer
             # has yet to fire. Bookings that overlap it all span it, so their sum is their peak.
             if until_ms <= from_ms:
                 overlaps = (bookings.start_ms < until_ms) & (bookings.end_ms > from_ms)
                 return int(amounts[overlaps].sum())
+            # Every slot equals `column`, so this is a single step function.
             steps = _to_steps(bookings, bookings.slot, amounts)
             self._quota_steps[quota, column] = steps, np.maximum.accumulate(steps.levels)
         steps, peak_so_far = self._quota_steps[quota, column]
@@ -196,6 +218,7 @@ class Bookings:
         if len(peak_so_far) and from_ms <= steps.times.item(0):
             end = int(steps.times.searchsorted(until_ms))
             return int(peak_so_far.item(end - 1)) if end else 0
+        # `first` is the first step after `from_ms`, and `end` the first at or after `until_ms`.
         first, end = steps.times.searchsorted((from_ms + 1, until_ms)).tolist()
         # The step before `first` is the one in force at `from_ms`.
         return int(steps.levels[max(first - 1, 0) : end].max(initial=0))
@@ -224,7 +247,9 @@ class Bookings:
         """
         columns = self.columns
         parent_of = np.array(parents)
+        # Take the upcoming bookings of kinds. Quotas do not limit individual GPUs.
         entries = np.flatnonzero((columns.start_ms > 0) & (columns.slot >= 0))
+        # The quota that each booking is credited to so far. It climbs towards the root.
         quotas = columns.quota[entries]
         slots = columns.slot[entries]
         depths = _depths(parent_of)
@@ -246,7 +271,7 @@ class Bookings:
 
 
 def peak_amount(bookings: BookingColumns) -> int:
-    """Return the largest total of bookings that coincide."""
+    """Return the largest total of bookings that overlap in time and have the same slot."""
     return int(_to_steps(bookings, bookings.slot, bookings.amount).levels.max(initial=0))
 
 
