@@ -33,6 +33,7 @@ order.
 RETENTION_MS = 600_000
 """Retention of idle sessions and of keyed outcomes, on the cluster clock."""
 TOMBSTONE_MS = 86_400_000
+"""How long an expired key is still recognized, so that a late retry is rejected instead of applied."""
 GAP_MS_MIN = 1_000
 """Shorter leader outages are negligible against `RETENTION_MS` and do not extend it."""
 SESSIONS_MAX = 16_384
@@ -66,7 +67,11 @@ class KeyedOutcome(NamedTuple):
 
 
 class Sessions:
-    """Sessions by ID and idempotency keys by hash, each ordered by last use."""
+    """Sessions by ID, and idempotency keys and their tombstones by stored key.
+
+    Sessions are in order of last use, and the others of their command's time, so expiry reads only the
+    front of each.
+    """
 
     def __init__(self) -> None:
         self.sessions: OrderedDict[int, Session] = OrderedDict()
@@ -92,7 +97,7 @@ class Sessions:
             self.keys[answered.key] = KeyedOutcome(answered, index, now_ms)
             self.count_key(answered.key, +1)
         session = self.sessions.get(answered.session)
-        if session is None:
+        if session is None:  # The command has no session, or that has ended.
             return
         session.outcomes.add(
             answered.sequence,
@@ -111,13 +116,14 @@ class Sessions:
         """Restart a session's retention and raise its floor, after outcomes were added to it."""
         session.used_ms = now_ms
         self.sessions.move_to_end(session.session)
-        # Evict by sequence number, not arrival count, so that other commands cannot push out one
-        # that is still in flight within the window.
+        # The window is measured in sequence numbers, not in outcomes stored, so a command that is
+        # delayed stays valid until its client is `SEQUENCE_WINDOW` calls ahead.
         window_floor = session.outcomes.max_sequence - SEQUENCE_WINDOW
         session.floor = max(session.floor, window_floor, acknowledged)
         session.outcomes.evict(session.floor)
 
     def count_key(self, key: str, delta: int) -> None:
+        """Adjust the key count of the principal in a stored key. A bare hash counts under ""."""
         principal, _, _ = key.rpartition("/")
         _adjust_count(self.key_counts, principal, delta)
 
@@ -136,7 +142,7 @@ class Sessions:
             if key.endswith(OPEN_SESSION_SUFFIX):
                 self.count_key(key, -1)
             else:
-                self.tombstones[key] = keyed.at_ms
+                self.tombstones[key] = keyed.at_ms  # It stays in `key_counts`.
         while self.tombstones:
             key, at_ms = next(iter(self.tombstones.items()))
             if at_ms >= before_ms - TOMBSTONE_MS:
@@ -146,6 +152,7 @@ class Sessions:
 
     def extend_retention(self, gap_ms: int, now_ms: int) -> None:
         """Extend retention by an outage in which clients could not retry. O(sessions + keys)."""
+        # Shifting every time alike keeps the order. None may move into the future.
         for session in self.sessions.values():
             session.used_ms = min(session.used_ms + gap_ms, now_ms)
         for key, (answered, index, at_ms) in self.keys.items():
@@ -192,6 +199,7 @@ def rejection_of(answered: Answered) -> Rejection | None:
 
 
 def _adjust_count(counts: Counter[str], principal: str, delta: int) -> None:
+    """Change a count, keeping no zeros, so that past principals use no memory."""
     counts[principal] += delta
     if not counts[principal]:
         del counts[principal]

@@ -1,7 +1,9 @@
 """Reference-counted string interning, which lets tables store strings as integers.
 
-ID 0 is permanently the empty string. Unreferenced strings are collected lazily because agents tend
-to return. Once the pool is large, `sweep` advances a cursor over two IDs per released reference and
+ID 0 is permanently the empty string. An ID is *unreferenced* while its count is 0, but keeps its
+string, because the same agent IDs tend to be used again. Only a sweep makes it *free* for another.
+
+Once the pool is large, `sweep` advances a cursor over two IDs per released reference and
 frees the unreferenced ones. `sweep_periodically` advances the same cursor in a pool of any size.
 Freed IDs are reused in LIFO order. All of this is replicated state, so every replica assigns the same
 IDs.
@@ -50,7 +52,10 @@ class StringPool:
         free: Sequence[int] = (),
         sweep: Sequence[int] = (0, 0),
     ) -> None:
-        """Create an empty pool, or restore one from the output of `to_snapshot`."""
+        """Create an empty pool, or restore one from the output of `to_snapshot`.
+
+        `texts` and `references` are indexed by ID. `free` is a stack of IDs, whose last is reused first.
+        """
         self._texts = list(texts)
         self._references = array("q", references)
         self._free = list(free)
@@ -59,7 +64,7 @@ class StringPool:
         for string_id in free:
             self._references[string_id] = _FREE
         self._ids = _IdMap(zip(self._texts, range(len(self._texts)), strict=True))
-        self._ids[""] = 0  # Free IDs also hold the empty string.
+        self._ids[""] = 0  # Free IDs also hold "", so one of them may have overwritten this.
 
     def acquire(self, text: str) -> int:
         """Add a reference to a string and return its ID."""
@@ -94,9 +99,10 @@ class StringPool:
         used, inverse = distinct(indices)
         unique_texts = select_strings(texts, used)
         unique_ids = list(map(self._ids.__getitem__, unique_texts))
-        if -1 in unique_ids:
+        if -1 in unique_ids:  # Some are new, so take the slower path that assigns IDs.
             unique_ids = list(map(self._intern, unique_texts))
         string_ids = np.array(unique_ids, np.int64)[inverse]
+        # This updates the counts in place. Unlike `+=`, `add.at` counts a repeated ID each time.
         np.add.at(np.frombuffer(self._references, np.int64), string_ids, 1)
         return string_ids
 
@@ -116,6 +122,7 @@ class StringPool:
         if self._released < SWEEP_INTERVAL:
             return
         if len(self._texts) - len(self._free) > SWEEP_MIN_SIZE:
+            # Visiting more IDs than were released lets the sweep outpace the garbage.
             self._free_unreferenced(2 * self._released)
         self._released = 0
 
@@ -136,6 +143,7 @@ class StringPool:
         size = np.flatnonzero(is_assigned).item(-1) + 1
         del self._texts[size:]
         del self._references[size:]
+        # Descending, because `_intern` pops from the end.
         self._free = np.flatnonzero(~is_assigned[:size])[::-1].tolist()
 
     def _free_unreferenced(self, count: int) -> None:

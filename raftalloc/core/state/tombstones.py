@@ -19,7 +19,10 @@ from raftalloc.core.model.records import EndedRecord
 TOMBSTONES_MAX: Final = 16_384
 _LAYOUT: Final = Layout(EndedRecord)
 _ID, _REASON, _AT_MS, _REPLACEMENT = range(4)
-"""The rows of the ring, in the order of the fields of `EndedRecord`."""
+"""The rows of the ring, in the order of the fields of `EndedRecord`. Each tombstone is one column.
+
+A reason is stored as its ID in `_reasons`. A replacement is the allocation that took over, or 0.
+"""
 
 
 class Tombstones:
@@ -67,6 +70,7 @@ class Tombstones:
 
     def get(self, ended_id: int) -> EndedRecord | None:
         """Return an ID's tombstone, or None if it has none."""
+        # Unwritten columns hold garbage. Once the ring is full, the slice covers all of it.
         (positions,) = (self._ring[_ID, : self._count] == ended_id).nonzero()
         if not len(positions):
             return None
@@ -75,15 +79,18 @@ class Tombstones:
 
     def reasons_at(self, at_ms: int) -> list[str]:
         """Return the reasons of the tombstones with this end time, oldest first."""
+        # Rotate the oldest to the front. Until the ring is full, this is a whole turn and changes nothing.
         _, reasons, times, _ = np.roll(self._ring[:, : len(self)], -self._count, axis=1)
         return [self._reasons.table[reason] for reason in reasons[times == at_ms].tolist()]
 
     def columns(self) -> RecordColumns:
         """Return a copy of all tombstones as `EndedRecord` columns, oldest first."""
+        # Until the ring is full, this is its length, and the first slice below is empty.
         oldest = self._count % TOMBSTONES_MAX
         ordered = np.concatenate(
             [self._ring[:, oldest : len(self)], self._ring[:, :oldest]], axis=1
         )
+        # `RecordColumns` takes a tuple of arrays per field. These fields need only one each.
         streams = {
             field.name: (column,) for field, column in zip(_LAYOUT.fields, ordered, strict=True)
         }

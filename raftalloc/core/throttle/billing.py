@@ -43,6 +43,7 @@ from raftalloc.core.throttle.callers import ALLOCATION_RANK, Route
 
 
 def new_meter(route: Route, holder: str = "", principal: str = "") -> CallsBilled:
+    """Return an empty meter for a route's payer. Without a holder, it serves only to look up budgets."""
     return CallsBilled(
         route.provider.name,
         holder,
@@ -56,6 +57,7 @@ def new_meter(route: Route, holder: str = "", principal: str = "") -> CallsBille
 
 
 def is_budgeted(state: State, route: Route) -> bool:
+    """Return whether any budget can reject the calls on a route."""
     return (
         state.rules.billed_calls
         and bool(state.budgets.by_row)
@@ -66,10 +68,14 @@ def is_budgeted(state: State, route: Route) -> bool:
 def read_meter(
     state: State, route: Route | Rejection, command: DrawRate, renewed: RateDrawn
 ) -> Iterator[CallsBilled]:
-    """Charge a draw's usage to the payer of its earlier grants, and keep only the hold that it renews."""
+    """Charge a draw's usage to the payer of its earlier grants, and keep only the hold that it renews.
+
+    `renewed` is the draw's record before any new grant. `reported` and `estimated` below are the meter's
+    new totals: the usage that the provider confirmed, and the usage that is only estimated.
+    """
     meter = _find_meter(state, route, command, renewed)
     reading = command.billing
-    if meter is None or command.sequence <= meter.sequence:
+    if meter is None or command.sequence <= meter.sequence:  # Not billed, or billed already.
         return
     # A rejected draw by an unknown holder leaves no record, so what it would keep is charged instead.
     if isinstance(route, Rejection) and renewed.fresh:
@@ -80,7 +86,7 @@ def read_meter(
         reported = reading.reported
         estimated = reading.estimated
         held = reading.keep
-    else:
+    else:  # The holder sends no totals, so all is estimated from the rate limit's cost.
         reported = ()
         estimated = add_costs(meter.estimated_total, cost_to_bill(renewed.charged))
         held = cost_to_bill(renewed.held)
@@ -96,6 +102,7 @@ def _find_meter(
         return None
     meter = state.meters.find(record.name, record.holder)
     reading = command.billing
+    # A meter outlives its holder, so another principal may have taken the same holder ID since.
     if meter is None or meter.principal != record.principal:
         if isinstance(route, Rejection):
             return None
@@ -108,7 +115,7 @@ def _find_meter(
         itemized=reading.itemized,
         reported_total=reading.confirmed_reported,
         estimated_total=reading.confirmed_estimated,
-        revocable=(),
+        revocable=(),  # Estimates from before this point can no longer be taken back.
     )
 
 
@@ -119,6 +126,9 @@ class FundedCalls:
         rejection: Set if the first call cannot be paid for.
         blocked: Set if it must wait for other calls' budget holds.
         want: The largest grant to request from the rate limits.
+
+    `need` is the smallest useful grant, and `extra` is the rest of `want`. Both are costs, and each has a
+    matching bill.
     """
 
     def __init__(
@@ -131,7 +141,7 @@ class FundedCalls:
             self.want = max_costs(command.need, command.want)
             need_bill = command.billing.need
             want_bill = command.billing.want
-        else:
+        else:  # A permit is for one call, so it has no extra.
             need = command.cost
             self.want = command.cost
             need_bill = command.usage
@@ -139,13 +149,15 @@ class FundedCalls:
         self.rejection = None
         self.blocked = None
         if not (state.rules.billed_calls and self.want):
-            return
+            return  # Nothing will be billed or granted, so the fields below are never read.
         extra = subtract_costs(self.want, need)
         # `need` is paid for entirely or not at all. The extra calls are assumed to cost the same each.
+        # If the client sent no bill, it is estimated from the cost.
         self._need_bill = need_bill or cost_to_bill(need)
         want_bill = want_bill or cost_to_bill(self.want)
         self._extra_bill = subtract_costs(want_bill, self._need_bill)
         self._needed_calls = _calls(need)
+        # Extra tokens without requests count as one call.
         self._extra_calls = max(1, _calls(extra))
         self._payer = new_meter(route, principal=principal)
         funding = budgets.fund(
@@ -174,6 +186,7 @@ class FundedCalls:
         payer = self._payer
         # Estimates that one payer was charged for must not be refunded to another.
         is_same_payer = _payer_of(meter) == _payer_of(payer)
+        # The meter passes to this draw's payer, and keeps its totals.
         yield replace(
             payer,
             holder=record.holder,
@@ -193,6 +206,7 @@ class FundedCalls:
         """Hold a granted permit's token estimate, or charge it if it has no `hold_ms`."""
         if not self._state.rules.billed_calls:
             return
+        # The request itself is charged at once in either case.
         held: Vector = ()
         if command.hold_ms:
             held = tuple(
@@ -208,7 +222,11 @@ class FundedCalls:
 
 
 def settle_permit(state: State, command: SettlePermit) -> Iterator[CallsBilled]:
-    """Replace an open permit's estimate with its bill."""
+    """Replace an open permit's estimate with its bill.
+
+    The bill comes from the first of these that applies: the usage that the client sent, nothing for a
+    rejected call, the measured cost, and the estimate.
+    """
     meter = state.meters.active.get((command.name, command.permit_id))
     feedback = command.feedback
     if meter is None:
@@ -216,6 +234,7 @@ def settle_permit(state: State, command: SettlePermit) -> Iterator[CallsBilled]:
     estimate = add_costs(meter.estimated_total, meter.held)
     requests = tuple((dimension, amount) for dimension, amount in estimate if dimension == REQUESTS)
     if command.has_usage:
+        # The request is billed even if the usage omits it. An empty usage cancels the whole bill.
         bill = max_costs(command.usage, requests) if command.usage else ()
         is_estimated = command.usage_estimated
     elif feedback.rate_limited or feedback.billing_error:  # The provider rejected the call.
@@ -237,6 +256,7 @@ def _payer_of(meter: CallsBilled) -> tuple[object, ...]:
 
 
 def _calls(cost: Vector) -> int:
+    """Return the number of requests in a cost."""
     return dict(cost).get(REQUESTS, 0)
 
 

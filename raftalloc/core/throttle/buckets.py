@@ -54,7 +54,7 @@ _RETIRED_MAX: Final = 2 * RATES_MAX
 def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> Limit:
     """Return a scope's state, refilled up to `now_ms`."""
     limit = provider.limits.get(scope)
-    if limit is None:
+    if limit is None:  # A derived limit or a tenant's copy is stored only once it is used.
         limit = reconfigure(provider, Limit(scope, updated_ms=now_ms), provider.spec(scope))
     if _is_as_configured(provider, limit):
         buckets = [_carry_over(bucket, limit, now_ms) for bucket in limit.buckets]
@@ -62,7 +62,8 @@ def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> 
         fields_after_buckets = limit[4:]
         return Limit(scope, limit.spec, now_ms, tuple(buckets), *fields_after_buckets)
     if limit.leased_spec.rates and limit.leased_spec != limit.spec:
-        # An earlier set-aside returns to the buckets when its last lease ends.
+        # Leases from an earlier configuration may still reduce the rate. Refill up to the end of the
+        # last one first, which drops them, so that only the time after it gets the restored rate.
         end_ms = max((until_ms for _, until_ms in limit.leases), default=limit.updated_ms)
         limit = _refill(state, provider, limit, min(end_ms, now_ms))
     return _refill(state, provider, limit, now_ms)
@@ -71,9 +72,12 @@ def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> 
 def _is_as_configured(provider: Provider, limit: Limit) -> bool:
     """Return whether `_refill` would rebuild the same buckets, so that only their levels change."""
     spec = limit.spec
+    # The rate is reduced by a set-aside, present or still leased, or by an AIMD cut.
     is_reduced = spec.fallback_percent or limit.leased_spec.rates or provider.health.percent < 100
+    # A limit without rates is deleted, or derived from the allocations.
     if is_reduced or limit.retired or not spec.rates:
         return False
+    # The stored buckets may still reflect a reduction that has ended.
     for rate, bucket in zip(spec.rates, limit.buckets, strict=True):
         if (
             bucket.rate != rate.amount * MILLI
@@ -92,10 +96,10 @@ def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limi
         buckets = _unreserved_buckets(state, provider, limit, now_ms)
         return limit._replace(updated_ms=now_ms, buckets=buckets)
     if scope.startswith(ALLOCATION_PREFIX):
-        initial = _allocation_buckets(state, provider, int(scope.removeprefix(ALLOCATION_PREFIX)))
+        rebuilt = _allocation_buckets(state, provider, int(scope.removeprefix(ALLOCATION_PREFIX)))
     else:
-        initial = _configured_buckets(provider, limit)
-    buckets = tuple(_carry_over(bucket, limit, now_ms) for bucket in initial)
+        rebuilt = _configured_buckets(provider, limit)
+    buckets = tuple(_carry_over(bucket, limit, now_ms) for bucket in rebuilt)
     retired = [
         bucket.with_level(bucket.level + bucket.rate * elapsed_ms) for bucket in limit.retired
     ]
@@ -122,8 +126,9 @@ def _carry_over(bucket: Bucket, limit: Limit, now_ms: int) -> Bucket:
 def reconfigure(provider: Provider, limit: Limit, spec: LimitSpec) -> Limit:
     """Change an up-to-date limit's configuration without adding tokens.
 
-    A bucket keeps its level. One that replaces another period takes over that bucket's level. Only
-    a bucket that adds a constraint starts full.
+    A bucket with the same dimension and period keeps its level. A new one takes the lowest balance of
+    the removed buckets of its dimension, as when 100 per minute becomes 6,000 per hour. Otherwise it
+    starts full.
     """
     limit = limit._replace(spec=spec)
     old = {_key(bucket): bucket for bucket in (*limit.retired, *limit.buckets)}
@@ -137,7 +142,8 @@ def reconfigure(provider: Provider, limit: Limit, spec: LimitSpec) -> Limit:
         else:
             replaced = [bucket.tokens for bucket in removed if bucket.dimension == new.dimension]
             buckets.append(new.with_tokens(min(replaced, default=new.burst)))
-    # A retired bucket sees no settlements, so it is charged for the current holds now.
+    # A retired bucket sees no settlements, so it is charged for the current holds now, unless it was
+    # retired, and so charged, earlier.
     retired = tuple(
         bucket.charge(limit.held_in(bucket)) if bucket in limit.buckets else bucket
         for bucket in removed
@@ -160,7 +166,8 @@ def settle_hold(
 ) -> Limit:
     """Replace the token hold of `old` with that of `new`, and subtract `charged` from the levels.
 
-    A prepaid part has already left the levels, so the old one is refunded and the new one is taken.
+    `old` and `new` are one holder's successive records, or None if it has no hold on this limit. A
+    prepaid part has already left the levels, so the old one is refunded and the new one is taken.
     """
     held = add_costs(subtract_costs(limit.held, occupied(old)), occupied(new))
     old_prepaid = old.prepaid if old else ()
@@ -207,13 +214,17 @@ def earliest_ms(limits: Iterable[Limit], cost: Vector) -> int:
         for bucket in limit.buckets:
             if amount := amounts.get(bucket.dimension):
                 fastest = bucket._replace(rate=full_rates.get(_key(bucket), bucket.rate))
+                # Prepaid tokens return to the level if they go unused.
                 needed = amount - prepaid.get(bucket.dimension, 0)
                 longest = max(longest, fastest.wait_ms(needed))
     return min(longest, DURATION_MS_MAX)
 
 
 def max_cost(limit: Limit) -> dict[str, int]:
-    """Return the largest admissible cost in each limited dimension, ignoring temporary cuts."""
+    """Return the largest admissible cost in each limited dimension, ignoring temporary cuts.
+
+    The unreserved limit has no configured rates, so it bounds nothing: it grows when allocations end.
+    """
     if limit.scope.startswith(ALLOCATION_PREFIX):
         return {bucket.dimension: bucket.burst for bucket in limit.buckets}
     largest: dict[str, int] = {}
@@ -225,7 +236,10 @@ def max_cost(limit: Limit) -> dict[str, int]:
 
 
 def refill_ms(limits: Iterable[Limit]) -> int:
-    """Return the shortest time in which a bucket refills its burst, up to a minute."""
+    """Return the shortest time in which a bucket refills its burst, up to a minute.
+
+    Clients pace their draws by it, since a full bucket loses its refill until use is reported.
+    """
     shortest_ms = MINUTE_MS
     for limit in limits:
         # An allocation or unreserved bucket has its burst rounded down, so it would seem to refill
@@ -245,6 +259,7 @@ def _key(bucket: Bucket) -> tuple[str, int]:
 
 def _configured_buckets(provider: Provider, limit: Limit) -> list[Bucket]:
     """Build full buckets from the configuration, less the fallback set-aside and any AIMD cut."""
+    # AIMD cuts only the provider's own limit, and only its rate.
     percent = provider.health.percent if limit.scope == PROVIDER_SCOPE else 100
     buckets = []
     for rate in limit.spec.rates:
@@ -253,6 +268,7 @@ def _configured_buckets(provider: Provider, limit: Limit) -> list[Bucket]:
         leased = fallback.set_aside(limit.leased_spec, rate)
         aside_refill = max(configured.refill, leased.refill)
         aside_burst = max(configured.burst, leased.burst)
+        # The rate stays positive, because waits and shares are divided by it.
         refill = max(1, (rate.amount * MILLI - aside_refill) * percent // 100)
         burst = max(0, rate.burst - aside_burst)
         buckets.append(Bucket(rate.dimension, rate.period_ms, refill, burst).with_tokens(burst))
@@ -269,6 +285,7 @@ def _unreserved_buckets(
         if whole.dimension == REQUESTS:
             # `reserved` is per minute, and a bucket's rate is per period.
             rate = max(0, (whole.rate * MINUTE_MS - reserved * whole.period_ms) // MINUTE_MS)
+            # The burst shrinks in the same proportion as the rate.
             burst = max(1, whole.burst * rate // whole.rate) if rate else 0
             # A new bucket starts with what remains once the allocations have their full burst.
             reserved_burst = whole.burst - burst
@@ -286,6 +303,7 @@ def _allocation_buckets(state: State, provider: Provider, allocation_id: int) ->
     Its burst is its proportional share of the provider's, up to a minute of its rate. Without a
     request limit on the provider, it is one second of its rate.
     """
+    # In thousandths of a request per minute, which is the unit of a one-minute bucket's rate.
     granted = granted_rates(state, allocation_id).get(provider.name, 0)
     if not granted:
         return []

@@ -1,7 +1,8 @@
 """Decide how much of a draw or permit the caller's budgets can pay for.
 
 A *budget hold* is the estimated bill of calls that were granted but not yet billed. A `meter` says who
-pays for a holder's calls, and `weights` convert a bill's tokens and requests to a budget's unit.
+pays for a holder's calls, and `weights` convert a bill's tokens and requests to a budget's unit. A *tariff*
+is the weights for the budgets of one quota or workflow.
 
 Every *hard* budget that the calls spend is checked; those of soft quotas never reject. The strictest
 decides:
@@ -41,6 +42,7 @@ from raftalloc.core.state.throttle.meters import Weights
 AHEAD_SHARE: Final = 4
 """Beyond its first call, a draw takes at most one part in this many of a budget's free balance."""
 HELD_POLL_MS: Final = 250
+"""When a call that waits for other calls' budget holds should try again."""
 _token_weights: Final = itemgetter(*TOKEN_DIMENSIONS)
 
 
@@ -73,38 +75,42 @@ def fund(
     `need` is empty for a limiter that draws in advance. That is never rejected, but may get no calls.
     """
     if rejection := _check_zero_limit(state, meter):
-        return rejection if need else Funding(0)
-    funded = calls
+        return rejection if need else Funding(calls=0)
+    funded_calls = calls
     margin = COST_MAX
     blocked = None
     is_price_checked = False
     for quota, workflow, account, weights in _hard_accounts(state, meter):
         kind = account.budget.kind
+        # Prices depend only on the model, so one check serves all cost budgets.
         if kind == COST and not is_price_checked:
             if need and (rejection := _check_priced(state, meter, need)):
                 return rejection
             if extra and _check_priced(state, meter, extra):
-                funded = 0
+                funded_calls = 0  # Only the further calls lack a price, so the first may go.
             is_price_checked = True
-        if not weights:
+        if not weights:  # A cost budget, and a model that is free or has no price.
             continue
-        # A call without an estimate still needs a balance.
+        # A call whose estimate weighs nothing still needs a positive balance.
         needed = max(1, spending.weigh(weights, need)) if need else 0
+        # What was delegated or committed to allocations is not available to calls.
         balance = undelegated_balance(state, quota, account, workflow)
         if need and needed > balance:
             return _exceeded(state, quota, workflow, account, needed, balance)
+        # What remains after other calls' holds and this first call.
         unheld = balance - spending.held_for_calls(state, quota, workflow, kind) - needed
         if need and unheld < 0:
             scope = QUOTA_PREFIX + state.quotas.names[quota]
             blocked = blocked or Throttled(BUDGET_HELD, HELD_POLL_MS, scope, kind)
         allowance = max(0, unheld) // AHEAD_SHARE  # What the further calls may spend.
         extra_spending = max(1, spending.weigh(weights, extra))
-        funded = min(funded, calls * allowance // extra_spending)
+        funded_calls = min(funded_calls, calls * allowance // extra_spending)
         # Calls may exceed their estimates by as many tokens as the allowance buys at the highest price.
+        # A budget of requests has no token weights. The others have one for every token dimension.
         highest_weight = max(_token_weights(weights)) if INPUT in weights else 0
         if highest_weight:
             margin = min(margin, allowance // highest_weight)
-    return Funding(funded, margin, blocked)
+    return Funding(funded_calls, margin, blocked)
 
 
 def _hard_accounts(state: State, meter: CallsBilled) -> Iterator[tuple[int, str, Account, Weights]]:
@@ -120,13 +126,17 @@ def _hard_accounts(state: State, meter: CallsBilled) -> Iterator[tuple[int, str,
 
 
 def _check_zero_limit(state: State, meter: CallsBilled) -> Rejection | None:
-    """Reject the calls of a quota that may have none of the provider's rate."""
+    """Reject the calls of a quota if it or an ancestor has a hard limit of 0 on the provider's rate.
+
+    The rate is a resource kind such as `api_quota.NAME`. Without this check, a quota that may not
+    allocate any could still call the provider without an allocation.
+    """
     quotas = state.quotas
     if meter.allocated:  # The allocation was checked against the quota when it was granted.
         return None
     for kind in spending.request_kinds(state, meter.name):
         column = state.kinds.column(kind)
-        if column < 0:
+        if column < 0:  # The kind is unknown, so no quota limits it.
             continue
         for row in quotas.chain(quotas.charged_row(meter.agent_type)):
             if quotas.limit.item(row, column) == 0 and row not in quotas.soft:
@@ -145,9 +155,10 @@ def _check_priced(state: State, meter: CallsBilled, estimate: Vector) -> Rejecti
         return None
     if any(dimension in counts for dimension in TOKEN_DIMENSIONS):
         # One price suffices if the call has no tokens that could be of the other dimension.
+        # `TOKENS` counts those that the caller did not split into input and output.
         may_use_missing = TOKENS in counts or any(dimension in counts for dimension in missing)
         is_priced = len(missing) == 1 and not may_use_missing
-    elif meter.model:
+    elif meter.model:  # Without a token estimate, any price for the model will do.
         is_priced = bool(prices)
     else:  # A call without a model, such as an upload, uses no tokens.
         is_priced = table.has_provider(meter.name)

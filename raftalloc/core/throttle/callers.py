@@ -37,7 +37,13 @@ ALLOCATION_RANK: Final = CRITICAL + 1
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A caller's provider, applicable scopes (narrowest first) and rank in the fair queue."""
+    """A resolved caller.
+
+    Attributes:
+        scopes: The limits that apply, narrowest first.
+        rank: Its class in the fair queue, highest first: its priority, or `ALLOCATION_RANK`.
+        agent_type: The caller's agent type, or its allocation's quota.
+    """
 
     provider: Provider
     scopes: tuple[str, ...]
@@ -48,14 +54,16 @@ class Route:
     model: str = ""
 
     def limits(self, state: State, now_ms: int) -> list[Limit]:
+        """Return the state of each scope, refilled up to `now_ms`."""
         return [current_limit(state, self.provider, scope, now_ms) for scope in self.scopes]
 
 
 def provider_name(state: State, caller: Caller, holder: str = "") -> str:
     """Return the caller's provider, or an empty string if its allocation does not determine one.
 
-    A caller under an allocation may give no name, or only a resource kind. The provider is then the
-    single one on which the allocation has such a rate.
+    A caller under an allocation may give no name, or only a resource kind such as `api_quota`. The
+    provider is then the single one on which the allocation has such a rate. Failing that, it is the
+    one on which `holder` last drew.
     """
     if not caller.allocation_id or caller.name not in ("", *PLAIN_KINDS):
         return caller.name
@@ -70,6 +78,7 @@ def provider_name(state: State, caller: Caller, holder: str = "") -> str:
     records = [provider.holders[holder] for provider in providers if holder in provider.holders]
     if not records:
         return ""
+    # The name breaks ties, so that the result does not depend on the order of the providers.
     latest = max(records, key=lambda record: (record.sequence, record.name))
     return latest.name
 
@@ -83,6 +92,7 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
     scopes += _shared_scopes(state, provider, caller.agent_type)
     if not scopes:
         return Rejection(rejections.UNKNOWN_RATE_LIMIT, "caller.name", name)
+    # The rate that is granted to allocations is kept from callers without one.
     if provider.spec().rates and reserved_rate(state, name):
         scopes.insert(-1, throttle.UNRESERVED_SCOPE)  # Just before the provider's scope.
     return Route(
@@ -112,7 +122,7 @@ def recorded_route(provider: Provider, record: RateDrawn) -> Route:
 def current_route(state: State, record: RateDrawn) -> Route | Rejection:
     """Return the route that a holder would get if it drew again."""
     allocation_id = 0
-    if record.rank == ALLOCATION_RANK:
+    if record.rank == ALLOCATION_RANK:  # Its narrowest scope is then the allocation's.
         allocation_id = int(record.scopes[0].removeprefix(throttle.ALLOCATION_PREFIX))
     caller = Caller(
         record.name, record.agent, record.agent_type, record.rank, allocation_id, record.model
@@ -125,7 +135,7 @@ def check_cost(name: str, limits: Sequence[Limit], cost: Vector) -> Rejection | 
     for limit in limits:
         largest = max_cost(limit)
         for dimension, amount in cost:
-            if amount > largest.get(dimension, amount):
+            if amount > largest.get(dimension, amount):  # A dimension without a bucket passes.
                 subject = f"{dimension} on {describe_limit(name, limit.scope)}"
                 numbers = (("cost", amount), ("burst", largest[dimension]))
                 return Rejection(rejections.COST_EXCEEDS_BURST, dimension, subject, numbers)
@@ -145,6 +155,7 @@ def _allocation_route(
         return Rejection(rejections.WRONG_OWNER, "allocation_id", f"allocation {allocation_id}")
     rates = granted_rates(state, allocation_id)
     if provider.name not in rates:
+        # If the allocation has rates on other providers, the name is at fault.
         field = "caller.name" if rates else "caller.allocation_id"
         numbers = (("id", allocation_id),)
         return Rejection(rejections.NO_RATE_GRANTED, field, ", ".join(sorted(rates)), numbers)
@@ -153,9 +164,11 @@ def _allocation_route(
     agent_type = state.strings.text(table.get(row, "agent_type"))
     scopes = _agent_scopes(state, provider, principal, agent_id, agent_type)
     scopes += _shared_scopes(state, provider, quota)
-    own = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
+    own_scope = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
     workflow = state.strings.text(table.get(row, "workflow")) or caller.workflow_id
-    return Route(provider, (own, *scopes), agent_id, ALLOCATION_RANK, quota, workflow, caller.model)
+    return Route(
+        provider, (own_scope, *scopes), agent_id, ALLOCATION_RANK, quota, workflow, caller.model
+    )
 
 
 def _agent_scopes(

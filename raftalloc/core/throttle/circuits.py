@@ -27,7 +27,11 @@ from raftalloc.core.throttle.callers import Route
 
 
 class Membership:
-    """One caller's circuits. `own` is the narrowest: its calls to its model."""
+    """One caller's circuits.
+
+    `own` is the narrowest: its calls to its model. `default_agent` identifies a caller that gave no
+    agent ID, since an empty agent would match all.
+    """
 
     def __init__(self, state: State, route: Route, default_agent: str) -> None:
         self.state = state
@@ -38,12 +42,15 @@ class Membership:
     @classmethod
     def of(cls, state: State, route: Route, record: RateDrawn) -> Membership:
         """Identify a caller without an agent ID by its limiter, or else by its principal."""
-        is_limiter = record.sequence != 0
+        is_limiter = record.sequence != 0  # A permit's ID lasts for only one call.
         return cls(state, route, record.holder if is_limiter else record.principal)
 
     @property
     def team(self) -> str:
-        """The caller's quota if an operator has configured it, and otherwise the default quota."""
+        """The caller's quota if an operator has configured it, and otherwise the default quota.
+
+        An `implicit` quota is one that was created by its first use.
+        """
         row = self.state.quotas.row(self.own.quota)
         return self.own.quota if row >= 0 and not self.state.quotas.implicit[row] else DEFAULT
 
@@ -55,7 +62,7 @@ class Membership:
             spec = self.provider.spec(scope)
             if spec.own_account:
                 return scope
-            if spec.rates:
+            if spec.rates:  # The limits derived from allocations have none.
                 widest = scope
         return widest
 
@@ -77,21 +84,23 @@ class Membership:
         """Return the recorded health of each circuit that binds the caller, narrowest first."""
         provider = self.provider
         own = self.own
-        is_separate = provider.spec(self.account_scope).own_account
-        shared = [] if is_separate else [(WHOLE_PROVIDER, provider.health)]
+        has_own_account = provider.spec(self.account_scope).own_account
+        # The whole provider's health is stored apart from `provider.circuits`.
+        provider_wide = [] if has_own_account else [(WHOLE_PROVIDER, provider.health)]
         if not provider.circuits:
-            return shared
+            return provider_wide
         quotas = quota_chain(self.state, own.quota)
-        if not is_separate:
+        if not has_own_account:
             quotas.append("")  # Any quota.
         elif self.account.quota in quotas:  # Leave out the quotas above the separate account.
             quotas = quotas[: quotas.index(self.account.quota) + 1]
+        # The (quota, agent) of each circuit: the caller itself, then all agents of each quota.
         callers = [(own.quota, own.agent)]
         callers += [(quota, "") for quota in quotas]
         path = self.path
         recorded = []
         for quota, agent in callers:
-            for model in dict.fromkeys((own.model, "")):
+            for model in dict.fromkeys((own.model, "")):  # Its model, then any model.
                 circuit = Circuit(quota, agent, model)
                 health = provider.circuits.get(circuit)
                 if health is None:
@@ -99,9 +108,10 @@ class Membership:
                 if circuit not in path:  # A breaker binds only the calls that it counts.
                     health = health._replace(breaker=throttle.CLOSED)
                 recorded.append((circuit, health))
-        return recorded + shared
+        return recorded + provider_wide
 
     def is_prober(self, holder: str) -> bool:
+        """Return whether a holder has a probe running in any of the caller's circuits."""
         return any(holder in health.probers for _, health in self.healths())
 
     def awaiting_probe(self, now_ms: int) -> list[Circuit]:
@@ -121,7 +131,7 @@ def breaker_path(own: Circuit, team: str) -> list[Circuit]:
 
 
 def quota_chain(state: State, agent_type: str) -> list[str]:
-    """Return an agent type and the quotas above it."""
+    """Return an agent type and the quotas above it. One without a quota is under the default quota."""
     rows = state.quotas.chain(state.quotas.charged_row(agent_type))
     return list(dict.fromkeys((agent_type, *(state.quotas.names[row] for row in rows))))
 

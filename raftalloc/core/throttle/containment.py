@@ -11,7 +11,13 @@ Feedback can *stop* a circuit in three ways:
     breaker  after too many failures; `tallies` chooses the circuit
 
 A block, or a pause of over `PROBE_MS`, is a *long* stop. It lets a single call through from time to
-time, as a *probe*.
+time, as a *probe*. For a block or pause, `Feedback.scope` selects the circuit:
+
+    scope         pause                              block
+    STOPS_LIMIT   the account (the default)          the nearest quota with a limit, else the account
+    STOPS_QUOTA   the caller's quota                 the same
+    STOPS_MODEL   the caller's model on its account  the same
+    STOPS_CALLER  the caller, on all models          the same
 
 So that one faulty caller cannot keep stopping the others, a long stop records a *suspect*: the next
 narrower circuit that contains the caller. If that suspect reports the error again, the stop is confined
@@ -22,8 +28,13 @@ to it. For example, agent `a` of the team `risk` keeps getting billing errors:
     second         `risk`              `a`      a teammate's successful probe
     third          `a` alone           none
 
-A breaker that a single caller's failures opened records that caller as `opened_by`. When another caller
-succeeds, the breaker closes, and the first caller's own opens instead.
+A circuit's `Health` remembers who was at fault in two separate fields:
+
+    stopped_by  the suspects of its last few long stops, kept when a probe lifts the stop
+    opened_by   the single caller, if any, whose failures opened its breaker
+
+When a caller other than `opened_by` succeeds, the breaker closes, and that of `opened_by` opens instead.
+Events carry either value in their `suspect` field.
 """
 
 from __future__ import annotations
@@ -85,9 +96,9 @@ class Report(NamedTuple):
 def apply_report(state: State, report: Report) -> Iterator[HealthEvent | LevelsLowered]:
     """Yield the events that a report causes. Each must be applied before the next is computed."""
     feedback = report.feedback
-    is_long = feedback.billing_error or feedback.retry_after_ms > PROBE_MS
-    # An ordinary 429 also shows that the account works again.
-    if report.probe == throttle.PROBE_SUCCEEDED or (feedback.rate_limited and not is_long):
+    is_long_stop = feedback.billing_error or feedback.retry_after_ms > PROBE_MS
+    # A probe that gets only an ordinary 429 also shows that the account works again.
+    if report.probe == throttle.PROBE_SUCCEEDED or (feedback.rate_limited and not is_long_stop):
         yield from _lift(report)
     if feedback.billing_error:
         yield from _block(report)
@@ -95,7 +106,7 @@ def apply_report(state: State, report: Report) -> Iterator[HealthEvent | LevelsL
         yield from _pause(report)
     if not report.provider.spec().breaker.disabled:
         yield from _update_breakers(report)
-    if feedback.remaining:
+    if feedback.remaining:  # The provider's own figures for the requests and tokens left.
         yield from _lower_levels(state, report)
 
 
@@ -105,10 +116,11 @@ def _lift(report: Report) -> Iterator[HealthEvent]:
     for circuit in report.probed:
         if provider.health_of(circuit).is_probe_due(report.now_ms):
             yield ProviderResumed(provider.name, *circuit, cause="PROBES_SUCCEEDED")
-            percent = provider.health_of(circuit).percent
-            if percent < 100:
-                # The next increase was scheduled for after the whole pause, so bring it forward.
-                yield health.adapt(provider, percent, "RECOVERY", report.now_ms)
+            rate_percent = provider.health_of(circuit).percent
+            if rate_percent < 100:  # AIMD has cut the whole provider's rate.
+                # The next increase was scheduled for after the whole pause. Setting the same rate
+                # again brings it forward.
+                yield health.adapt(provider, rate_percent, "RECOVERY", report.now_ms)
 
 
 def _block(report: Report) -> Iterator[HealthEvent]:
@@ -116,12 +128,13 @@ def _block(report: Report) -> Iterator[HealthEvent]:
     provider = report.provider
     circuit = _scoped_circuit(report)
     if report.feedback.scope == throttle.STOPS_LIMIT:
-        # A quota with a limit of its own may well pay its own bill.
+        # A quota with a limit of its own may well pay its own bill. The narrowest comes first.
         for scope in report.member.route.scopes:
             if scope.startswith(throttle.QUOTA_PREFIX):
                 circuit = Circuit(quota=scope.removeprefix(throttle.QUOTA_PREFIX))
                 break
-    circuit, suspect = _confine(report, circuit, circuit.model)
+    # Unlike a pause, a block is limited to one model only if the feedback asked for that.
+    circuit, suspect = _confine(report, circuit, model=circuit.model)
     # A failed probe renews the block. Other errors during a block add nothing.
     must_record = circuit in report.probed or not provider.health_of(circuit).billing_error
     if must_record and _can_record(provider, circuit):
@@ -139,11 +152,12 @@ def _pause(report: Report) -> Iterator[HealthEvent]:
     probe_ms = 0  # Stays 0 for a short pause, and for a long one that already has a probe time.
     suspect: tuple[str, ...] = ()
     if until_ms > now_ms + PROBE_MS:
-        circuit, suspect = _confine(report, circuit, report.member.own.model)
+        # Unlike a block, a repeated long pause narrows to the caller's model first.
+        circuit, suspect = _confine(report, circuit, model=report.member.own.model)
         if not _is_in_force(report, circuit):
             probe_ms = now_ms + PROBE_MS
-    is_longer = until_ms > provider.health_of(circuit).paused_until_ms
-    if (probe_ms or is_longer) and _can_record(provider, circuit):
+    extends_pause = until_ms > provider.health_of(circuit).paused_until_ms
+    if (probe_ms or extends_pause) and _can_record(provider, circuit):
         yield ProviderPaused(provider.name, until_ms, report.principal, *circuit, probe_ms, suspect)
     if circuit == WHOLE_PROVIDER and report.feedback.rate_limited:
         yield from health.cut_rate(provider, until_ms, now_ms)
@@ -152,7 +166,7 @@ def _pause(report: Report) -> Iterator[HealthEvent]:
 def _scoped_circuit(report: Report) -> Circuit:
     """Return the circuit that the feedback asks to stop.
 
-    That is the caller's account, its quota, its model on that account, or else the caller itself.
+    See the table in the module docstring. `STOPS_MODEL` without a model acts as `STOPS_CALLER`.
     """
     own = report.member.own
     scope = report.feedback.scope
@@ -168,12 +182,14 @@ def _scoped_circuit(report: Report) -> Circuit:
 def _confine(report: Report, circuit: Circuit, model: str) -> tuple[Circuit, tuple[str, ...]]:
     """Return the circuit for a long stop, and the suspect to record, or () if none is narrower.
 
-    Start at `circuit`, and step down to the next narrower one while that is a repeat: it has stopped
-    the current one before, or the caller was probing it. `model` is the model to narrow to, if any.
+    Start at `circuit`, with the next narrower circuit as the suspect. The error is a *repeat* if the
+    suspect is in `circuit`'s `stopped_by`, or if the failed call was a probe of the suspect. The suspect
+    then becomes the circuit, and the test is made again. Every suspect has `model`, where "" is all.
     """
     member = report.member
     # These contain the caller, widest first: its model, its team and its agent.
     narrower = [circuit._replace(model=model)]
+    # `DEFAULT` is not a real team, and a circuit of one agent is already narrower than a team.
     if member.team != DEFAULT and not circuit.agent:
         narrower.append(Circuit(quota=member.team, model=model))
     narrower.append(member.own._replace(model=model))
@@ -205,6 +221,7 @@ def _update_breakers(report: Report) -> Iterator[HealthEvent]:
     provider = report.provider
     successes = report.feedback.successes
     failures = report.feedback.failures
+    # A probe's outcome is reported apart from those counts.
     if report.probe == throttle.PROBE_SUCCEEDED:
         successes += 1
     elif report.probe == throttle.PROBE_FAILED:
@@ -212,6 +229,7 @@ def _update_breakers(report: Report) -> Iterator[HealthEvent]:
     if not (successes or failures):
         return
     healths = () if provider.is_healthy(report.now_ms) else member.healths()
+    # The breakers that are open or half-open.
     tripped = [
         (circuit, circuit_health)
         for circuit, circuit_health in healths
@@ -221,12 +239,13 @@ def _update_breakers(report: Report) -> Iterator[HealthEvent]:
         yield from _review_tripped(report, tripped, has_failures=failures > 0)
         if failures:
             return  # A breaker already covers them, so they must not open another.
+    # Applying this updates the tallies that `find_failing` reads.
     yield CallsReported(provider.name, successes, failures, *member.own, member.team)
     if not tripped and (failing := tallies.find_failing(member, report.now_ms)):
         circuit, is_alone = failing
-        # This becomes the breaker's `opened_by`.
-        suspect = tuple(member.own) if is_alone and circuit != member.own else ()
-        yield from _open(report, circuit, "FAILURES", suspect)
+        # If no one else failed, record the caller, so that another's success can close the breaker.
+        opened_by = tuple(member.own) if is_alone and circuit != member.own else ()
+        yield from _open(report, circuit, "FAILURES", opened_by)
 
 
 def _review_tripped(
@@ -234,8 +253,10 @@ def _review_tripped(
 ) -> Iterator[HealthEvent]:
     """Apply a report to open and half-open breakers.
 
-    A failed probe reopens the breaker, or only the caller's own if that caller alone had opened it.
-    A success while the breaker is open clears everyone but the caller that alone opened it, if any.
+    Half-open: a failed probe reopens the breaker. If the prober is its `opened_by`, the prober's own
+    breaker opens instead, and this one stays half-open for other callers to probe.
+
+    Open: a success by a caller other than `opened_by` closes it, and opens the breaker of `opened_by`.
     """
     own = report.member.own
     provider = report.provider
@@ -249,16 +270,18 @@ def _review_tripped(
             if report.probe == throttle.PROBE_SUCCEEDED:
                 yield from health.count_probe_success(provider, circuit)
         elif circuit_health.breaker == OPEN and not has_failures and opened_by and opened_by != own:
-            yield BreakerChanged(provider.name, CLOSED, "OTHERS_SUCCEED", 0, *circuit)
+            until_ms = 0  # Only an open breaker has an end time.
+            yield BreakerChanged(provider.name, CLOSED, "OTHERS_SUCCEED", until_ms, *circuit)
             yield from _open(report, Circuit(*opened_by), "FAILURES")
 
 
 def _open(
-    report: Report, circuit: Circuit, cause: str, suspect: tuple[str, ...] = ()
+    report: Report, circuit: Circuit, cause: str, opened_by: tuple[str, ...] = ()
 ) -> Iterator[HealthEvent]:
+    """Open a circuit's breaker for the provider's `open_ms`."""
     if _can_record(report.provider, circuit):
         until_ms = report.now_ms + report.provider.spec().breaker.open_ms
-        yield BreakerChanged(report.provider.name, OPEN, cause, until_ms, *circuit, suspect)
+        yield BreakerChanged(report.provider.name, OPEN, cause, until_ms, *circuit, opened_by)
 
 
 def _lower_levels(state: State, report: Report) -> Iterator[LevelsLowered]:

@@ -80,15 +80,18 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
         return route
 
     # Settle and renew, even if the draw is then rejected.
-    if name in state.throttle.providers:
+    if name in state.throttle.providers:  # Otherwise `provider` is a blank that is not stored.
         yield from reports.report_draw(state, provider, route, command, principal)
     record = _renew(state, provider, command, principal, now_ms)
     yield from billing.read_meter(state, route, command, record)
     if isinstance(route, Rejection):
         yield record
         return route
+    # `running` is the client's calls in flight, which only a concurrency limit records. `_renew` can
+    # lower the count but not raise it, because it does not know the route.
     if command.running and provider.counts_running(route.scopes):
         record = replace(record, running=command.running)
+    # `record` is not applied yet, so work out what its settlement leaves of each limit.
     limits = [_after_renewal(limit, previous, record) for limit in route.limits(state, now_ms)]
     funded = billing.FundedCalls(state, route, command, principal)
     if rejection := check_cost(name, limits, command.need) or funded.rejection:
@@ -100,14 +103,15 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
     member = Membership.of(state, route, record)
     record = _extend(record, tag, member, limits, command.need, funded, command)
     if command.fallback and _may_lease_fallback(member, limits, record, command, now_ms):
+        # The lease outlasts the `FALLBACK_MS` for which the client may use it.
         record = replace(record, fallback_until_ms=now_ms + throttle.FALLBACK_MS + HOLD_MS)
-    # A sleeper with nothing to take back need not renew, so its record lasts much longer.
+    # A sleeper that holds no tokens, slots, probe or budget need not renew, so its record lasts longer.
     if record.sleeps_for and not (needs_renewal(record) or command.billing.keep):
         record = replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
     yield record
     yield from funded.hold(command, record)
     yield from _count_sleep(previous, now_ms)
-    if command.need and record.reason:
+    if command.need and record.reason:  # A draw in advance, without `need`, delays no call.
         yield _throttled_event(record, _expected_wait_ms(record, command))
     return Outcome(DONE)
 
@@ -115,14 +119,17 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
 def _answer_retry(
     state: State, route: Route | Rejection, previous: RateDrawn, command: DrawRate, now_ms: int
 ) -> Outcome | Rejection:
-    """Answer a repeated draw without an event. The record has its grant, but not its rejection."""
+    """Answer a repeated draw without an event.
+
+    `previous` holds the original grant, but rejections are not stored, so their checks are made again.
+    """
     if isinstance(route, Rejection):
         return route
-    unpaid = None
+    over_budget = None
     if not previous.granted:
-        unpaid = billing.FundedCalls(state, route, command, previous.principal).rejection
+        over_budget = billing.FundedCalls(state, route, command, previous.principal).rejection
     too_large = check_cost(previous.name, route.limits(state, now_ms), command.need)
-    return too_large or unpaid or Outcome(DONE)
+    return too_large or over_budget or Outcome(DONE)
 
 
 def _may_lease_fallback(
@@ -133,7 +140,7 @@ def _may_lease_fallback(
         return False
     if billing.is_budgeted(member.state, member.route):
         return False  # No budget can be checked during an outage.
-    return not health.check(member, command.holder, now_ms, may_probe=False)
+    return not health.check(member, command.holder, now_ms, may_probe=False)  # Not while stopped.
 
 
 def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -> Decision:
@@ -158,6 +165,7 @@ def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -
     if rejection := check_cost(name, limits, cost) or funded.rejection:
         return rejection
 
+    # From here on, `previous` can only be an earlier attempt that was throttled.
     expires_ms = now_ms + (command.hold_ms or HOLD_MS)
     tag = previous.tag if previous else 0
     record = RateDrawn(
@@ -186,7 +194,7 @@ def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -
         yield replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
     elif record.claim:
         yield replace(record, expires_ms=record.claim_until_ms)
-    elif previous:
+    elif previous:  # It no longer waits, so remove the record of its earlier attempt.
         yield HoldExpired(name, command.permit_id)
     yield from _count_sleep(previous, now_ms)
     yield _throttled_event(record, _expected_wait_ms(record, command))
@@ -198,6 +206,7 @@ def _throttled_outcome(record: RateDrawn) -> Outcome:
     numbers: Vector = (("retry_after_ms", record.retry_after_ms),)
     if record.earliest_ms:
         numbers += (("earliest_ms", record.earliest_ms),)
+    # `Rejection` is only a container here, which lets the outcome be stored for retries.
     blocker = Rejection(record.reason, record.limiting_dimension, record.limiting_scope, numbers)
     return Outcome(QUEUED, rejection=blocker)
 
@@ -213,7 +222,8 @@ def _expected_wait_ms(record: RateDrawn, command: DrawRate | AcquirePermit) -> i
     if not command.wait or record.reason == throttle.BILLING or would_time_out:
         return 0
     if record.sleeps_for:
-        return 1  # `_count_sleep` adds the rest when the holder draws again.
+        # 0 would mean that it does not wait. `_count_sleep` adds the rest when it draws again.
+        return 1
     # A holder that polls draws again within `POLL_MS`.
     return min(record.retry_after_ms or throttle.POLL_MS, throttle.POLL_MS)
 
@@ -235,7 +245,7 @@ def _throttled_event(record: RateDrawn, wait_ms: int) -> CallThrottled:
     elif record.limiting_dimension:
         limit_name = blockers.SCOPE_SEPARATOR.join(filter(None, (record.name, scope)))
         blocker = blockers.Blocker(blockers.RATE_LIMIT, record.limiting_dimension, limit_name)
-    else:
+    else:  # A pause, breaker or billing block.
         blocker = blockers.Blocker(blockers.PROVIDER_HEALTH, record.reason, record.name)
     return CallThrottled(record.name, blocker.encode(), record.agent_type, wait_ms)
 
@@ -272,14 +282,14 @@ def settle(state: State, command: SettlePermit, principal: str) -> Decision:
     record = RateDrawn(
         name, permit_id, principal, sequence=0, expires_ms=now_ms + HOLD_MS, settled=True
     )
-    if not permit or not permit.granted:
+    if not permit or not permit.granted:  # It has expired and been charged, or was never admitted.
         yield record
         return Outcome(DONE)
     used = command.used if command.measured else permit.granted
     yield replace(
         record,
         scopes=permit.scopes,
-        charged=subtract_costs(used, permit.used_total),
+        charged=subtract_costs(used, permit.used_total),  # Less what its admission charged.
         agent_type=permit.agent_type,
         workflow=permit.workflow,
         model=permit.model,
@@ -322,9 +332,11 @@ def _renew(
     held = min_costs(previous.held, command.keep) if previous else ()
     expires_ms = now_ms + HOLD_MS
     is_idle = not (held or command.need or command.want or command.running)
+    # `sleep` says that the client can sleep instead of polling.
     if command.sleep and is_idle:
         # Round up to a second, so that idle holders share the log entry that removes them.
         expires_ms += -expires_ms % 1_000
+    # A probe continues only if the client still runs it, and its circuit still awaits the result.
     is_probing = False
     if command.probe == throttle.PROBE_RUNNING and previous is not None:
         member = Membership.of(state, recorded_route(provider, previous), previous)
@@ -369,11 +381,13 @@ def _extend(
 ) -> RateDrawn:
     """Add a grant to a record, or the reason for none.
 
-    The provider's health is checked first, then the budgets (`funded`), and last the fair queue.
+    The provider's health is checked first, then the budgets (`funded`), and last the fair queue, in
+    which the holder has the position `tag`.
     """
     route = member.route
     now_ms = limits[0].updated_ms  # The limits have just been refilled.
-    probing = bool(member.awaiting_probe(now_ms))
+    would_probe = bool(member.awaiting_probe(now_ms))
+    # A probe must be a real call, not a draw in advance, and a holder runs only one at a time.
     may_probe = bool(need) and not record.probe
     blocked = health.check(member, record.holder, now_ms, may_probe=may_probe)
     blocked = blocked or funded.blocked
@@ -385,14 +399,14 @@ def _extend(
     else:
         in_tenant = tenant_filter(member.state, record.principal, route.agent_type)
         queue = FairQueue(route, limits, record.holder, now_ms, tag, in_tenant=in_tenant)
-        largest_grant = need if probing else want  # A probe is a single call.
+        largest_grant = need if would_probe else want  # A probe is a single call.
         turn = queue.take(need, largest_grant, wait=command.wait, may_sleep=may_sleep)
     soonest_ms = 0  # The shortest possible wait, as a duration.
     if turn.throttled and (may_sleep or command.timeout_ms):
         soonest_ms = max(paused_ms, earliest_ms(limits, need))
         if 0 < command.timeout_ms < soonest_ms:  # It would time out, so it takes no place.
             turn = Turn(turn.tag, throttled=turn.throttled)
-    throttled = turn.throttled or Throttled(reason="")
+    throttled = turn.throttled or Throttled(reason="")  # An empty reason means not throttled.
     deadline_ms = now_ms + command.timeout_ms if command.timeout_ms else 0
     return replace(
         record,
@@ -412,7 +426,7 @@ def _extend(
         retry_after_ms=throttled.retry_after_ms,
         limiting_scope=throttled.scope,
         limiting_dimension=throttled.dimension,
-        probe=record.probe or (probing and bool(turn.granted)),
+        probe=record.probe or (would_probe and bool(turn.granted)),
         model=route.model,
         sleeps_for=need if turn.sleeps else (),
         asleep_since_ms=now_ms if turn.sleeps else 0,

@@ -43,6 +43,7 @@ ROUND_MS: Final = 500
 GRACE_MS: Final = 1_000
 """How late a waiter may poll before its claim lapses."""
 _TAG_MAX: Final = 1 << 62
+"""Keeps tags, which are in microseconds of service, within 64 bits."""
 
 
 class Claim(NamedTuple):
@@ -54,7 +55,14 @@ class Claim(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """The result of one attempt. See `RateDrawn` for the fields."""
+    """The result of one attempt.
+
+    Attributes:
+        tag: The holder's new tag.
+        clock: The provider's new clock after a grant, and otherwise 0.
+        throttled: Why nothing was granted, if so.
+        sleeps: Whether the holder waits for a wake-up instead of polling.
+    """
 
     tag: int
     granted: Vector = ()
@@ -69,6 +77,7 @@ class _Supply(NamedTuple):
 
     Attributes:
         depth: The position of its limit among the caller's, from 1.
+        held: The tokens that were granted to any holder, but not yet charged.
         taken: The `held` tokens, plus those claimed by holders ahead of the caller.
     """
 
@@ -103,7 +112,11 @@ class FairQueue:
         *,
         in_tenant: Callable[[str], bool] = lambda _: True,
     ) -> None:
-        """`tag` is ignored for a new holder. `in_tenant` tests the agent type of another waiter."""
+        """Find the holder's position. `tag` is its current one, and is ignored for a new holder.
+
+        `in_tenant` tells whether an agent type is in the holder's tenant. Equal agent IDs in different
+        tenants are different agents.
+        """
         self._route = route
         self._limits = limits
         self._now_ms = now_ms
@@ -111,7 +124,8 @@ class FairQueue:
         self._sleepers = route.provider.sleepers
         # Waiters that poll are scanned here. Those that sleep are looked up in their own index.
         others = [other for other in route.provider.claimants.values() if other.holder != holder]
-        self._has_place = sum(other.rank == route.rank for other in others) < CLAIMS_MAX
+        self._has_polling_place = sum(other.rank == route.rank for other in others) < CLAIMS_MAX
+        # A rival's claim has not lapsed, and the widest limit that it covers is one of this holder's.
         self._rivals = [
             other
             for other in others
@@ -132,6 +146,7 @@ class FairQueue:
         shortages: list[tuple[_Supply, int]] = []
         for supply in self._supplies:
             amount = amounts.get(supply.dimension, 0)
+            # A bucket in debt does not stop a call that needs nothing from it.
             if amount > max(0, supply.available):
                 shortages.append((supply, amount))
         if not shortages:
@@ -146,13 +161,15 @@ class FairQueue:
         if may_sleep and need and self._should_sleep(throttled):
             claim = Claim(self._share(need, want), depth, self._now_ms + throttle.SLEEP_MS)
             return Turn(self._tag, claim=claim, throttled=throttled, sleeps=True)
+        # The claim must last until the holder's next poll.
         lasts_ms = min(throttled.retry_after_ms, throttle.POLL_MS) + GRACE_MS
         claim = self._claim(least, want, depth, lasts_ms)
         return Turn(self._tag, claim=claim, throttled=throttled)
 
     def _should_sleep(self, throttled: Throttled) -> bool:
+        """Return True if the holder already sleeps, its wait is long, or it has no place to poll from."""
         is_asleep = self._holder in self._sleepers.records
-        return is_asleep or throttled.retry_after_ms > SLEEP_MS_MIN or not self._has_place
+        return is_asleep or throttled.retry_after_ms > SLEEP_MS_MIN or not self._has_polling_place
 
     def _grant(self, need: Vector, want: Vector, *, wait: bool) -> Turn:
         """Grant `need`, and as much of `want` as an equal share of each burst allows."""
@@ -168,6 +185,7 @@ class FairQueue:
         clock = min(_TAG_MAX, clock)
         # Catching up with the clock keeps an idle holder from saving up credit.
         tag = min(_TAG_MAX, max(self._tag + service, clock))
+        # A holder that got less than it wants, and waits, also competes with later arrivals.
         is_contended = sharers > 1 or (wait and granted != want)
         if want == need or not is_contended:
             return Turn(tag, granted, clock)
@@ -178,19 +196,20 @@ class FairQueue:
             for supply in self._supplies
             if supply.available < wanted.get(supply.dimension, 0)
         )
+        # Claim up to the first limit that has less than `want` available, or else on all of them.
         depth = next(short_depths, len(self._limits))
-        claim = self._claim((), want, depth, ROUND_MS)
+        claim = self._claim(need=(), want=want, depth=depth, lasts_ms=ROUND_MS)
         return Turn(tag, granted, clock, claim)
 
     def _claim(self, need: Vector, want: Vector, depth: int, lasts_ms: int) -> Claim:
         """Return a polling holder's claim, which is empty if the queue has no place for it."""
         cost = self._share(need, want)
-        if not (cost and self._has_place):
+        if not (cost and self._has_polling_place):
             return Claim()
         return Claim(cost, depth, self._now_ms + lasts_ms)
 
     def _share(self, need: Vector, want: Vector) -> Vector:
-        """Return `need`, or the holder's part of one round of refill if that is more."""
+        """Return the size of a claim: an equal part of `ROUND_MS` of refill, between `need` and `want`."""
         caps = []
         for supply in self._supplies:
             bucket = supply.bucket
@@ -225,8 +244,11 @@ class FairQueue:
         return None
 
     def _find_supplies(self, tie_breaker: str | None) -> list[_Supply]:
-        """List the buckets of all limits, narrowest first, with what is held or claimed of each."""
-        claimed: dict[tuple[str, str], int] = {}
+        """List the buckets of all limits, narrowest first, with what is held or claimed of each.
+
+        `tie_breaker` is the holder's ID, or None if it goes behind all others of its rank and tag.
+        """
+        claimed: dict[tuple[str, str], int] = {}  # By (scope, dimension), for pollers only.
         for rival in self._rivals:
             if self._is_ahead(rival, tie_breaker):
                 for scope in rival.scopes[: rival.claim_depth]:
@@ -265,7 +287,7 @@ class FairQueue:
         if bucket.tokens - supply.held >= amount:
             reason = throttle.QUEUED  # The tokens exist, but others have claimed them.
         elif scope == throttle.UNRESERVED_SCOPE:
-            reason = throttle.RESERVED
+            reason = throttle.RESERVED  # What allocations leave over is used up.
         else:
             reason = throttle.RATE
         wait_ms = min(bucket.wait_ms(supply.taken + amount), DURATION_MS_MAX)

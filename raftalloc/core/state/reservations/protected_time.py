@@ -1,6 +1,8 @@
 """The recent periods in which each principal had an open reservation.
 
 `access.protection` uses them to limit how much of the time a principal may keep capacity reserved.
+A `history` maps each principal to its disjoint windows, in ascending order. Its principals are in order
+of their last recorded window, so the expired ones come first.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ Window = tuple[int, int]
 """(start, end) in ms."""
 
 PERIOD_MS: Final = PROTECTION_PERIOD_DAYS * DAY_MS
+"""How long a window counts after its end."""
 WINDOWS_MAX: Final = 64
 """Per principal. Further windows are joined to a neighbor, which preserves the total time."""
 
@@ -24,10 +27,10 @@ def merge_windows(windows: Iterable[Window]) -> list[Window]:
     """Return the union of some windows as disjoint ones, in ascending order."""
     merged: list[Window] = []
     for start_ms, end_ms in work.counted(sorted(windows), 1):
-        if merged and start_ms <= merged[-1][1]:
+        if merged and start_ms <= merged[-1][1]:  # It starts by the end of the last one.
             last_start_ms, last_end_ms = merged[-1]
             merged[-1] = last_start_ms, max(last_end_ms, end_ms)
-        elif start_ms < end_ms:
+        elif start_ms < end_ms:  # Empty windows are dropped.
             merged.append((start_ms, end_ms))
     return merged
 

@@ -1,5 +1,7 @@
 """The capacity that each node or provider will have left when each of its reservations starts.
 
+An allocation that is still running at a reservation's start must fit into what is spare then.
+
 The table is derived. `placement.timeline` fills in a fleet row when it is first needed. After that,
 grants and releases update it in place, both in Python and in the compiled `fastpath` kernel. Which
 rows are filled in, and where, can differ between replicas, and no decision depends on it.
@@ -23,7 +25,10 @@ from raftalloc.core.state.reservations.bookings import FOREVER_MS
 
 
 class Profile(NamedTuple):
-    """A row's free capacity at ascending times: `(times, kinds)` and `(times, devices)`."""
+    """A row's free capacity at ascending times.
+
+    `free` has the shape (times, kinds), and `device_free`, which is per GPU, has (times, devices).
+    """
 
     times: Column
     free: Column
@@ -38,8 +43,8 @@ class SpareArrays(NamedTuple):
         counts: (rows,) each row's number of points; 0 if it has none or is not filled in.
         rows: (points,) fleet rows.
         times: (points,) start times. An unused point has `FOREVER_MS`, so that no allocation overlaps it.
-        free: (kinds, points).
-        device_free: (points, devices).
+        free: (kinds, points) spare units of each resource kind.
+        device_free: (points, devices) spare units of each GPU.
     """
 
     first: Column
@@ -61,7 +66,8 @@ def _allocate(rows: int, kinds: int, devices: int, points: int) -> SpareArrays:
     )
 
 
-NO_SPARE: Final = _allocate(0, 0, 0, 0)
+NO_SPARE: Final = _allocate(rows=0, kinds=0, devices=0, points=0)
+"""The empty table, which constrains no placement."""
 
 
 class SpareCapacity:
@@ -71,7 +77,8 @@ class SpareCapacity:
         shape: The fleet's (rows, kinds, devices) for which `arrays` was allocated.
         size: The end of the points in use, where the next row is stored. It is 0 if none is in use.
         missing: Rows that may have upcoming reservations but are not filled in.
-        version: Incremented by every change other than a grant or release.
+        version: Incremented when points are added or dropped, but not by a grant or release. Caches of
+            placement results compare it.
         last_horizons: For `placement.lookahead`: its latest result, and what that depends on.
     """
 
@@ -85,23 +92,23 @@ class SpareCapacity:
         self._in_use = 0  # The points in use: `size` less the gaps.
 
     def reset(self, shape: tuple[int, int, int], booked_rows: Iterable[int]) -> None:
-        """Start an empty table."""
-        self.arrays = _allocate(*shape, 0)
+        """Start an empty table, in which the rows that have reservations are all `missing`."""
+        self.arrays = _allocate(*shape, points=0)
         self.shape = shape
         self.size = self._in_use = 0
         self.missing = dict.fromkeys(booked_rows)
         self.version += 1
 
     def invalidate(self, row: int) -> None:
-        """Drop a row's points."""
+        """Drop a row's points, and mark it as `missing`. A row outside the table is ignored."""
         if 0 <= row < len(self.arrays.counts):
             count = self.arrays.counts.item(row)
             self.arrays.times[self._points(row)] = FOREVER_MS
             self.arrays.counts[row] = 0
             self.missing[row] = None
-            self.version += count > 0
+            self.version += count > 0  # Only if there were points to drop.
             self._in_use -= count
-            if not self._in_use:
+            if not self._in_use:  # Only gaps remain, so start again from the front.
                 self.size = 0
 
     def get(self, row: int) -> Profile:
@@ -118,6 +125,7 @@ class SpareCapacity:
         self.arrays.first[row] = self.size
         self.arrays.counts[row] = count
         self.arrays.rows[self._points(row)] = row
+        # `get` returns views, so this writes the times and both kinds of capacity into the table.
         for stored, values in zip(self.get(row), profile, strict=True):
             stored[:] = values
         self.size += count
@@ -134,6 +142,7 @@ class SpareCapacity:
         old = self.arrays
         live = np.flatnonzero(old.times < FOREVER_MS)
         size = len(live)
+        # Half as much again keeps compactions rare.
         new = _allocate(*self.shape, (size + extra) * 3 // 2)
         new.first[:] = live.searchsorted(old.first)  # The number of live points before each.
         new.counts[:] = old.counts

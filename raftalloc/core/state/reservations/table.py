@@ -8,6 +8,7 @@ can use it. When the window closes, their allocations end and the remainder is f
 A reservation of several nodes is a *group*: one `Reservation` per node, with consecutive IDs and the
 same window. Any other reservation is a group of one. A *draw* is an allocation from a reservation.
 A reservation is *at risk* while it lacks a supplier (see `decide.reservations.guarantees`).
+A *supplier* is a node or a provider; a `node_id` parameter can name either.
 A *standing* reservation has no end. A *template* books a group for each of its windows.
 """
 
@@ -49,15 +50,17 @@ class Reservation:
     A supplier ID is "" while the reservation is at risk. The amounts below are set once it is open.
 
     Attributes:
+        event: Its settings. `Reservations.move` keeps the suppliers and demand in it up to date.
         index: The log index at which it was made.
         remaining: Undrawn units by kind, in demand order. The quota is charged for these.
         devices: Units held on its node, by GPU number.
         held: Units held on its suppliers, by kind. Derived. It equals `remaining`, except after a
             move: it then also keeps room for the draws left on the old supplier, so that they can be
             replaced.
-        unreserved: Units of other kinds that its draws took from the fleet, by fleet row and
-            `Booking.slot`. Projections count them as returned when the window closes. Derived.
-        check_ms: When to retry its placement or look for victims, or 0.
+        unreserved: Units of kinds that it does not reserve, which its draws took from the fleet, by
+            (fleet row, `Booking.slot`). Forecasts count them as returned when the window closes.
+            Derived.
+        check_ms: When to retry its placement or look for allocations to preempt, or 0.
     """
 
     event: ReservationMade
@@ -76,6 +79,7 @@ class Reservation:
 
     @property
     def group_id(self) -> int:
+        """The ID of its group's first reservation, which may be itself."""
         return self.event.group_id or self.event.reservation_id
 
     def rank(self) -> tuple[int, int]:
@@ -137,6 +141,7 @@ class GroupAmounts:
             self.drawn_ids.pop(event.reservation_id, None)
 
     def remove(self, reservation_id: int) -> None:
+        """Zero a reservation's entries, so that the others keep their positions."""
         self._most_remaining = None
         for amounts in (*self.reserved.values(), *self.remaining.values()):
             amounts[self._positions[reservation_id]] = 0
@@ -150,7 +155,10 @@ class GroupAmounts:
         return self._most_remaining
 
     def may_fit(self, resources: Iterable[tuple[str, int]]) -> bool:
-        """Return False if some amount exceeds what remains on every node."""
+        """Return False if some amount exceeds what remains on every node.
+
+        True does not prove a fit, because the largest remainders may be on different nodes.
+        """
         most = self.most_remaining()
         return all(amount <= most.get(kind, 0) for kind, amount in resources)
 
@@ -162,6 +170,7 @@ class GroupAmounts:
         amounts = self.reserved if if_undrawn else self.remaining
         work.spend(10 + len(self._reservations) // 100)
         if all(kind in amounts for kind, _ in resources):
+            # For each node, the number of copies that its scarcest kind allows.
             counts = np.minimum.reduce([amounts[kind] // amount for kind, amount in resources])
             for position in np.flatnonzero(counts > 0).tolist():
                 yield self._reservations[position], counts.item(position)
@@ -206,7 +215,7 @@ class Group:
             self._amounts.update(reservation)
 
     def count_draw(self, agent_type: str, amounts: dict[int, int]) -> None:
-        """Add signed amounts to `usage`, if it is being kept."""
+        """Add signed amounts to `usage`, unless it is None. A release is negative."""
         if self.usage is not None:
             used = self.usage.setdefault(agent_type, Counter())
             used.update(amounts)
@@ -225,9 +234,9 @@ class Reservations:
         at_risk: The reason for each reservation that lacks a supplier.
         idle_since_ms: Since when each open group with an idle timeout has had no draws.
         groups: Groups by the ID of their first reservation. Derived.
-        shared: The IDs of the open groups that each quota subtree may draw from. Derived.
+        shared: By quota name, the IDs of the open groups that its subtree may draw from. Derived.
         shared_later: Likewise for the upcoming groups.
-        has_sharing_changed: Whether pending requests must be offered the open ones again. Derived.
+        has_sharing_changed: Whether pending requests must be offered the open groups again. Derived.
     """
 
     def __init__(self, to_bookings: Callable[[Reservation], list[Booking]]) -> None:
@@ -239,9 +248,9 @@ class Reservations:
         self.shared_later: dict[str, dict[int, None]] = {}
         self.has_sharing_changed = True
         self.groups: dict[int, Group] = {}
-        self._by_agent: dict[str, dict[int, None]] = {}
-        self._by_template: dict[int, dict[int, None]] = {}
-        self._to_bookings = to_bookings
+        self._by_agent: dict[str, dict[int, None]] = {}  # Reservation IDs.
+        self._by_template: dict[int, dict[int, None]] = {}  # Group IDs.
+        self._to_bookings = to_bookings  # From `State`, which knows the fleet, kinds and quotas.
         self._upcoming_by_supplier: dict[str, dict[int, None]] = {}
         self._open_by_supplier: dict[str, dict[int, None]] = {}
         self._upcoming_count = 0
@@ -262,7 +271,7 @@ class Reservations:
         return reservation
 
     def move(self, event: ReservationMoved) -> None:
-        """Bind a reservation to other suppliers."""
+        """Bind a reservation to other suppliers, and shrink it by the event's `reduced_by`, if any."""
         reservation = self.by_id[event.reservation_id]
         self._unlink(reservation)
         reservation.event = replace(
@@ -276,11 +285,11 @@ class Reservations:
             reservation.remaining = dict(event.reduce(reservation.remaining.items()))
             self.groups[reservation.group_id].add(reservation)  # Drops the cached amounts.
         self._link(reservation)
-        if all(event.suppliers):
+        if all(event.suppliers):  # Every kind has a supplier again.
             self.at_risk.pop(event.reservation_id, None)
 
     def put_at_risk(self, event: ReservationAtRisk) -> None:
-        """Unbind a reservation from the supplier that failed."""
+        """Unbind a reservation from `event.node_id`, the node or provider that failed."""
         current = self.by_id[event.reservation_id].event
         suppliers = tuple(
             "" if supplier == event.node_id else supplier for supplier in current.suppliers
@@ -297,6 +306,7 @@ class Reservations:
         reservation.open = True
         reservation.remaining = dict(reservation.event.demand)
         reservation.held = dict(reservation.event.demand)
+        # The event stores GPU numbers as strings.
         reservation.devices = {int(device): amount for device, amount in reservation.event.devices}
         self._link(reservation)
         self.groups[reservation.group_id].update(reservation)
@@ -337,7 +347,7 @@ class Reservations:
         """Return the group that an ID stands for. For a template, that is its earliest group."""
         if reservation_id in self.by_id:
             return self.groups[self.by_id[reservation_id].group_id]
-        # A group keeps its ID even after its first reservation has ended.
+        # Otherwise it names a template, or a group whose first reservation has ended.
         group_ids = work.counted(self._by_template.get(reservation_id, (reservation_id,)), 1)
         groups = (self.groups[group_id] for group_id in group_ids if group_id in self.groups)
         return min(groups, key=lambda group: _by_start(group.first), default=None)
@@ -357,7 +367,7 @@ class Reservations:
         return self.idle_since_ms[group_id] + group.first.event.idle_ms
 
     def bookings_of(self, agent_id: str, column: int) -> BookingColumns:
-        """Return an agent's upcoming and open bookings of one kind."""
+        """Return an agent's upcoming and open bookings of the kind in `column`."""
         ids = np.fromiter(self._by_agent.get(agent_id, ()), np.int64)
         columns = self.bookings.columns
         work.spend(50 + len(columns.slot) // 20)
@@ -409,9 +419,11 @@ class Reservations:
         return [self.by_id[reservation_id] for reservation_id in sorted(ids)]
 
     def update_bookings(self, reservation: Reservation) -> None:
+        """Rewrite a reservation's entries in `bookings` after it has changed."""
         self.bookings.replace(reservation.event.reservation_id, self._to_bookings(reservation))
 
     def _link(self, reservation: Reservation) -> None:
+        """Add a reservation to the indexes by supplier and to `bookings`."""
         reservation_id = reservation.event.reservation_id
         index = self._open_by_supplier if reservation.open else self._upcoming_by_supplier
         self._upcoming_count += not reservation.open
@@ -420,6 +432,7 @@ class Reservations:
         self.update_bookings(reservation)
 
     def _unlink(self, reservation: Reservation) -> None:
+        """Undo `_link`. Call it before changing the suppliers or `open`, which locate the entries."""
         reservation_id = reservation.event.reservation_id
         index = self._open_by_supplier if reservation.open else self._upcoming_by_supplier
         self._upcoming_count -= not reservation.open
@@ -429,6 +442,7 @@ class Reservations:
 
 
 def _discard(index: dict[Key, dict[int, None]], key: Key, value: int) -> None:
+    """Remove a value from a key's set, and the key once its set is empty."""
     values = index.get(key, {})
     values.pop(value, None)
     if not values:

@@ -42,7 +42,7 @@ from raftalloc.core.state.throttle.sleepers import Sleepers
 
 MILLI: Final = 1_000
 STALE_TIMERS_MIN: Final = 4_096
-"""The number of superseded timers below which the heap is never rebuilt."""
+"""The fewest timers that are pushed between two rebuilds of the heap."""
 
 
 class Bucket(NamedTuple):
@@ -83,7 +83,11 @@ class Bucket(NamedTuple):
         return self.with_level(tokens * self.scale)
 
     def charge(self, tokens: int) -> Bucket:
-        """Subtract tokens. The debt is capped, so that one absurd report cannot block forever."""
+        """Subtract tokens, or refund a negative number.
+
+        The debt is capped at the burst or one period's refill, whichever is larger, so that one absurd
+        report cannot block forever.
+        """
         _, period_ms, rate, burst, level = self
         scale = period_ms * MILLI
         rest = level - tokens * scale
@@ -131,13 +135,16 @@ class Limit(NamedTuple):
     def held_in(self, bucket: Bucket) -> int:
         """Return the tokens of one of this limit's buckets that are held."""
         held = dict(self.held)
-        # A request that has been granted may be running already.
+        # A concurrency bucket also counts granted requests, which may be running already.
         granted = held.get(REQUESTS, 0) if bucket.dimension == SLOTS else 0
         return held.get(bucket.dimension, 0) + granted
 
 
 class CallCounts(NamedTuple):
-    """Outcomes in the current half of the breaker's window, and in the half before it."""
+    """Outcomes in the current half of the breaker's window, and in the half before it.
+
+    The current half began at `since_ms`. Two halves approximate a sliding window in constant space.
+    """
 
     since_ms: int = 0
     calls: int = 0
@@ -155,7 +162,7 @@ class CallCounts(NamedTuple):
             return CallCounts(
                 self.since_ms + half_ms, earlier_calls=self.calls, earlier_failures=self.failures
             )
-        return CallCounts(now_ms)
+        return CallCounts(since_ms=now_ms)
 
     def add(self, successes: int, failures: int) -> CallCounts:
         since_ms, calls, failed, *earlier = self
@@ -182,7 +189,10 @@ class Witness(NamedTuple):
 
 
 class Tally(NamedTuple):
-    """A circuit's recent outcomes, and the last few narrower circuits that contributed to them."""
+    """A circuit's recent outcomes, and the last few narrower circuits that contributed to them.
+
+    `healthy_ms` is as in `Witness`. `core.throttle.tallies` uses these to choose the breaker to open.
+    """
 
     counts: CallCounts = CallCounts()
     witnesses: tuple[Witness, ...] = ()
@@ -190,18 +200,25 @@ class Tally(NamedTuple):
 
 
 class Health(NamedTuple):
-    """The state of one circuit. Only the whole provider adapts its rate, by AIMD.
+    """The state of one circuit.
+
+    A *probe* is a trial call through a billing block, a long pause or a half-open breaker. Only the
+    whole provider adapts its rate, by AIMD (additive increase, multiplicative decrease).
 
     Attributes:
-        counts: While half-open, `counts.calls` counts successful probes.
+        counts: While half-open, `counts.calls` counts successful probes. Without the rule
+            `contained_errors`, a closed breaker also counts outcomes here instead of in a `Tally`.
         probers: The holders whose calls are probing for recovery.
+        open_until_ms: When an open breaker becomes half-open, or 0.
         percent: The part of the configured rate in effect after cuts for 429 responses.
         increase_ms: When `percent` next rises, or 0.
         episode_until_ms: Until then, further 429 responses do not cut the rate again.
+        billing_error: The provider's error code while the circuit is blocked, and otherwise empty.
         probe_ms: When the billing block or pause may be probed, or 0 if never.
         remove_ms: When to forget a circuit other than the whole provider.
         opened_by: The caller whose failures alone opened the breaker, if any.
-        stopped_by: The last few narrower circuits that blocked it or paused it for long.
+        stopped_by: The last few narrower circuits whose reports blocked it or paused it for long. If
+            one of them reports such an error again, it is stopped instead of this circuit.
     """
 
     counts: CallCounts = CallCounts()
@@ -220,6 +237,7 @@ class Health(NamedTuple):
 
     @property
     def deadline_ms(self) -> int:
+        """The next timed change, or 0. Only the whole provider has `increase_ms`, and it is never removed."""
         return earlier_deadline(self.open_until_ms, self.increase_ms or self.remove_ms)
 
     def is_halted(self, now_ms: int) -> bool:
@@ -244,6 +262,9 @@ class Provider:
 
     Attributes:
         clock: The virtual time of the fair queue.
+        health: The health of the whole provider.
+        limits: By scope.
+        holders: The latest record of each, by holder ID.
         claimants: Derived: the polling holders that have a claim. No decision depends on their order.
         circuits: The health of quotas, agents and models that have had errors.
         tallies: Recent outcomes by circuit, least recently reported first.
@@ -260,7 +281,7 @@ class Provider:
     tallies: OrderedDict[Circuit, Tally] = field(default_factory=OrderedDict)
 
     def is_healthy(self, now_ms: int) -> bool:
-        """Return True if no call is stopped, and no circuit has been lately."""
+        """Return True if no call is stopped. False may only mean that some circuit was stopped lately."""
         return not (self.circuits or self.health.is_stopped(now_ms))
 
     def health_of(self, circuit: Circuit) -> Health:
@@ -278,6 +299,7 @@ class Provider:
 
     def spec(self, scope: str = PROVIDER_SCOPE) -> LimitSpec:
         """Return a scope's configuration. A tenant's copy that is not stored has the original's."""
+        # `split_tenant` returns the tenant and the original scope.
         limit = self.limits.get(scope) or self.limits.get(split_tenant(scope)[1])
         return limit.spec if limit else NO_LIMIT_SPEC
 
@@ -292,6 +314,7 @@ class Provider:
 
     def waiters(self, now_ms: int) -> list[RateDrawn]:
         """Return the queued holders whose last draw got nothing."""
+        # A busy holder also has a claim after a grant, but then no `reason`.
         records = self.claimants.values()
         polling = (record for record in records if record.reason and record.claim_until_ms > now_ms)
         return [*polling, *self.sleepers.records.values()]
@@ -322,7 +345,7 @@ class Throttle:
         self.limit_count = 0
         # A separate heap, so that a backlog of holds never delays an allocation's timers.
         self.deadlines = deadlines.Deadlines(self._deadline_ms)
-        self._pushes_left = STALE_TIMERS_MIN
+        self._pushes_left = STALE_TIMERS_MIN  # Until the next `rebuild_deadlines`.
 
     def provider(self, name: str) -> Provider:
         """Return a provider, or a blank one that is not stored."""
@@ -341,6 +364,7 @@ class Throttle:
         self.deadlines.clear()
         for timer in timers:
             self.deadlines.push(*timer)
+        # Waiting for as many pushes as there are timers keeps the amortized cost of a rebuild low.
         self._pushes_left = max(len(timers), STALE_TIMERS_MIN)
 
     def _deadline_ms(self, timer_type: int, subject: int | str) -> int:
@@ -380,8 +404,10 @@ def split_subject(subject: str) -> tuple[str, str]:
 
 
 def circuit_subject(name: str, circuit: Circuit) -> str:
+    """Return the subject of a circuit's timer."""
     return name if circuit == WHOLE_PROVIDER else "\n".join((name, *circuit))
 
 
 def parse_circuit(key: str) -> Circuit:
+    """Decode the key that `split_subject` returns. An empty one gives the whole provider."""
     return Circuit(*key.split("\n"))

@@ -34,13 +34,22 @@ _DROPPED_MAX: Final = 1_024
 MeterKey = tuple[str, str]
 """(provider, holder)."""
 Payer = tuple[str, str, str, str, str, bool]
-"""(provider, principal, model, agent type, workflow, allocated): all that selects a call's budgets."""
+"""(provider, principal, model, agent type, workflow, allocated): all that selects a call's budgets.
+
+`allocated` says that an allocation's rate has already paid for the requests.
+"""
 Weights = Mapping[str, int]
-"""The unit-ms of a budget that one token or request spends, by billed dimension."""
+"""What one token or request spends of a budget, by billed dimension. All budgets count in unit-ms."""
 
 
 class Tariff(NamedTuple):
-    """How a payer's calls spend the budgets of one quota or workflow, by budget kind."""
+    """How a payer's calls spend the budgets of one quota or workflow.
+
+    Attributes:
+        quota: The quota's row.
+        workflow: The workflow within that quota, or empty for the quota's own budgets.
+        weights: By budget kind.
+    """
 
     quota: int
     workflow: str
@@ -54,9 +63,10 @@ class Meters:
         active: The meters of current holders.
         retired: Those of former holders, oldest first.
         retired_ms: When each of those was retired, in the same order.
-        expired: Active meters whose holder has just expired. The same log entry charges their holds.
+        expired: Active meters whose holder has just expired with a hold left. The same log entry
+            charges those holds, so this is empty between entries.
         held: Derived: the holds in unit-ms by (quota row, workflow, budget kind). None until needed.
-        tariffs: Derived: a cache that is dropped together with `held`.
+        tariffs: Derived: a cache of each payer's tariffs. It is cleared whenever `held` is dropped.
     """
 
     def __init__(self) -> None:
@@ -80,7 +90,7 @@ class Meters:
         self.active[key] = meter
 
     def on_holder_gone(self, key: MeterKey, now_ms: int) -> None:
-        """Retire a meter, unless it still has a hold to charge."""
+        """Retire or drop a meter. One that still has a hold to charge is only marked as `expired`."""
         meter = self.active.get(key)
         if meter is None:
             return
@@ -111,13 +121,13 @@ class Meters:
         self.retired_ms = {key: at_ms + gap_ms for key, at_ms in self.retired_ms.items()}
 
     def restart_retention(self, now_ms: int) -> None:
-        """Treat every retired meter as retired now."""
+        """Treat every retired meter as retired now, for when the real times were not stored."""
         self.retired_ms = dict.fromkeys(self.retired, now_ms)
 
     def restore_retention(self, times: Sequence[int] | None) -> None:
         """Load `retired_ms` from a snapshot, which has no times without the rule `timed_sweeps`."""
         if times is None:
-            self.restart_retention(0)
+            self.restart_retention(now_ms=0)
         else:
             self.retired_ms = dict(zip(self.retired, map(int, times), strict=True))
 
@@ -132,7 +142,12 @@ def advance_meter(
 ) -> CallsBilled:
     """Build the event that brings a meter to new totals.
 
-    Reported usage only rises. Estimates can fall, but by no more than this meter has charged for them.
+    `reported` and `estimated` are the new totals, whereas the event's fields of those names are the
+    increases. Reported usage only rises, so () leaves it as it is. Estimates can fall, but the refund,
+    `withdrawn`, is at most `revocable`: what this meter has charged for estimates and not yet refunded.
+
+    For example, a call was estimated at 100 tokens, and the provider then reports 80. The totals become
+    80 reported and 0 estimated, so the event charges 80 and withdraws 100.
     """
     added = subtract_costs(estimated, meter.estimated_total)
     withdrawn = min_costs(subtract_costs(meter.estimated_total, estimated), meter.revocable)
@@ -155,5 +170,10 @@ def advance_meter(
 def charge_hold(meter: CallsBilled, now_ms: int) -> CallsBilled:
     """Build the event that charges an expired hold as an estimate."""
     return advance_meter(
-        meter, (), add_costs(meter.estimated_total, meter.held), (), now_ms, meter.sequence
+        meter,
+        reported=(),
+        estimated=add_costs(meter.estimated_total, meter.held),
+        held=(),
+        now_ms=now_ms,
+        sequence=meter.sequence,
     )

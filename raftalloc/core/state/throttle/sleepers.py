@@ -2,7 +2,11 @@
 
 A holder is a limiter or permit. When it is throttled, it can sleep until the server wakes it instead
 of polling. Its claim is the tokens that it waits for, which holders behind it in the fair queue must
-leave alone. A claim applies to the holder's first `claim_depth` scopes, narrowest first.
+leave alone. A claim applies to the holder's first `claim_depth` scopes, narrowest first. A *scope* names
+a limit, such as `quota:risk`, and a *dimension* is what it counts, such as requests.
+
+A holder that sleeps through a pause of the provider has no claim, and appears only in `records` and
+`groups`.
 """
 
 from __future__ import annotations
@@ -17,7 +21,9 @@ from raftalloc.core.model.throttle_events import RateDrawn
 Place = tuple[int, int, str]
 """A position in the fair queue: (negated rank, virtual time tag, holder). The lowest goes first."""
 Group = tuple[str, tuple[str, ...]]
-"""The scope and dimensions waited for. No member of a group can go before its first one."""
+"""The scope and dimensions waited for. No member of a group can go before its first one, so the leader
+looks for sleepers to wake at the front of each group.
+"""
 Key = TypeVar("Key")
 
 
@@ -33,7 +39,10 @@ def awaited_scope(record: RateDrawn) -> str:
 
 @dataclass(slots=True)
 class _Claims:
-    """The claims on one scope in queue order, with a column per dimension."""
+    """The claims on one scope in queue order.
+
+    `columns[dimension][i]` is what the holder at `places[i]` claims, and `totals` has each column's sum.
+    """
 
     places: list[Place] = field(default_factory=list)
     columns: dict[str, list[int]] = field(default_factory=lambda: {key: [] for key in DIMENSIONS})
@@ -48,7 +57,8 @@ class Sleepers:
         records: The latest draw of each sleeping holder.
         groups: The sorted places of each group's members.
         counts: The number of claims whose widest limit is each scope.
-        by_agent: The places of the claims of each agent and rank.
+        by_agent: The sorted places of the claims of each (agent, rank), so that an agent's next waiter
+            can start behind them.
     """
 
     records: dict[str, RateDrawn] = field(default_factory=dict)
@@ -104,11 +114,12 @@ class Sleepers:
             return 0
         column = claims.columns[dimension]
         position = bisect_left(claims.places, place)
-        # Callers join near the back and are served at the front, so the nearer end is close.
+        # Sum from the nearer end. Callers join near the back and are served at the front, so that is short.
         if 2 * position <= len(column):
             total = sum(column[:position])
         else:
             total = claims.totals[dimension] - sum(column[position:])
+        # A sleeper that draws again is still indexed, but must not wait for its own claim.
         own = self.records.get(holder)
         if own and place_of(own) < place and scope in own.scopes[: own.claim_depth]:
             total -= dict(own.claim).get(dimension, 0)
@@ -123,6 +134,7 @@ class Sleepers:
         return count
 
     def _count(self, scope: str, change: int) -> None:
+        """Adjust `counts`, which keeps no zeros."""
         count = self.counts.pop(scope, 0) + change
         if count:
             self.counts[scope] = count
