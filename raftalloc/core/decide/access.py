@@ -2,6 +2,9 @@
 
 A *binding* gives a principal a role, optionally limited to a quota or a pool. The second and third
 fields of an `Outcome` are the ID created or affected (0 for none) and the number of changes.
+
+A principal whose last binding is removed stays in the table as a *former* principal, so that it does
+not fall back to the default role, which is for unknown principals.
 """
 
 from __future__ import annotations
@@ -46,10 +49,10 @@ def change_access(state: State, command: AccessCommand) -> Decision:
 
 def _bind(state: State, command: access.Bind) -> Decision:
     bindings = state.access.bindings
-    if not state.access.permissions(command.role):
+    if not state.access.permissions(command.role):  # Covers built-in and custom roles.
         return Rejection(rejections.UNKNOWN_ROLE, "role", command.role)
     is_full = command.principal not in bindings and len(bindings) >= access.PRINCIPALS_MAX
-    # With the rule `operator_headroom`, a former principal is forgotten to make room.
+    # With the rule `operator_headroom`, applying `RoleBound` forgets a former principal to make room.
     if is_full and not (state.rules.operator_headroom and state.access.find_forgettable()):
         return _limit_reached("principals", access.PRINCIPALS_MAX)
     target = command.role, command.quota, command.pool
@@ -58,7 +61,10 @@ def _bind(state: State, command: access.Bind) -> Decision:
     other_count = sum((binding.role, binding.quota, binding.pool) != target for binding in existing)
     if other_count >= access.BINDINGS_PER_PRINCIPAL_MAX:
         return _limit_reached("bindings of one principal", access.BINDINGS_PER_PRINCIPAL_MAX)
-    yield RoleBound(command.principal, *target, command.max_priority, state.rules.strict_delegation)
+    # A strict binding is subject to further limits on reservations and nodes. Older ones stay exempt.
+    yield RoleBound(
+        command.principal, *target, command.max_priority, strict=state.rules.strict_delegation
+    )
     return Outcome(DONE, 0, 1)
 
 
@@ -73,6 +79,7 @@ def _unbind(state: State, command: access.Unbind) -> Decision:
     ]
     if not removed:
         return Rejection(rejections.UNKNOWN_BINDING, "principal", command.principal)
+    # One unrestricted administrator must remain, or nobody could manage access.
     admins = [binding for binding in _all_bindings(state) if binding.is_cluster_admin]
     if all(binding in removed for binding in admins):
         return Rejection(rejections.LAST_ADMIN, "principal", command.principal)
@@ -114,10 +121,12 @@ def _set_default_role(state: State, role: str) -> Decision:
 
 def _issue_token(state: State, command: access.IssueToken) -> Decision:
     tokens = state.access.tokens
+    # Tokens are stored by the digest of their secret, which itself never enters the log.
     if command.digest in tokens:
         return Rejection(rejections.KEY_REUSED, "token")
     work.spend(len(tokens))
-    if sum(token.expires_ms > state.now_ms for token in tokens.values()) >= access.TOKENS_MAX:
+    unexpired_count = sum(token.expires_ms > state.now_ms for token in tokens.values())
+    if unexpired_count >= access.TOKENS_MAX:
         return _limit_reached("tokens", access.TOKENS_MAX)
     token_id = state.next_id
     expires_ms = state.now_ms + command.ttl_ms
@@ -140,7 +149,7 @@ def _revoke_certificate(state: State, command: access.RevokeCertificate) -> Deci
     revoked = state.access.revoked
     if command.serial in revoked:
         return Outcome(DONE)
-    # With the rule `operator_headroom`, a full table never rejects a revocation.
+    # With the rule `operator_headroom`, the table has no limit, so a revocation is never rejected.
     if len(revoked) >= access.REVOCATIONS_MAX and not state.rules.operator_headroom:
         return _limit_reached("revoked certificates", access.REVOCATIONS_MAX)
     yield access.CertificateRevoked(command.serial, command.reason)
@@ -151,6 +160,7 @@ def _set_limits(state: State, command: access.SetPrincipalLimits) -> Decision:
     limits = state.access.limits
     if command.principal not in limits and len(limits) >= access.PRINCIPALS_MAX:
         return _limit_reached("principals", access.PRINCIPALS_MAX)
+    # The event has the command's fields, in order.
     yield access.PrincipalLimitsSet(*astuple(command))
     return Outcome(DONE, 0, 1)
 

@@ -5,6 +5,10 @@ together; those of a *job array* start as they fit. A *draw* is a grant from a r
 
 A request that names a reservation draws from it. Any other tries the reservations that are shared
 with its quota, then the fleet, and then those reservations again as a last resort.
+
+A `Queued` describes any request being decided; it joins the queue only if it is yielded. A request
+sets aside one consecutive ID for each member, and its own ID is that of the first. `agent_type` names
+the quota that is charged.
 """
 
 from __future__ import annotations
@@ -65,6 +69,7 @@ Decision = Generator[Event, None, Outcome | Rejection]
 
 def to_queued(state: State, command: Allocate, origin: Origin) -> Queued:
     """Convert a command to a request with the next free ID."""
+    # A reservation can be given by name or by ID. A name that matches none becomes `UNKNOWN_NAME`.
     named_id = resolve_name(state, command, origin.principal) if command.reservation else 0
     return Queued(
         request_id=state.next_id,
@@ -107,7 +112,7 @@ def allocate(
     elif command.terms.exclusive and _is_busy(state, origin.principal, command.agent_id):
         return Rejection(rejections.AGENT_BUSY, "agent_id", command.agent_id)
     demand = compile_request(state, queued)
-    if not isinstance(demand, Demand):
+    if not isinstance(demand, Demand):  # It is the name of the unknown kind.
         return Rejection(rejections.UNKNOWN_KIND, f"resources.{demand}", demand)
     if queued.reservation_id:
         return (yield from _draw(state, command, queued))
@@ -117,14 +122,18 @@ def allocate(
     has_shared_reservation = state.shares_reservation(command.agent_type)
     if has_shared_reservation:
         started = yield from sharing.draw_new(state, queued, started)
+        # A gang starts in one step, so it has no members left to start.
         if started and queued.gang:
             return _granted_outcome(state, queued.request_id, started)
     blocker = None if started else _known_blocker(state, queued, demand)
     if blocker is None:
-        # The 0 is the time waited so far.
-        started, blocker = yield from start_members(state, queued, demand, started, 0, limit)
+        started, blocker = yield from start_members(
+            state, queued, demand, started, waited_ms=0, limit=limit
+        )
     if blocker is not None and has_shared_reservation:
         started = yield from sharing.draw_new(state, queued, started, is_last_resort=True)
+    # Without a blocker, all members or `limit` of them have started. With one, the last resort may
+    # have completed the request.
     if blocker is None or started == queued.count or (started and queued.gang):
         return _granted_outcome(state, queued.request_id, started)
     return (yield from _queue_or_reject(state, command, queued, demand, blocker, started))
@@ -138,6 +147,7 @@ def _queue_or_reject(
     The reason given is the first that applies: the request can never fit (`impossible`), it fits but
     the capacity is kept for a pending request (`kept_for_other`), or something is short now.
     """
+    # An alternative demand that only a throttled node blocks is the more useful explanation.
     throttled = check_throttled_alternatives(state, queued)
     shortage = throttled or build_rejection(state, demand, blocker)
     kept_for_other = check_held(state, queued, demand)
@@ -147,8 +157,10 @@ def _queue_or_reject(
         if impossible is not None and sharing.find_suitable(state, queued):
             impossible = None  # A shared reservation can serve it.
         if impossible is not None or not command.wait_ms:
+            # `attribute` encodes the scarce resource or quota for the event's `blocker` field.
             cause = attribute(state, demand, impossible or shortage, kept_for_other)
             return replace(impossible or rejection, blocker=cause)
+    # The request waits, or it is a partly started array, which `_enqueue` handles even if it may not.
     queued = replace(
         queued, started=started, blocker=attribute(state, demand, shortage, kept_for_other)
     )
@@ -161,13 +173,15 @@ def _is_busy(state: State, principal: str, agent_id: str) -> bool:
         return True
     agent = state.strings.find(agent_id)
     if agent < 0:
-        return False
+        return False  # The table stores interned strings, so no allocation has this agent.
     columns = state.allocations.table.columns
     end = state.allocations.table.high_water
     work.spend(end // 1_000)
     (rows,) = (columns["agent"][:end] == agent).nonzero()
     is_owned = columns["principal"][rows] == state.strings.find(principal)
-    return bool((is_owned & (columns["id"][rows] > 0)).any())
+    # A free row has no ID.
+    is_live = columns["id"][rows] > 0
+    return bool((is_owned & is_live).any())
 
 
 def _known_blocker(state: State, queued: Queued, demand: Demand) -> Blocked | None:
@@ -191,7 +205,10 @@ def _known_blocker(state: State, queued: Queued, demand: Demand) -> Blocked | No
 
 
 def _enqueue(state: State, queued: Queued, rejection: Rejection, *, may_wait: bool) -> Decision:
-    """Queue the unstarted members. An array that cannot wait keeps its partial grant."""
+    """Queue the unstarted members. An array that cannot wait keeps its partial grant.
+
+    `rejection` tells the caller what the request waits for. If none has started, `may_wait` is true.
+    """
     started = queued.started
     queue_full = check_queue_limits(state, queued.principal)
     if started and (queue_full or not may_wait):
@@ -211,6 +228,7 @@ def check_queue_limits(state: State, principal: str) -> Rejection | None:
         limit = (("limit", pending.PENDING_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "wait_ms", "waiting requests", limit)
     own_limit = state.access.principal_limits(principal).pending
+    # A limit of 0 means none.
     if 0 < own_limit <= state.queue.principal_counts[principal]:
         limit = (("limit", own_limit),)
         return Rejection(rejections.PRINCIPAL_LIMIT, "wait_ms", "pending requests", limit)
@@ -268,6 +286,7 @@ def find_owned_allocation(
 def not_live_rejection(state: State, allocation_id: int) -> Rejection:
     """Build the rejection for an allocation that has expired, has ended or never existed."""
     subject = str(allocation_id)
+    # A tombstone records why a recent allocation ended. An older ID is only known to have been issued.
     tombstone = state.allocations.tombstones.get(allocation_id)
     if tombstone is not None and tombstone.reason == LEASE_EXPIRED:
         return Rejection(
@@ -325,7 +344,7 @@ def _find_owned_request(
 
 
 def renew_wait(state: State, command: RenewWait, origin: Origin) -> Decision:
-    """Renew a pending request's lease."""
+    """Renew a pending request's lease, without which a request with `renews_wait` is withdrawn."""
     request = _find_owned_request(state, command, origin)
     if isinstance(request, Rejection):
         return request

@@ -7,6 +7,9 @@ only this workflow uses is overcommitted. Other clients and reservations never l
 
 A *preemptor* is a pending request for which victims have been notified. Its *claim* keeps the capacity
 that they free. With the rule `firm_claims` the claim is *firm*: independent of the queue order.
+
+An allocation that is migrating has the ID of its `replacement`, which in turn `replaces` it. A *draw*
+is an allocation granted from a reservation. GPU amounts are in units of `DEVICE_UNITS` per device.
 """
 
 from __future__ import annotations
@@ -51,6 +54,7 @@ from raftalloc.core.state.root import State
 def replace_victims(state: State, command: ReplaceVictims, origin: Origin) -> Decision:
     """Repeat a preemptor's victim search without some allocations.
 
+    The search leaves out the given victim and those in `command.excluded`.
     The outcome's count is 1 if the given victim was spared.
     """
     row = find_owned_allocation(
@@ -60,6 +64,7 @@ def replace_victims(state: State, command: ReplaceVictims, origin: Origin) -> De
         return row
     preemptor = state.allocations.get(row, "preemptor")
     if not state.has_firm_claim(preemptor):
+        # Not the victim of a request that can search again.
         return Outcome(DONE, command.allocation_id)
     other_rows = map(state.allocations.row, command.excluded)
     excluded = [row, *(other for other in other_rows if other >= 0)]
@@ -69,7 +74,10 @@ def replace_victims(state: State, command: ReplaceVictims, origin: Origin) -> De
 
 
 def rebind(state: State, command: Rebind, origin: Origin) -> Decision:
-    """Move an allocation to the given node, and find other nodes for those that it displaces."""
+    """Move an allocation to the given node, and find other nodes for those that it displaces.
+
+    An empty `command.demand` keeps its amounts. The outcome counts the allocations that moved.
+    """
     row = find_owned_allocation(
         state, command.allocation_id, command.token, command.agent_id, origin
     )
@@ -98,6 +106,7 @@ def rebind(state: State, command: Rebind, origin: Origin) -> Decision:
             yield from _place_again(state, other)
     for preemptor in dict.fromkeys(get(moved, "preemptor") for moved in (row, *displaced)):
         if state.has_firm_claim(preemptor):  # A victim that has moved may no longer help.
+            # A claim is stored as the preemptor's planned start.
             yield from review_claim(state, state.planned_starts.by_id[preemptor].event)
             yield Sought(preemptor, state.now_ms)  # Makes its next victim search due now.
     return Outcome(DONE, command.allocation_id, 1 + len(displaced))
@@ -121,14 +130,16 @@ def _check_movable(state: State, row: int, demand: Vector) -> Rejection | None:
     get = state.allocations.get
     current = _node_demand(state, row)
     is_resized = demand != current
+    # The new demand replaces the node kinds, and the provider kinds stay.
     kind_count = get(row, "kind_count") - len(current) + len(demand)
-    changes_budgeted_amounts = is_resized and get_budget_token(state, row)
+    changes_budgeted_amounts = is_resized and get_budget_token(state, row)  # A delegated budget.
     if get(row, "replacement"):
         field = "replacement"
     elif get(row, "replaces"):
         field = "replaces"
     elif is_resized and get(row, "reservation_id"):
         field = "reservation_id"
+    # An allocation with only provider resources has no node to change.
     elif not current or kind_count > KINDS_PER_REQUEST_MAX or changes_budgeted_amounts:
         field = "resources"
     else:
@@ -137,6 +148,7 @@ def _check_movable(state: State, row: int, demand: Vector) -> Rejection | None:
 
 
 def _check_node(state: State, row: int, node_id: str) -> Rejection | None:
+    """Reject an unknown or retired node, or a move into a pool that is dedicated to other tenants."""
     node = state.fleet.row(node_id)
     if node < 0 or not state.fleet.is_node[node]:
         return Rejection(rejections.UNKNOWN_NODE, "node_id", node_id)
@@ -151,7 +163,11 @@ def _check_node(state: State, row: int, node_id: str) -> Rejection | None:
 def _select_displaced(
     state: State, row: int, demand: Vector, command: Rebind
 ) -> tuple[Devices, list[int]] | Rejection:
-    """Return the allocation's devices on the node, and the rows that must leave it, newest first."""
+    """Return the allocation's devices on the node, and the rows that must leave it, newest first.
+
+    Only allocations of the same principal and workflow are displaced, and not those in `command.running`.
+    A shortage that remains is rejected if others use the node, and is otherwise accepted.
+    """
     allocations = state.allocations
     get = state.allocations.get
     node = state.fleet.row(command.node_id)
@@ -167,6 +183,7 @@ def _select_displaced(
     devices, shortage = _fit(state, row, demand, node, displaced)
     while shortage and movable:
         newest = movable.pop()
+        # The subject of the shortage is the kind that is short.
         frees_missing_kind = shortage.subject in dict(_node_demand(state, newest))
         if frees_missing_kind:
             displaced.append(newest)
@@ -192,6 +209,7 @@ def _fit(
     gpu = dict(demand).get(GPU, 0)
     # What the allocation already has on this node. It may keep that even if the node is overcommitted.
     current = dict(_node_demand(state, row)) if node == get(row, "node") else {}
+    # If it is on this node already, its own amounts count as free too.
     leaving = [row, *displaced] if current else displaced
     free, device_free = free_without(state, node, leaving, get(row, "ends_ms"))
     reservation = state.reservations.by_id.get(get(row, "reservation_id"))
@@ -202,6 +220,7 @@ def _fit(
         if GPU in reservation.held:
             device_free = free_device_units(state, reservation, reservation.devices)
     devices: Devices = ()
+    # With the same node and GPU amount, it keeps its devices: whole ones, or a fraction of one.
     if gpu == current.get(GPU):
         devices = tuple(
             (device, min(gpu, DEVICE_UNITS)) for device in state.allocations.devices(row)
@@ -210,9 +229,11 @@ def _fit(
         models = state.fleet.model_mask(load_saved_request(state, row).gpu_models)[node]
         devices = choose_devices(device_free, models, gpu) or ()
     for kind, amount in demand:
+        # GPU units that are free in total are of no use unless suitable devices were found.
         lacks_devices = kind == GPU and not devices
         available = 0 if lacks_devices else max(0, free.item(state.kinds.column(kind)))
         if amount > max(available, current.get(kind, 0)):
+            # The most on one node (`free_most`) and the total are equal, since there is one candidate.
             numbers = (
                 (f"asked.{kind}", amount),
                 (f"free_most.{kind}", available),
@@ -223,10 +244,13 @@ def _fit(
 
 
 def _place_again(state: State, row: int) -> Iterator[Event]:
-    """Move a displaced allocation before a pending request takes the capacity that it will need."""
+    """Move a displaced allocation to another node, or to `UNPLACED` if none has room.
+
+    This happens at once, so that no pending request takes the capacity first.
+    """
     request = replace(build_replacement_request(state, row), demand=_node_demand(state, row))
     capacity = FreeCapacity(state)
-    capacity.planned_starts = state.planned_starts
+    capacity.planned_starts = state.planned_starts  # Leave what is kept for pending requests.
     ends_ms = state.allocations.get(row, "ends_ms")
     placement = place(state, capacity, compile_pending(state, request), ends_ms)
     if placement:
@@ -250,7 +274,7 @@ def _move(
         for kind, amount, supplier in state.allocations.parts(row)
         if supplier != get(row, "node")
     ]
-    parts.sort()
+    parts.sort()  # A demand is sorted by kind, and its suppliers are in the same order.
     yield Resized(
         allocation_id=get(row, "id"),
         demand=tuple((kind, amount) for kind, amount, _ in parts),

@@ -2,7 +2,11 @@
 
 A node that stops reporting is *lost*. A ready node then changes to the state `LOST`. A cordoned or
 draining one keeps its state, and with the rule `lost_node_tracking` its loss is recorded in
-`fleet.lost_ms`. A *managed* node is one that the autoscaler ordered for an elastic pool.
+`fleet.lost_ms`. A *managed* node is one that the autoscaler ordered for an elastic pool. It is
+*retired* once its machine is to be deleted.
+
+A *provider* supplies cluster-wide kinds, such as database connections, and has a fleet row too.
+`check_supplier` moves the reservations that a changed node or provider can no longer serve.
 """
 
 from __future__ import annotations
@@ -66,7 +70,10 @@ def register_node(state: State, command: RegisterNode) -> Decision:
 
 
 def merge_node(state: State, command: MergeNode) -> Decision:
-    """Register a node with the command's values and those that other sources have set."""
+    """Register a node with the command's values and those that other sources have set.
+
+    `register_node` replaces all values instead. See `model.node_layers` for the precedence of sources.
+    """
     existing = state.fleet.find(command.node_id)
     if existing is not None and existing.provider != command.provider:
         return Rejection(rejections.WRONG_SCOPE, "provider", command.node_id)
@@ -77,6 +84,8 @@ def merge_node(state: State, command: MergeNode) -> Decision:
 
 
 def _register(state: State, node: NodeRegistered) -> Decision:
+    """Validate and record a registration, then update what depends on the node."""
+    # Both keep their values from before the registration: -1 and None for a new node.
     row = state.fleet.row(node.node_id)
     existing = state.fleet.find(node.node_id)
     rejection = _check_registration(state, node, existing) or _check_fleet_totals(state, node, row)
@@ -90,10 +99,12 @@ def _register(state: State, node: NodeRegistered) -> Decision:
         yield event
     managed = state.pools.managed.get(node.node_id)
     if managed is not None and managed.stage == ORDERED:
+        # The ordered machine has arrived, so its order can no longer time out.
         yield replace(managed, stage=ACTIVE, deadline_ms=0)
         yield from serve_awaiting(state, managed.pool)
     if existing is None and state.pools.is_retired(node.node_id):
         yield NodeStateChanged(node.node_id, DRAINING)  # Its machine is about to be deleted.
+    # A registration shows that a lost node is back. A cordoned or draining one keeps its state.
     if row >= 0 and state.fleet.states[row] == LOST:
         yield NodeStateChanged(node.node_id, READY)
     elif row in state.fleet.lost_ms:
@@ -120,7 +131,11 @@ def _check_registration(
 
 
 def _effective_attributes(state: State, node: NodeRegistered) -> tuple[tuple[str, str], ...]:
-    """Keep a moved node in its pool. An ordered node also inherits its template's attributes."""
+    """Return the attributes to record, with the pool that the cluster has assigned, if any.
+
+    A node that was moved or ordered stays in that pool whatever it reports. An ordered node also
+    inherits the attributes of its pool's template, unless it sets them itself.
+    """
     if managed := state.pools.managed.get(node.node_id):
         inherited = dict(state.pools.by_name[managed.pool].attributes) | dict(node.attributes)
         return with_pool(tuple(inherited.items()), managed.pool)
@@ -131,8 +146,9 @@ def _effective_attributes(state: State, node: NodeRegistered) -> tuple[tuple[str
 def _check_fleet_totals(state: State, node: NodeRegistered, row: int) -> Rejection | None:
     """Reject a capacity increase that could push fleet totals past `FLEET_AMOUNT_MAX`.
 
-    Usage is added because it can exceed a lowered capacity. This bounds the sum over rows of
-    max(capacity, usage), which no grant increases.
+    The limit keeps sums over the fleet within int64. Usage can exceed a lowered capacity, so what must
+    be bounded is the sum over rows of max(capacity, usage), which no grant increases. Total capacity
+    plus total usage is an upper bound on that.
     """
     fleet = state.fleet
     quotas = state.quotas
@@ -142,6 +158,7 @@ def _check_fleet_totals(state: State, node: NodeRegistered, row: int) -> Rejecti
         before = int(fleet.matrix.capacity[row, column]) if row >= 0 and column >= 0 else 0
         if column < 0 or amount <= before:
             continue
+        # The root quota counts all allocations (`used`) and open reservations (`held`).
         taken = int(quotas.used[root, column] + quotas.held[root, column])
         if fleet.totals[column] - before + amount + taken > FLEET_AMOUNT_MAX:
             limit = ((f"limit.{kind}", FLEET_AMOUNT_MAX),)
@@ -164,6 +181,7 @@ def change_node_state(
         case Cordon():
             target = CORDONED
         case Uncordon():
+            # It may have been lost meanwhile.
             target = LOST if row in state.fleet.lost_ms else READY
         case Drain():
             target = DRAINING
@@ -172,8 +190,9 @@ def change_node_state(
             target = LOST
         case MarkReturned():
             target = READY
-            if current != LOST:
+            if current != LOST:  # Coming back does not undo a cordon or drain.
                 return (yield from _set_contact(state, row, lost=False))
+    # A `LOST` node cannot be cordoned, uncordoned or drained until it is back.
     if current == LOST and not isinstance(command, MarkLost | MarkReturned):
         return Rejection(rejections.NODE_STATE, "node_id", command.node_id)
     if isinstance(command, MarkLost) and current != READY:
@@ -181,15 +200,15 @@ def change_node_state(
         return (yield from _set_contact(state, row, lost=True))
     if (target, deadline_ms) != (current, state.fleet.deadlines_ms[row]):
         yield NodeStateChanged(command.node_id, target, deadline_ms)
-        if target in (DRAINING, LOST):
+        if target in (DRAINING, LOST):  # A cordoned node still serves its reservations.
             yield from check_supplier(state, command.node_id)
+    # Migrate the work instead of waiting for its end.
     if isinstance(command, Drain) and command.moves:
         moved = yield from start_drain(state, row, deadline_ms)
         return Outcome(DONE, count=moved)
     if isinstance(command, Drain) and row in state.fleet.drains:
-        yield DrainTried(
-            command.node_id
-        )  # Without a retry time, this stops an earlier drain's moves.
+        # Without a retry time, this stops an earlier drain's moves.
+        yield DrainTried(command.node_id)
     return Outcome(DONE)
 
 
@@ -223,6 +242,7 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
             yield from relocate_reservation(state, reservation)
     yield NodeRemoved(command.node_id)
     managed = state.pools.managed.get(command.node_id)
+    # The autoscaler still has to delete the machine.
     if managed is not None and managed.stage != REMOVING:
         yield replace(managed, stage=REMOVING, deadline_ms=0, reason=NODE_REMOVED)
     return Outcome(DONE, count=len(ids))

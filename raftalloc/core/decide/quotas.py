@@ -6,7 +6,11 @@ the root down, so every intermediate tree is connected. Unchanged quotas emit no
 
 A quota's `allowance` is its spec: the settings beyond limits and weight, such as its *nominal* share,
 which others can borrow, and its *adjustments*, the rules that change its values automatically. An
-*implicit* quota is one that was created by its first use.
+*implicit* quota is one that was created by its first use. `ROOT` and `DEFAULT` are built in.
+
+A quota's *version* is the log index of its last change, or 0 if none was recorded. A batch gives the
+version that it expects, or `ANY_VERSION`. *Configured* values are those before any adjustment. A
+`QuotaNode` is the whole configuration of one quota.
 """
 
 from __future__ import annotations
@@ -56,6 +60,7 @@ def change_quotas(state: State, command: QuotaCommand) -> Decision:
     if command.within:
         # The caller is limited to the subtrees in `within`. The leader has already reviewed the
         # change, so a problem here means that the tree changed since.
+        # Nominal amounts that such a caller adds are taken from the parent quota.
         command = review.with_divided_rights(state, command)
         if review.find_problem(state, command):
             return Rejection(rejections.QUOTA_CHANGED, "within")
@@ -78,8 +83,11 @@ def set_quota(state: State, command: SetQuota) -> Decision:
         return Rejection(rejections.UNKNOWN_QUOTA, "parent", command.parent)
     if row >= 0 and parent >= 0 and quotas.in_subtree(parent, row):
         return Rejection(rejections.QUOTA_CYCLE, "parent", command.name)
-    if rejection := check_quota_count(state, command, "agent_type", [command.name], []):
+    if rejection := check_quota_count(
+        state, command, field="agent_type", changed=[command.name], deleted=[]
+    ):
         return rejection
+    # Its subtree moves with it, so count the levels above it, itself and those below it.
     depth = _level(state, parent) + 1 + _height(state, row)
     if depth > QUOTA_DEPTH_MAX:
         limit = (("limit", QUOTA_DEPTH_MAX),)
@@ -88,9 +96,10 @@ def set_quota(state: State, command: SetQuota) -> Decision:
     rejection = yield from define_kinds(state, kinds, "limits", is_scoped=bool(command.within))
     if rejection is not None:
         return rejection
-    weight = command.weight or _current_weight(state, row)
+    weight = command.weight or _current_weight(state, row)  # Here 0 keeps the weight.
     spec = quotas.specs.get(row, NO_QUOTA_SPEC)
-    # A quota that has a version gets a new one under any rules.
+    # Without the rule `change_history`, only `apply_quotas` starts a quota's versions. Once it has one,
+    # every change must advance it, or a concurrent batch would miss this change.
     version = state.index if row in quotas.versions else _change_version(state)
     yield QuotaSet(
         command.name,
@@ -131,6 +140,7 @@ def _level(state: State, row: int) -> int:
 
 
 def _count_reservations(state: State, name: str) -> int:
+    """Count the reservations charged directly to a quota, which their `agent_type` names."""
     reservations = state.reservations.by_id.values()
     return sum(reservation.event.agent_type == name for reservation in reservations)
 
@@ -160,7 +170,10 @@ def delete_quota(state: State, command: DeleteQuota) -> Decision:
 
 
 def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
-    """Apply all changes in the command, or reject it as a whole."""
+    """Apply all changes in the command, or reject it as a whole.
+
+    An `initial` command only seeds a new cluster, and does nothing once quotas are configured.
+    """
     if command.initial and _is_configured(state):
         return Outcome(DONE)
     tree = _tree_after(state, command)
@@ -225,6 +238,8 @@ def _is_configured(state: State) -> bool:
     quotas = state.quotas
     explicit = [row for row in quotas.rows_in_order() if not quotas.implicit[row]]
     has_own_quotas = len(explicit) > len((ROOT, DEFAULT))
+    # `quotas.version` is that of the latest versioned change. Under older rules a change may have none,
+    # and shows only as a further quota or as limits on a built-in one.
     return bool(quotas.version) or has_own_quotas or any(map(quotas.effective_limits, explicit))
 
 
@@ -263,7 +278,7 @@ def _check_structure(tree: _ProposedTree) -> Rejection | None:
         if tree.parents[name] and tree.parents[name] not in tree.parents:
             return Rejection(rejections.UNKNOWN_QUOTA, "parent", tree.parents[name])
     # Walk up from each quota to one of known depth, so that each is visited once.
-    depths: dict[str, int] = {"": 0}
+    depths: dict[str, int] = {"": 0}  # "" is the parent of the root, whose depth is thus 1.
     for name in work.counted(tree.parents, 2):
         path: dict[str, None] = {}
         while name not in depths:
@@ -298,6 +313,7 @@ def _check_deletions(state: State, command: ApplyQuotas, tree: _ProposedTree) ->
 def _charged_directly(state: State, row: int) -> int:
     """Count the allocations and reservations of a quota, excluding its descendants."""
     quotas = state.quotas
+    # A quota's count includes its descendants, which the same batch may delete or move elsewhere.
     child_allocations = [quotas.allocations[other] for other in quotas.child_rows.get(row, ())]
     reservations = _count_reservations(state, quotas.names[row])
     return quotas.allocations[row] - sum(child_allocations) + reservations
@@ -305,24 +321,27 @@ def _charged_directly(state: State, row: int) -> int:
 
 def _check_bounds(state: State, command: ApplyQuotas, tree: _ProposedTree) -> Rejection | None:
     """Bound the quota and rule counts, and nominal totals so that sums fit in int64."""
-    if rejection := check_quota_count(state, command, "name", tree.changed, dict(command.deleted)):
+    if rejection := check_quota_count(
+        state, command, field="name", changed=tree.changed, deleted=dict(command.deleted)
+    ):
         return rejection
     if _rules_after(state, command) > RULES_MAX:
         limit = (("limit", RULES_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "adjustments", "adjustments of quotas", limit)
     quotas = state.quotas
-    sums = dict.fromkeys(_referenced_kinds(command), 0)
-    names = dict(command.deleted) | dict.fromkeys(tree.changed, 0)
-    replaced_rows = [quotas.row(name) for name in names if quotas.row(name) >= 0]
-    for kind in sums:
+    # For each kind, total the nominal amounts of the untouched quotas, then add the new ones.
+    nominal_totals = dict.fromkeys(_referenced_kinds(command), 0)
+    touched_names = dict(command.deleted) | dict.fromkeys(tree.changed, 0)
+    replaced_rows = [quotas.row(name) for name in touched_names if quotas.row(name) >= 0]
+    for kind in nominal_totals:
         column = state.kinds.column(kind)
         if column >= 0:
-            nominal = np.maximum(quotas.lending.nominal[:, column], 0)
-            sums[kind] = exact_sum(nominal) - exact_sum(nominal[replaced_rows])
+            nominal = np.maximum(quotas.lending.nominal[:, column], 0)  # Negative means not set.
+            nominal_totals[kind] = exact_sum(nominal) - exact_sum(nominal[replaced_rows])
     for node in tree.changed.values():
         for kind, amount in node.allowance.nominal:
-            sums[kind] += amount
-            if sums[kind] > FLEET_AMOUNT_MAX:
+            nominal_totals[kind] += amount
+            if nominal_totals[kind] > FLEET_AMOUNT_MAX:
                 limit = ((f"limit.{kind}", FLEET_AMOUNT_MAX),)
                 return Rejection(rejections.LIMIT_REACHED, f"nominal.{kind}", kind, limit)
     return None
@@ -344,11 +363,13 @@ def _end_replaced_adjustments(state: State, node: QuotaNode) -> Iterator[Adjustm
     row = state.quotas.row(node.name)
     for rule in adjustments.rules.get(row, ()):
         active = adjustments.activation(row, rule.name)
+        # `steps` is how many times the rule has been applied to the values now in force.
         if active and active.steps and rule not in node.allowance.adjustments:
             yield adjustment.build_end_event(state, row, rule, REPLACED)
 
 
 def _depth(tree: _ProposedTree, name: str) -> int:
+    """Count the ancestors of a quota in the proposed tree. `_level` is for the current one."""
     depth = 0
     while tree.parents[name]:
         name = tree.parents[name]
@@ -370,6 +391,7 @@ def _build_set_event(state: State, node: QuotaNode, parent: str) -> QuotaSet | N
         allowance=node.allowance,
         version=state.index,
     )
+    # Setting an implicit quota makes it explicit, which is a change even if its values stay.
     if row < 0 or quotas.implicit[row]:
         return event
     current = (

@@ -1,6 +1,9 @@
 """Enter and leave recovery mode, and reject the commands that it suspends.
 
-In recovery mode scheduling is *paused*: timers do not fire, and nothing is granted.
+In recovery mode scheduling is *paused*: timers do not fire, and nothing is granted. Reads, releases
+and lease renewals still work, so that an operator can inspect and repair the cluster.
+
+`state.recovery.paused_index` is the log index of the pause, or 0 while scheduling runs.
 """
 
 from __future__ import annotations
@@ -49,32 +52,39 @@ _SUSPENDED: Final = (
 
 
 def pause(state: State) -> Decision:
+    """Enter recovery mode. A repeat does nothing."""
     if not state.recovery.paused_index:
         yield SchedulingPaused()
     return Outcome(DONE)
 
 
 def resume(state: State) -> Decision:
+    """Leave recovery mode, and record how long it lasted. A repeat does nothing."""
     if state.recovery.paused_index:
         yield SchedulingResumed(state.now_ms - state.recovery.paused_ms)
     return Outcome(DONE)
 
 
 def update_records(state: State) -> Generator[Event, None, None]:
-    """Run the part of `settle` that is needed during a pause. It starts and ends no allocation."""
-    yield from over_budget.emit_due_events(state)  # A release must be charged to the right period.
+    """Keep the records consistent during a pause, without starting or ending any allocation.
+
+    This stands in for `settle`, the scheduling pass that normally follows a command.
+    """
+    # Close the budget periods that are over, so that a release is charged to the right one.
+    yield from over_budget.emit_due_events(state)
     # Abort the migrations whose replacement has ended.
     for allocation_id in sorted(state.allocations.orphaned_migrations):
         yield build_stayed_event(state, allocation_id)
 
 
 def is_suspended(command: Command) -> bool:
-    """Return whether recovery mode rejects a command."""
+    """Return whether recovery mode rejects a command. An extension takes capacity for longer."""
     return isinstance(command, _SUSPENDED) or (
         isinstance(command, Renew) and command.extension_ms > 0
     )
 
 
 def reject(state: State) -> Decision:
+    """Reject a suspended command, naming the log index of the pause."""
     yield from ()  # A handler must be a generator.
     return Rejection(rejections.SCHEDULING_PAUSED, "", str(state.recovery.paused_index))

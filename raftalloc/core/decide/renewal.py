@@ -2,6 +2,10 @@
 
 Renewing a lease needs no check of capacity. An extension does: the extra time must fit the budgets,
 and must leave upcoming reservations their capacity and their quota.
+
+An allocation has two deadlines, each 0 if it has none. Its lease runs out at `expires_ms`, one TTL after
+the last renewal. Its duration is over at `ends_ms`, which the lease never outlasts. Its *parts* are
+(kind column, amount, supplier row) tuples.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
     ends_ms = allocations.get(row, "ends_ms")
     if not ttl_ms and not command.extension_ms:
         return Rejection(rejections.NO_LEASE, "allocation_id", str(command.allocation_id))
-    if command.extension_ms and ends_ms:
+    if command.extension_ms and ends_ms:  # Without an end, there is nothing to extend.
         new_ends_ms = ends_ms + command.extension_ms
         rejection = _check_extension(state, row, ends_ms, new_ends_ms)
         if rejection is None and state.is_uncharged(row):  # It is a migration's replacement.
@@ -53,6 +57,7 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
         ends_ms = new_ends_ms
     expires_ms = 0
     if ttl_ms:
+        # Never shorten a lease: that of a migration's replacement starts out longer than its TTL.
         expires_ms = max(allocations.get(row, "expires_ms"), state.now_ms + ttl_ms)
         if ends_ms:
             expires_ms = min(expires_ms, ends_ms)
@@ -71,7 +76,7 @@ def _extend_original(
     row = state.allocations.row(original_id)
     ends_ms = state.allocations.get(row, "ends_ms")
     if not 0 < ends_ms < new_ends_ms:
-        return None
+        return None  # The original lasts long enough already.
     rejection = _check_extension(state, row, ends_ms, new_ends_ms)
     if rejection is None:
         yield Renewed(original_id, state.allocations.get(row, "expires_ms"), new_ends_ms)
@@ -80,23 +85,25 @@ def _extend_original(
 
 def _check_extension(state: State, row: int, ends_ms: int, new_ends_ms: int) -> Rejection | None:
     """Check an extension against budgets, its own reservation and future bookings."""
+    # A migration's replacement is uncharged. `_extend_original` checks the budgets for it.
     if state.has_budgets and not state.is_uncharged(row):
         shortfall = next(_check_extension_budgets(state, row, new_ends_ms - ends_ms), None)
         if shortfall is not None:
             return checks.to_rejection(state, shortfall)
     reservation_id = state.allocations.get(row, "reservation_id")
     if reservation_id:
-        end_ms = state.reservations.by_id[reservation_id].until_ms
-        if new_ends_ms > end_ms:
+        # It was granted from a reservation, which has secured the capacity and quota until its own end.
+        window_end_ms = state.reservations.by_id[reservation_id].until_ms
+        if new_ends_ms > window_end_ms:
             return Rejection(
                 rejections.RESERVATION_NOT_OPEN,
                 "extension_ms",
                 str(reservation_id),
-                (("end_ms", end_ms),),
+                (("end_ms", window_end_ms),),
             )
         return None
     if not state.reservations.any_upcoming():
-        return None
+        return None  # It has the capacity and quota already, and no reservation needs them.
     rejection = _check_extension_capacity(state, row, ends_ms, new_ends_ms)
     return rejection or _check_extension_limits(state, row, new_ends_ms)
 
@@ -107,10 +114,12 @@ def _check_extension_capacity(
     """Check that the reservations which start during the extra time leave enough capacity."""
     allocations = state.allocations
     for kind, amount, supplier in state.supplied_parts(row):
+        # The profile has what is left at each reservation's start. From the old end on, it counts this
+        # allocation as gone, so its amounts must fit again.
         for start_ms, free, device_free in capacity_profile(state, supplier):
             if not ends_ms <= start_ms < new_ends_ms:
                 continue
-            units = allocations.get(row, "device_amount")
+            units = allocations.get(row, "device_amount")  # On each of its GPUs.
             devices = allocations.devices(row) if supplier == allocations.get(row, "node") else []
             if free[kind] < amount or any(device_free[device] < units for device in devices):
                 name = state.kinds.names[kind]
@@ -125,8 +134,9 @@ def _check_extension_budgets(state: State, row: int, extension_ms: int) -> Itera
     parts = tuple((kind, amount) for kind, amount, _ in allocations.parts(row))
     # Charge the extra time as if it began now: only its length matters.
     until_ms = state.now_ms + extension_ms
-    token = get_budget_token(state, row)
+    token = get_budget_token(state, row)  # Identifies its delegated budget, if any.
     duration_ms = allocations.get(row, "ends_ms") - allocations.get(row, "granted_ms")
+    # The quota is given by `chain` (its own and its ancestors), so the names can stay empty.
     charge = Charge(
         agent_type="",
         agent_id="",
@@ -145,18 +155,18 @@ def _check_extension_budgets(state: State, row: int, extension_ms: int) -> Itera
 def _check_extension_limits(state: State, row: int, new_ends_ms: int) -> Rejection | None:
     """Check that limits still cover the reservations that the extension would overlap.
 
-    The allocation itself is already charged.
+    The allocation itself is already charged, so the free quota need only cover the reservations.
     """
     for quota in state.quotas.chain(state.allocations.get(row, "quota")):
         for kind, amount, _ in state.allocations.parts(row):
             if state.quotas.limit[quota, kind] == NO_LIMIT or quota in state.quotas.soft:
-                continue
+                continue  # A soft limit only reports an excess.
             # The most of this quota that upcoming reservations need at once before the new end.
             peak = booked_peak(state, quota, kind, state.now_ms, new_ends_ms)
             if peak and state.quotas.free(quota, kind) < peak:
                 used = state.quotas.charged(quota, kind) + peak
                 return quota_rejection(state, quota, kind, amount, used)
-    if state.quotas.lending.active:
+    if state.quotas.lending.active:  # Some quota has settings for lending and borrowing.
         return _check_extension_borrowing(state, row, new_ends_ms)
     return None
 
@@ -166,6 +176,7 @@ def _check_extension_borrowing(state: State, row: int, new_ends_ms: int) -> Reje
     chain = list(state.quotas.chain(state.allocations.get(row, "quota")))
     for kind, amount, _ in state.allocations.parts(row):
         headroom = checks.available_until(state, chain, kind, new_ends_ms)
+        # The headroom is net of this allocation and the reservations, so 0 is enough.
         if headroom.amount < 0:
             shortfall = checks.borrowing_shortfall(state, headroom, kind, amount)
             return checks.to_rejection(state, shortfall)

@@ -3,6 +3,9 @@
 Each attempt goes through the allocations by priority and starts a migration (see `moves`) for those
 that fit. With the rule `capacity_waits`, the others *compete*: they may hold capacity as it is freed,
 and preempt (see `waits`). Attempts repeat with backoff until every allocation has a replacement.
+
+A gang with a *strict layout* must keep all its members in one topology domain, such as a rack (strict
+packing), or each in a different one (strict spreading).
 """
 
 from __future__ import annotations
@@ -52,9 +55,10 @@ LAST_RETRY_MS = 1_000
 
 
 def start_drain(state: State, row: int, deadline_ms: int) -> Generator[Event, None, int]:
-    """Migrate allocations off a row, schedule any retry, and return the number moved."""
+    """Migrate allocations off a fleet row, schedule any retry, and return the number moved."""
     moved = yield from evacuate(state, row, state.allocations.ids_on_supplier(row), deadline_ms)
-    attempt = _schedule_retry(state, row, deadline_ms, 0, moved)  # No backoff so far.
+    attempt = _schedule_retry(state, row, deadline_ms, waited_ms=0, moved=moved)
+    # Record the attempt if it sets a retry, or must cancel that of an earlier drain.
     if attempt.retry_ms or row in state.fleet.drains:
         yield attempt
     return moved
@@ -74,7 +78,9 @@ def _schedule_retry(
 ) -> DrainTried:
     """Schedule the next attempt with backoff.
 
-    It comes earlier if a hold is due for review. With the rule `late_drain_retries` it also comes
+    `waited_ms` is the previous delay. The result has `retry_ms=0` if nothing is left to move.
+
+    The attempt comes earlier if a hold is due for review. With the rule `late_drain_retries` it also comes
     within half the time left to the deadline, so that capacity which appears late is still used.
     """
     node_id = state.fleet.ids[row]
@@ -85,14 +91,14 @@ def _schedule_retry(
     for wait in work.counted(state.waits.by_id.values(), 1):
         if wait.node_id == node_id and state.now_ms < wait.review_ms < attempt.retry_ms:
             attempt = replace(attempt, retry_ms=wait.review_ms)
-    half_ms = (deadline_ms - state.now_ms) // 2
+    half_ms = (deadline_ms - state.now_ms) // 2  # Negative if there is no deadline.
     if not state.rules.late_drain_retries or half_ms < LAST_RETRY_MS:
         return attempt
     return replace(attempt, retry_ms=min(attempt.retry_ms, state.now_ms + half_ms))
 
 
 def _count_unmoved(state: State, row: int) -> int:
-    """Count the allocations on a row that are not migrating."""
+    """Count the allocations on a fleet row that are not migrating."""
     allocations = state.allocations
     return sum(
         not allocations.get(allocations.row(allocation_id), "replacement")
@@ -117,9 +123,10 @@ def evacuate(
         row = state.allocations.row(allocation_id)
         is_competing = competes(state, row, deadline_ms)
         if not is_competing:
-            yield from end_wait(state, allocation_id)
+            yield from end_wait(state, allocation_id)  # It may have competed in an earlier attempt.
         rejection = check_allocation(state, row)
         # Unlike `Migrate`, a drain moves the members of a strict layout if it can find their gang.
+        # Grants made without the rule `gang_identity` have no `gang_id`.
         is_strict_member = rejection is not None and rejection.field == "gang_layout"
         if rejection and not (is_strict_member and load_saved_request(state, row).gang_id):
             continue
@@ -134,6 +141,7 @@ def evacuate(
             if has_begun_waiting:  # It may now use capacity that is planned for lower priorities.
                 result = place_replacement(state, row, allowed_nodes)
             if isinstance(result, Rejection):
+                # Only a strict layout restricts the nodes on which victims are sought.
                 yield from drain_waits.preempt(row, allowed_nodes if is_strict_member else None)
         if isinstance(result, Rejection):
             failed_keys[key] = None
@@ -141,8 +149,8 @@ def evacuate(
 
         queued, placement = result
         # It fits, but a higher priority may want the same capacity. If so, move at a later attempt.
-        if is_competing and (hold := drain_waits.give_way(row, placement)):
-            yield hold
+        if is_competing and (brief_wait := drain_waits.give_way(row, placement)):
+            yield brief_wait
             continue
         yield from start_migration(state, row, queued, placement, deadline_ms)
         yield from end_wait(state, allocation_id)
@@ -164,7 +172,7 @@ def _allowed_nodes(
     state: State, row: int, source_row: int, *, is_strict_member: bool
 ) -> Mask | None:
     """Select the nodes that a replacement may use. None allows all, as when leaving a provider."""
-    other_nodes = target_mask(state, source_row, "") if state.fleet.is_node[source_row] else None
+    other_nodes = target_mask(state, source_row, to="") if state.fleet.is_node[source_row] else None
     if not is_strict_member:
         return other_nodes
     in_layout = _nodes_in_layout(state, row, source_row)
@@ -177,8 +185,8 @@ def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
     A *domain* is the nodes that share a value of the gang's topology key, such as one rack.
     """
     terms = load_saved_request(state, row).terms
-    nodes = column(state, "node")
-    domains = state.fleet.domains(terms.gang_key)
+    nodes = column(state, "node")  # The fleet row of each allocation row.
+    domains = state.fleet.domains(terms.gang_key)  # The domain number of each fleet row.
     work.spend(50 + len(nodes) // 100)
     # The members of a gang share one saved request (the column `wish`), which includes the gang's ID.
     members = np.flatnonzero(column(state, "wish") == state.allocations.get(row, "wish"))
@@ -187,7 +195,8 @@ def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
         used_domains = domains[nodes[others]].tolist()
         # -1 marks nodes without a domain.
         return np.isin(domains, [-1, *used_domains], invert=True)
-    # Strict packing: join the members that stay, if there are any.
+    # Strict packing: join the members that stay, if there are any. Replacements count as staying, so
+    # once one member has moved, the rest follow it.
     is_migrating = column(state, "replacement")[others] != 0
     staying = others[(nodes[others] != source_row) & ~is_migrating]
     if len(staying):
@@ -199,9 +208,11 @@ def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
     demand = compile_request(state, queued)
     capacity.planned_starts = state.planned_starts
     assert isinstance(demand, Demand), "a live allocation has an unknown resource kind"
-    demand = replace(demand, provider_parts=())
+    demand = replace(demand, provider_parts=())  # Only the choice of nodes matters here.
     end_ms = end_time_ms(state, queued)
-    placements = place_gang(state, capacity, demand, len(members), len(members), end_ms)
+    placements = place_gang(
+        state, capacity, demand, members=len(members), min_members=len(members), end_ms=end_ms
+    )
     return np.isin(domains, [domains[placements[0].node]] if placements else [])
 
 

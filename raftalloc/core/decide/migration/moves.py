@@ -12,6 +12,9 @@ the deadline. The replacement's lease lasts at least one TTL past the deadline, 
 A *draw*, an allocation granted from a reservation, must stay with that reservation. It can migrate
 only when it is *left behind*: the reservation has moved to another node or provider, and the
 replacement follows it there.
+
+The allocation table links the two by ID: the original's `replacement`, and the replacement's
+`replaces`. Both are 0 outside a migration.
 """
 
 from __future__ import annotations
@@ -73,7 +76,10 @@ from raftalloc.core.state.root import State
 
 
 def migrate(state: State, command: Migrate) -> Decision:
-    """Grant a replacement and notify the holder. A repeat returns the same replacement."""
+    """Grant a replacement and notify the holder. A repeat returns the same replacement.
+
+    `command.to` is the target node. If it is empty, placement chooses one.
+    """
     row = state.allocations.row(command.allocation_id)
     if row < 0:
         return not_live_rejection(state, command.allocation_id)
@@ -112,7 +118,8 @@ def undo_migration(
     stayed = build_stayed_event(state, allocation_id)
     ended = build_ended_event(state, replacement, MIGRATION_UNDONE)
     # `Stayed` unlinks the two. A replacement is uncharged only while that link lasts, so it must
-    # end first. Without the rule `migration_charged_once` it is charged, and keeps the released order.
+    # end first. Without the rule `migration_charged_once` it is charged, and the events keep
+    # the order that older releases wrote.
     if state.is_uncharged(replacement):
         yield ended
         yield stayed
@@ -140,6 +147,7 @@ def place_replacement(
         result.suppliers.update(shared)
         return queued, result
     if result.reason == buckets.CAPACITY:
+        # Describe the shortage for one member, on the allowed nodes only.
         return capacity_rejection(state, demand, 1, allowed_nodes)
     return build_rejection(state, demand, result)
 
@@ -154,11 +162,16 @@ def _place_draw(
 ) -> tuple[Queued, Placement] | Rejection:
     """Place the replacement of a draw on the suppliers that its reservation has moved to."""
     reserved_demand = state.reservations.by_id[queued.reservation_id].event.demand
+    # A draw can also have *unreserved* kinds, which its reservation lacks and the fleet supplies.
     reserved, unreserved = split_request(state, reserved_demand, queued)
-    plan = DrawPlan(compile_pending(state, reserved), [queued.reservation_id], [])
+    plan = DrawPlan(
+        reserved=compile_pending(state, reserved),
+        reservation_ids=[queued.reservation_id],
+        unreserved=[],
+    )
     if rejection := check_replacement(state, row, plan.reserved):
         return rejection
-    shared: dict[int, int] = {}
+    shared: dict[int, int] = {}  # The providers that it shares with the original, by kind column.
     if unreserved is not None:
         demand = compile_pending(state, unreserved)
         shared = shared_providers(state, row)
@@ -166,8 +179,9 @@ def _place_draw(
         if isinstance(completed, Rejection):
             return completed
         plan = completed
-    placement = plan.placement(state, queued, 0)  # The only member.
+    placement = plan.placement(state, queued, member=0)
     placement = replace(placement, suppliers=shared | placement.suppliers)
+    # The reservation dictates the node, so a draw cannot go to any other target.
     if allowed_nodes is not None and placement.node >= 0 and not allowed_nodes[placement.node]:
         allocation_id = str(state.allocations.get(row, "id"))
         return Rejection(rejections.NOT_MIGRATABLE, "reservation_id", allocation_id)
@@ -183,7 +197,7 @@ def check_allocation(state: State, row: int) -> Rejection | None:
     """Reject an allocation that may not migrate.
 
     That is a draw that is not left behind, a preemption victim, either side of a migration, or a
-    member of a gang with a strict layout.
+    member of a gang with a strict layout (all in one topology domain, or each in its own).
     """
     allocations = state.allocations
     allocation_id = str(state.allocations.get(row, "id"))
@@ -205,13 +219,16 @@ def check_allocation(state: State, row: int) -> Rejection | None:
 
 
 def _check_target(state: State, row: int, to: str) -> Rejection | None:
-    """Reject an allocation without a node, or an unknown, identical, unready or closed target."""
+    """Reject an allocation without a node, or a target that it cannot move to.
+
+    The target must be another ready node, in a pool that the allocation's tenant may use.
+    """
     allocation_id = str(state.allocations.get(row, "id"))
     target = state.fleet.row(to)
     if state.allocations.get(row, "node") < 0:
         return Rejection(rejections.NOT_MIGRATABLE, "allocation_id", allocation_id)
     if not to:
-        return None
+        return None  # Placement chooses the target.
     if target < 0 or not state.fleet.is_node[target]:
         return Rejection(rejections.UNKNOWN_NODE, "to", to)
     if target == state.allocations.get(row, "node"):
@@ -224,7 +241,7 @@ def _check_target(state: State, row: int, to: str) -> Rejection | None:
 
 
 def target_mask(state: State, source_row: int, to: str) -> Mask:
-    """Return a `(rows,)` mask of the target node if given, else all but the source."""
+    """Return a mask over fleet rows: the node `to` if given, else all but the source."""
     mask: Mask = np.zeros(len(state.fleet.is_node), np.bool_)
     if to:
         mask[state.fleet.row(to)] = True
@@ -265,11 +282,11 @@ def _build_replacement(
 
     The holder may not start renewing it before then.
     """
-    granted = build_grant(state, queued, placement, 0, 0)  # Member 0, after no wait.
+    granted = build_grant(state, queued, placement, member=0, waited_ms=0)
     expires_ms = granted.expires_ms
-    if expires_ms:
+    if expires_ms:  # It has a lease.
         expires_ms = max(expires_ms, deadline_ms + queued.lease_ttl_ms)
-        expires_ms = min(expires_ms, granted.ends_ms or expires_ms)
+        expires_ms = min(expires_ms, granted.ends_ms or expires_ms)  # Not past its end, if any.
     replaces = state.allocations.get(row, "id")
     # The replacement inherits two records of the original: `again`, how to queue it again after a
     # preemption, and `wish`, the saved request with its constraints and placement spec.
@@ -288,6 +305,7 @@ def _node_id(state: State, row: int) -> str:
 
 
 def _build_outcome(state: State, replacement: int) -> Outcome:
+    """Return the ID and fencing token of the replacement in this row."""
     allocations = state.allocations
     return Outcome(
         DONE, allocations.get(replacement, "id"), 1, allocations.get(replacement, "token")

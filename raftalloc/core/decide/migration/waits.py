@@ -3,6 +3,9 @@
 Such an allocation begins a *wait* (see `scheduler.capacity_waits.waits`). A wait can have a *hold*,
 which keeps capacity on a target node from lower priorities as it is freed. It can also preempt,
 which turns the hold into a claim on the capacity that its victims free.
+
+A wait and its hold are one `CapacityAwaited` event, which has a hold if it names suppliers. Its owner
+is the allocation that must move. `allowed_nodes` is a mask over fleet rows, or None for any node.
 """
 
 from __future__ import annotations
@@ -50,12 +53,15 @@ class DrainWaits:
         self._state = state
         self._node_id = node_id
         self._until_ms = deadline_ms or FOREVER_MS
-        self._wait_count = 0
+        self._wait_count = 0  # The waits seen in this attempt that still do not fit.
         self._shapes_without_hold: dict[Hashable, None] = {}
         self._shapes_without_victims: dict[Hashable, None] = {}
 
     def can_help(self, row: int) -> bool:
-        """Return whether an allocation has a wait, or could gain from one."""
+        """Return whether an allocation has a wait, or could gain from one.
+
+        A new wait is of no use if an allocation of the same shape has just failed to get a hold.
+        """
         if self._wait_of(row) is not None:
             return True
         is_full = self._wait_count >= WAITS_PER_NODE_MAX
@@ -66,19 +72,21 @@ class DrainWaits:
         if not self.can_help(row):
             return False
         state = self._state
-        request = build_moving_request(self._state, row)
+        request = build_moving_request(self._state, row)  # Without the providers that it keeps.
         demand = compile_pending(state, request)
         is_new = self._wait_of(row) is None
-        # The hold need only cover the shortest run that a reservation could impose on it.
+        # Work without a duration may run until a reservation needs its node. So the hold need not
+        # last forever, but only until the earliest end that could be imposed in that way.
         window = state.now_ms, end_time_ms(state, shortest_run(state, request)) or FOREVER_MS
 
         def place_after(ended: Column) -> list[waits.Slot]:
             """Place the request as if these allocation rows had ended."""
             capacity = window_capacity(state, *window, ended=ended)
+            # Leave the capacity that is kept for the requests and waits that rank ahead.
             ahead = waits.plans_ahead(state, request.priority, request.allocation_id)
             waits.subtract_plans(state, capacity, ahead, *window)
             capacity.planned_starts = None  # Already subtracted, so `place` needs no end time.
-            placement = place(state, capacity, demand, 0, allowed_nodes)
+            placement = place(state, capacity, demand, end_ms=0, allowed_nodes=allowed_nodes)
             return [(request.demand, placement)] if placement else []
 
         yield from waits.keep_waiting(state, self._build_wait(request), place_after, self._until_ms)
@@ -90,6 +98,7 @@ class DrainWaits:
         wait = self._wait_of(row)
         if wait is not None:
             self._wait_count += 1
+            # A wait with a `claim_id` has victims already.
             if not wait.claim_id and self._shape(row) not in self._shapes_without_victims:
                 yield from self._claim(row, wait, allowed_nodes)
         if state.allocations.get(row, "id") not in state.waits.holds:
@@ -98,22 +107,31 @@ class DrainWaits:
     def _claim(
         self, row: int, wait: CapacityAwaited, allowed_nodes: Mask | None
     ) -> Iterator[Event]:
+        """Search for victims. If there are some, hold what they will free, and notify them."""
         state = self._state
         request = build_moving_request(state, row)
         plan = self._find_plan(request, allowed_nodes)
         if plan is None:
             self._shapes_without_victims[self._shape(row)] = None
             return
+        # The target's window is when the replacement would run, once the victims have gone.
         start_ms = plan.target.start_ms
         end_ms = plan.target.end_ms
+        # The victims' notices name the request's ID as their preemptor, which links them to the wait.
         claim = replace(wait, start_ms=start_ms, end_ms=end_ms, claim_id=request.request_id)
-        yield waits.with_hold(state, claim, [(request.demand, plan.placements[0])], start_ms)
+        yield waits.with_hold(
+            state, claim, [(request.demand, plan.placements[0])], review_ms=start_ms
+        )
         yield from notify_victims(state, plan)
 
     def give_way(self, row: int, placement: Placement) -> CapacityAwaited | None:
-        """Return a brief hold if an allocation that fits must let others go first."""
+        """Return a wait with a brief hold if an allocation that fits must let others go first.
+
+        Timers fire before the queue is served, so moving now could overtake a higher priority. The next
+        attempt tries again. None means that it may move now.
+        """
         if not (self._state.queue.requests or self._state.waits.by_id):
-            return None
+            return None  # There is no rival.
         new_wait = self._build_wait(build_moving_request(self._state, row))
         return wait_turns.give_way(self._state, new_wait, [(new_wait.demand, placement)])
 
@@ -121,16 +139,20 @@ class DrainWaits:
         """Choose victims, unless the request may not preempt or their grace period would end too late."""
         state = self._state
         is_too_late = state.now_ms + state.queue.settings.grace_ms >= self._until_ms
+        # `modes` is empty if the preemption settings give this request no way to preempt.
         if is_too_late or request.terms.non_preempting or not modes(state, request):
             return None
         if allowed_nodes is not None:
+            # The victim search takes no mask, so express the mask as a constraint.
             rows = np.flatnonzero(allowed_nodes & state.fleet.is_node).tolist()
             among = Constraint("node_id", IN, tuple(state.fleet.ids_for_rows(rows)))
             request = replace(request, constraints=(*request.constraints, among))
-        plan = find_plan(state, request, 1, eligible_victims(state))  # For one member.
+        plan = find_plan(state, request, remaining=1, eligible=eligible_victims(state))
+        # A plan has no victims if those of other requests free enough. There is nothing to claim then.
         return plan if plan and plan.victims else None
 
     def _build_wait(self, request: Replacement) -> CapacityAwaited:
+        """Describe the wait of a request, without a hold."""
         state = self._state
         return CapacityAwaited(
             owner_id=request.allocation_id,

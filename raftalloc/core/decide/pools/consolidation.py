@@ -6,6 +6,10 @@
   moving only some would disturb work and free no node.
 
 Nothing moves without the rule `adaptive_scaling`, or if the pool is at its minimum size.
+
+A pool's `startup_ms` is the time allowed for a new node to arrive, and its `cooldown_ms` is how long a
+node stays idle before it is retired. The cooldown also serves here as the measure of "new" and "soon",
+and as the grace period of a migration.
 """
 
 from __future__ import annotations
@@ -35,8 +39,9 @@ from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 NODES_TRIED: Final = 8
+"""Maximum nodes that one call examines for each kind of move, which bounds its cost."""
 TURN_MS: Final = 60_000
-"""One call examines a few nodes. In a larger pool, they take turns of this length."""
+"""If there are more candidates, groups of them take turns of this length."""
 
 
 def plan_moves(state: State, pool: PoolSet, size: PoolSize) -> Iterator[ReservationMoved | Migrate]:
@@ -45,11 +50,14 @@ def plan_moves(state: State, pool: PoolSet, size: PoolSize) -> Iterator[Reservat
         return
     fleet = state.fleet
     ready = [row for row in pool_nodes(state, pool.name) if fleet.is_ready[row]]
+    # The ready nodes that the autoscaler may retire. An operator can add fixed nodes to the pool too.
     elastic = [row for row in work.counted(ready[::-1], 3) if fleet.is_elastic[row]]
+    # The pool is growing if waiting work needs nodes, or if nodes are on order.
     consolidates = pool.consolidate and not (size.needed or size.ordered)
 
     has_fixed_nodes = (fleet.is_node & fleet.is_ready & ~fleet.is_elastic).any()
     if has_fixed_nodes:
+        # Moving reservations frees a node only if it has no allocations, or those can move too.
         can_be_emptied = [row for row in elastic if consolidates or not fleet.allocations[row]]
         booked = [row for row in can_be_emptied if _has_reservations(state, row)]
         for row in _current_turn(state, booked):
@@ -62,7 +70,9 @@ def plan_moves(state: State, pool: PoolSet, size: PoolSize) -> Iterator[Reservat
     emptiest_first = sorted(busy, key=lambda row: -fleet.matrix.score.item(row))
     for row in _current_turn(state, emptiest_first):
         targets = _select_targets(state, elastic, row)
-        if targets[ready].sum() >= pool.min_nodes:  # Otherwise the pool would keep the node anyway.
+        # The pool's nodes among the targets will stay. If they are fewer than its minimum, it would
+        # keep this node anyway.
+        if targets[ready].sum() >= pool.min_nodes:
             yield from _plan_migrations(state, pool, row, targets)
 
 
@@ -83,6 +93,7 @@ def _select_targets(state: State, elastic: list[int], source: int) -> Mask:
     work.spend(len(elastic) + state.live_count() // 100)
     targets = ~fleet.is_elastic
     targets[[row for row in elastic if fleet.allocations[row] and row != source]] = True
+    # The nodes of the allocations that are migrating away. An allocation without a node has -1.
     being_left = column(state, "node")[column(state, "replacement") > 0]
     targets[being_left[being_left >= 0]] = False
     return targets
@@ -95,12 +106,14 @@ def _move_reservations(state: State, pool: PoolSet, row: int) -> Iterator[Reserv
         key=lambda reservation: (reservation.event.start_ms, reservation.rank()),
     )
     for reservation in work.counted(reservations):
+        # A nearer start leaves no time to retire this node and start another.
         is_distant = reservation.event.start_ms > state.now_ms + pool.startup_ms + pool.cooldown_ms
         if not is_distant:
             return
         if moved := move_to_fixed_node(state, reservation):
             yield moved
-        elif not reservation.event.pool:  # One that names the pool can have a node ordered later.
+        elif not reservation.event.pool:
+            # It keeps the node. One that names the pool does not, since a node can be ordered for it.
             return
 
 
@@ -111,11 +124,12 @@ def _plan_migrations(state: State, pool: PoolSet, source: int, targets: Mask) ->
     rows = [allocations.row(allocation_id) for allocation_id in work.counted(ids, 1)]
     if len(rows) > MOVES_MAX or not _is_worth_moving(state, pool, rows):
         return []
-    capacity = FreeCapacity(state).copy()
+    capacity = FreeCapacity(state).copy()  # A scratch copy, from which each planned move is taken.
     moves = []
     capacity.planned_starts = state.planned_starts
     for allocation_id, row in work.counted(list(zip(ids, rows, strict=True)), 100):
         queued = build_replacement_request(state, row)
+        # Only the node changes.
         demand = replace(compile_pending(state, queued), provider_parts=())
         placement = place(state, capacity, demand, end_time_ms(state, queued), targets)
         if placement is None:
@@ -125,12 +139,16 @@ def _plan_migrations(state: State, pool: PoolSet, source: int, targets: Mask) ->
         if isinstance(place_replacement(state, row, target_mask(state, source, target)), Rejection):
             return []
         capacity.take(demand, placement)
-        moves.append(Migrate(allocation_id, target, pool.cooldown_ms))
+        moves.append(Migrate(allocation_id, to=target, grace_ms=pool.cooldown_ms))
     return moves
 
 
 def _is_worth_moving(state: State, pool: PoolSet, rows: list[int]) -> bool:
-    """Return False if any allocation is new or must not be disturbed, or if all end soon anyway."""
+    """Return whether migrating these allocation rows is worth the disturbance.
+
+    It is not if all end soon anyway, or if any is due to end now, is new, or may not be preempted or
+    migrated. A migration has a deadline, so it can cut work short as a preemption does.
+    """
     ends_ms = column(state, "ends_ms")[rows]
     has_end = ends_ms > 0
     all_end_soon = np.all(has_end & (ends_ms <= state.now_ms + pool.cooldown_ms))
@@ -141,6 +159,6 @@ def _is_worth_moving(state: State, pool: PoolSet, rows: list[int]) -> bool:
     if state.now_ms < newest_grant_ms + pool.cooldown_ms:
         return False
     return all(
-        is_row_preemptible(state, row) and check_migratable(state, row, "") is None
+        is_row_preemptible(state, row) and check_migratable(state, row, to="") is None
         for row in work.counted(rows, 10)
     )

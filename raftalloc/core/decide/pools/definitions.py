@@ -2,6 +2,10 @@
 
 A pool with a `capacity` is *elastic*: that is the size of its node *template*, from which the
 autoscaler adds nodes. Those are the pool's *managed* nodes.
+
+A pool also exists without a definition, as long as nodes name it in their attributes. Its `version`
+is the log index of its last change. A command gives the version that it expects, `CREATE` if the pool
+must be new, or `ANY_VERSION`.
 """
 
 from __future__ import annotations
@@ -50,8 +54,10 @@ def set_pool(state: State, command: SetPool) -> Decision:
     rejection = yield from define_kinds(state, (kind for kind, _ in command.capacity), "template")
     if rejection is not None:
         return rejection
-    if existing is None or existing != replace(pool, version=existing.version):
+    is_changed = existing is None or existing != replace(pool, version=existing.version)
+    if is_changed:
         yield replace(pool, version=state.index)
+        # The pool may now be dedicated to other tenants, so check each member's reservations.
         node_ids = sorted(state.fleet.ids[row] for row in state.fleet.members(pool.name))
         for node_id in work.counted(node_ids, 5):
             yield from check_supplier(state, node_id)
@@ -59,6 +65,7 @@ def set_pool(state: State, command: SetPool) -> Decision:
 
 
 def _check_change(state: State, command: SetPool, existing: PoolSet | None) -> Rejection | None:
+    """Reject a version conflict, too many pools, or the removal of a template that is in use."""
     if existing is None:
         if command.version not in (CREATE, ANY_VERSION):
             return Rejection(rejections.UNKNOWN_POOL, "name", command.name)
@@ -76,9 +83,12 @@ def _check_change(state: State, command: SetPool, existing: PoolSet | None) -> R
 
 
 def _check_promised_nodes(state: State, old: PoolSet, new: PoolSet) -> Rejection | None:
-    """Reject a template or maximum that leaves out reservations which wait for the pool to grow."""
+    """Reject a template or maximum that leaves out reservations which wait for the pool to grow.
+
+    Such a reservation was accepted without a node, on the promise that one is ordered before its start.
+    """
     if not old.capacity:
-        return None
+        return None  # Only an elastic pool makes such promises.
     at_risk = map(state.reservations.by_id.__getitem__, state.reservations.at_risk)
     waiting = [
         reservation
@@ -87,17 +97,18 @@ def _check_promised_nodes(state: State, old: PoolSet, new: PoolSet) -> Rejection
     ]
     if not waiting:
         return None
-    # Sweep over the starts and ends to find how many of them overlap.
+    # Sweep over the starts and ends to find the most that overlap. At equal times, ends sort first.
     edges = [(reservation.event.start_ms, +1) for reservation in waiting]
     edges += [(reservation.until_ms, -1) for reservation in waiting]
     peak_overlap = max(accumulate(change for _, change in sorted(edges)))
-    # The pool needs its present nodes (the maximum less the growth left), and one per overlap.
-    nodes = min(old.max_nodes - growth_left(state, old) + peak_overlap, old.max_nodes)
-    if new.max_nodes >= nodes and all(
+    # The pool needs its present nodes (the maximum less the growth left), and one for each overlapping
+    # reservation. It never promised more than its old maximum.
+    nodes_needed = min(old.max_nodes - growth_left(state, old) + peak_overlap, old.max_nodes)
+    if new.max_nodes >= nodes_needed and all(
         template_serves(state, new, reservation) for reservation in waiting
     ):
         return None
-    numbers = (("reservations", len(waiting)), ("nodes", nodes))
+    numbers = (("reservations", len(waiting)), ("nodes", nodes_needed))
     return Rejection(rejections.POOL_IN_USE, "max_nodes", old.name, numbers)
 
 
@@ -130,18 +141,20 @@ def delete_pool(state: State, command: DeletePool) -> Decision:
 
 
 def move_nodes(state: State, command: MoveNodes) -> Decision:
-    """Move all nodes or none, then relocate the work that may not use their new pool."""
+    """Move all nodes or none to a pool (empty for none), then relocate the work that may not stay."""
     node_ids = list(dict.fromkeys(command.node_ids))
     rejection = _check_move(state, node_ids, command.pool)
     if rejection is not None:
         return rejection
     for node_id in node_ids:
-        yield from evictions.cancel(state, node_id)
+        yield from evictions.cancel(state, node_id)  # That of an earlier move is now outdated.
         yield from _relabel(state, node_id, command.pool)
-    # Reservations go first: they have first call on capacity, and their draws follow them.
+    # Reservations move first: they have first call on capacity, and the allocations granted from them
+    # can only follow them.
     for node_id in work.counted(node_ids, 5):
         yield from check_supplier(state, node_id)
     for node_id in work.counted(node_ids, 5):
+        # `command.running` says whether to keep, migrate or preempt the work that may not stay.
         yield from evictions.start(state, node_id, command.running, command.timeout_ms)
     return Outcome(DONE, count=len(node_ids))
 
@@ -164,11 +177,14 @@ def _relabel(state: State, node_id: str, pool: str) -> Iterator[Event]:
     previous = state.fleet.pool(row)
     assert registered is not None, "a known node is not registered"
     managed = state.pools.managed.get(node_id)
+    # `previous` may be merely what the node reported. An assignment also outlasts its next registration,
+    # so it is recorded even if the pool stays the same.
     assigned_pool = managed.pool if managed else state.pools.assigned.get(node_id)
     if pool == assigned_pool:
         return
     if managed:
-        yield replace(managed, stage=REMOVED, deadline_ms=0, reason=MOVED)
+        yield replace(managed, stage=REMOVED, deadline_ms=0, reason=MOVED)  # The machine is kept.
     yield NodeMoved(node_id, pool, previous)
     if pool != previous:
+        # Membership is an attribute of the node, so it changes through a new registration.
         yield replace(registered, attributes=with_pool(registered.attributes, pool))

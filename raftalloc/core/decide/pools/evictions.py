@@ -5,7 +5,10 @@ every `RETRY_MS` until the node is clear, and ends the remaining ones at its dea
 Unlike a drain, it leaves the node open to the work of the new pool.
 
 A `PoolEviction` event with `retry_ms=0` ends the eviction. An allocation's `wish` column is its saved
-request, which the members of a gang share.
+request, which the members of a gang share. A `supplier` is the fleet row of the node or provider.
+
+A *victim* is an allocation that has notice of its preemption, and *sparing* it withdraws the notice.
+Each notice names its preemptor, which here is the `eviction_id`.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ Events = Generator[Event, None, None]
 
 
 def misplaced_ids(state: State, supplier: int) -> list[int]:
-    """Return the allocations on a fleet row that its pool excludes, or that asked for another."""
+    """Return the allocations on a supplier whose tenant its pool excludes, or that need another pool."""
     ids = state.allocations.ids_on_supplier(supplier)
     return [
         allocation_id
@@ -53,19 +56,19 @@ def _is_misplaced(state: State, row: int, supplier: int) -> bool:
     fleet = state.fleet
     if not state.may_use(text(get(row, "agent_type")), supplier):
         return True
-    if get(
-        row, "reservation_id"
-    ):  # Granted from a reservation: misplaced once that has moved away.
+    if get(row, "reservation_id"):
+        # It follows its reservation, so it is misplaced once that has left this supplier altogether.
         booking = state.reservations.by_id[get(row, "reservation_id")].event
         return is_left_behind(state, row) and fleet.ids[supplier] not in booking.suppliers
     if not fleet.is_node[supplier]:
-        return False
+        return False  # The pool that a request asked for is checked only for its node.
+    # A request can ask for a pool by name, or through constraints on the pool attribute.
     saved = decode_saved_request(text(get(row, "wish")))
-    on_pool = tuple(
+    pool_constraints = tuple(
         constraint for constraint in saved.constraints if constraint.key == POOL_ATTRIBUTE
     )
-    is_elsewhere = saved.terms.pool not in ("", fleet.pool(supplier))
-    return is_elsewhere or not satisfies(fleet.attributes(supplier), on_pool)
+    names_other_pool = saved.terms.pool not in ("", fleet.pool(supplier))
+    return names_other_pool or not satisfies(fleet.attributes(supplier), pool_constraints)
 
 
 def cancel(state: State, node_id: str) -> Events:
@@ -77,10 +80,20 @@ def cancel(state: State, node_id: str) -> Events:
 
 
 def start(state: State, node_id: str, running: int, timeout_ms: int) -> Events:
-    """Start the eviction that a move asks for, if the node has anything to evict."""
+    """Start the eviction that a move asks for, if the node has anything to evict.
+
+    `running` is the action for misplaced work: `KEEP`, `DRAIN` (migrate) or `PREEMPT`.
+    """
     if running != KEEP and misplaced_ids(state, state.fleet.row(node_id)):
         deadline_ms = state.now_ms + timeout_ms if timeout_ms else 0
-        eviction = PoolEviction(node_id, state.next_id, running == PREEMPT, deadline_ms, 0)
+        eviction = PoolEviction(
+            node_id=node_id,
+            eviction_id=state.next_id,
+            preempts=running == PREEMPT,
+            deadline_ms=deadline_ms,
+            retry_ms=0,
+        )
+        # It is recorded first, since the notices and waits of the attempt refer to it.
         yield _with_retry(state, eviction)
         yield from _attempt(state, eviction)
 
@@ -96,11 +109,13 @@ def retry(state: State, node_id: str) -> Events:
             has_moved = allocations.row(allocations.get(row, "replacement")) >= 0
             yield build_ended_event(state, row, MIGRATED if has_moved else DRAINED)
     yield from _attempt(state, eviction)
+    # Victims can remain on other nodes: the rest of a gang that lost members here.
     is_over = not misplaced_ids(state, supplier) and eviction.eviction_id not in allocations.victims
     yield replace(eviction, retry_ms=0) if is_over else _with_retry(state, eviction)
 
 
 def _with_retry(state: State, eviction: PoolEviction) -> PoolEviction:
+    """Return the eviction with the time of its next attempt, which is no later than its deadline."""
     retry_ms = state.now_ms + RETRY_MS
     if eviction.deadline_ms > state.now_ms:
         retry_ms = min(retry_ms, eviction.deadline_ms)
@@ -118,6 +133,7 @@ def _attempt(state: State, eviction: PoolEviction) -> Events:
                 yield CapacityWaitEnded(wait.owner_id)
     if eviction.preempts:
         yield from _update_victims(state, eviction, ids)
+    # This skips victims, which may not migrate.
     yield from evacuate(state, supplier, ids, eviction.deadline_ms)
 
 
@@ -126,9 +142,11 @@ def _update_victims(state: State, eviction: PoolEviction, misplaced: list[int]) 
     allocations = state.allocations
     notified = dict.fromkeys(map(allocations.row, allocations.victim_ids(eviction.eviction_id)))
     rows = work.counted(map(allocations.row, misplaced), 5)
+    # A notified allocation no longer counts as preemptible, but stays a victim.
     victims = [row for row in rows if row in notified or is_row_preemptible(state, row)]
     victims = _with_broken_gangs(state, victims, list(notified))
     deadline_ms = state.now_ms + state.queue.settings.grace_ms
+    # The eviction's deadline, if it has one, cuts the grace period short.
     deadline_ms = min(deadline_ms, eviction.deadline_ms or deadline_ms)
     for row in victims:
         if row in notified:
@@ -142,14 +160,15 @@ def _update_victims(state: State, eviction: PoolEviction, misplaced: list[int]) 
 def _with_broken_gangs(state: State, victims: list[int], notified: list[int]) -> list[int]:
     """Add the other members of the gangs that the victims would leave below their minimum."""
     saved_ids = dict.fromkeys(state.allocations.get(row, "wish") for row in victims)
-    gangs = [
+    gang_saved_ids = [
         saved_id
         for saved_id in saved_ids
         if decode_saved_request(state.strings.text(saved_id)).gang_size
     ]
-    if not gangs:
+    if not gang_saved_ids:
         return victims
-    is_member = is_running(state)
-    work.spend(100 + len(is_member) // 100)
-    is_member[notified] = True  # This eviction may still spare its own victims.
-    return Gangs(state, is_member & in_same_gangs(state, gangs)).with_stranded(victims)
+    # The allocation rows that count towards a gang's size: those that are not already on their way out.
+    is_counted = is_running(state)
+    work.spend(100 + len(is_counted) // 100)
+    is_counted[notified] = True  # This eviction may still spare its own victims.
+    return Gangs(state, is_counted & in_same_gangs(state, gang_saved_ids)).with_stranded(victims)

@@ -10,6 +10,10 @@ nodes a pool should have. An `IDLE` node can be retired once the pool's *cooldow
 
 With the rule `adaptive_scaling`, dead nodes that still have allocations and drained nodes are retired
 too.
+
+A `PoolNodeChanged` is both the event and the stored record of a node that the autoscaler manages. Its
+`deadline_ms` is when an `ORDERED` node times out, or when the cooldown of an `IDLE` one ends. `IDLE` is
+also the reason given for retiring a surplus node.
 """
 
 from __future__ import annotations
@@ -52,7 +56,10 @@ from raftalloc.core.state.root import State
 
 
 def scale_pool(state: State, command: ScalePool) -> Decision:
-    """Apply `plan_scaling`. The outcome names the first new order and counts them."""
+    """Order and retire nodes, and move work so that more can be retired later.
+
+    The outcome has the ID of the first new order and the number of orders, whose IDs are consecutive.
+    """
     pool = state.pools.by_name.get(command.name)
     # Only an elastic pool has a capacity: that of its node template.
     if pool is None or not pool.capacity:
@@ -60,6 +67,7 @@ def scale_pool(state: State, command: ScalePool) -> Decision:
     size = compute_pool_sizes(state, [pool.name])[pool.name]
     changes = plan_scaling(state, pool, size)
     yield from changes
+    # An order that never registered has no fleet row, and so nothing to clear.
     retired = [
         change.node_id
         for change in changes
@@ -69,11 +77,12 @@ def scale_pool(state: State, command: ScalePool) -> Decision:
     for node_id in retired:
         yield NodeStateChanged(node_id, DRAINING)
     for node_id in retired:
-        yield from end_lost_allocations(state, node_id)
+        yield from end_lost_allocations(state, node_id)  # Only a dead node still has any.
+        # A reservation that fits nowhere else waits for the pool to add a node again.
         yield from check_supplier(state, node_id, AWAITING_NODE)
     for move in plan_moves(state, pool, size):
         if isinstance(move, Migrate):
-            yield from migrate(state, move)
+            yield from migrate(state, move)  # A command, whose outcome is not needed.
         else:
             yield move
     orders = [change.order_id for change in changes if change.stage == ORDERED]
@@ -87,31 +96,37 @@ def is_scaling_due(state: State, pool: PoolSet, size: PoolSize) -> bool:
 
 def plan_scaling(state: State, pool: PoolSet, size: PoolSize) -> list[PoolNodeChanged]:
     """Return the changes of stage that are due."""
+    # Nodes are judged against the size that machines really register, which can differ from the template.
     changes = list(_review_nodes(state, state.pools.as_registered(pool), size))
-    count = min(size.desired - size.ready - size.ordered, pool.max_nodes - size.total)
-    count = min(count, state.pools.orders_allowed(pool, state.now_ms))
+    order_count = min(size.desired - size.ready - size.ordered, pool.max_nodes - size.total)
+    # Backoff after failed orders.
+    order_count = min(order_count, state.pools.orders_allowed(pool, state.now_ms))
     deadline_ms = state.now_ms + pool.startup_ms
-    for order_id in work.counted(_free_order_ids(state, pool.name, count), 2):
+    for order_id in work.counted(_free_order_ids(state, pool.name, order_count), 2):
         node_id = ordered_node_id(pool.name, order_id)
         changes.append(PoolNodeChanged(node_id, pool.name, order_id, ORDERED, deadline_ms))
     return changes
 
 
 def _free_order_ids(state: State, pool_name: str, count: int) -> range:
-    """Return the next `count` consecutive IDs whose node names are not registered already."""
+    """Return the next `count` consecutive IDs whose node names are not registered already.
+
+    An ordered node is named after its order ID, and anyone may have registered that name. The range is
+    empty if `count` is not positive.
+    """
     first_id = end_id = state.next_id
     while end_id - first_id < count:
         work.spend(2)
         is_taken = state.fleet.row(ordered_node_id(pool_name, end_id)) >= 0
         end_id += 1
         if is_taken:
-            first_id = end_id
+            first_id = end_id  # Start the run again after the taken name.
     return range(first_id, end_id)
 
 
 def _review_nodes(state: State, pool: PoolSet, size: PoolSize) -> Iterator[PoolNodeChanged]:
     """Abandon late orders, start and stop cooldowns, and retire nodes, newest first."""
-    surplus = size.ready - size.desired
+    surplus = size.ready - size.desired  # The ready nodes that the pool can still do without.
     cooldown_end_ms = state.now_ms + pool.cooldown_ms
     for node in work.counted(state.pools.managed_in(pool.name)[::-1], 10):
         row = state.fleet.row(node.node_id)
@@ -119,7 +134,7 @@ def _review_nodes(state: State, pool: PoolSet, size: PoolSize) -> Iterator[PoolN
         if node.stage == ORDERED and is_due:
             yield _retire(node, TIMED_OUT)
         elif node.stage not in (ACTIVE, IDLE):
-            continue
+            continue  # Still on order, or already retired.
         elif _is_dead(state, pool, row):
             yield _retire(node, LOST)
         elif is_in_use(state, pool, row):
@@ -140,10 +155,11 @@ def _is_dead(state: State, pool: PoolSet, row: int) -> bool:
     allocations = state.allocations
     if not (state.rules.adaptive_scaling and row in fleet.lost_ms and fleet.allocations[row]):
         return False
+    # Allow the longest of the delays in which the machine could plausibly come back.
     wait_ms = max(pool.cooldown_ms, pool.startup_ms, state.queue.settings.lost_timeout_ms)
     if state.now_ms < fleet.lost_ms[row] + wait_ms:
         return False
-    # A lease that is still being renewed shows that the machine is alive.
+    # Work with a lease either renews it, which shows that the machine is alive, or expires by itself.
     return not any(
         allocations.get(allocations.row(allocation_id), "lease_ttl_ms")
         for allocation_id in work.counted(allocations.ids_on_supplier(row), 2)
@@ -157,10 +173,12 @@ def _removal_reason(state: State, pool: PoolSet, size: PoolSize, row: int, surpl
         return LOST
     if fleet.states[row] == DRAINING and state.rules.adaptive_scaling:
         return DRAINED
+    # An operator has cordoned or drained it, or a waiting gang needs the idle nodes.
     if not fleet.is_ready[row] or size.keeps_idle:
         return ""
     if state.reservations.on_supplier(fleet.ids[row]):
-        # Its reservations need another node later, so the pool must be able to grow back.
+        # Its reservations are distant, or it would be in use. They need another node later, so the pool
+        # must be able to grow back. `size.needed` counts the further nodes that waiting work needs.
         can_grow_back = not size.needed and size.total <= pool.max_nodes
         return IDLE if surplus > 0 and can_grow_back else ""
     # An idle node that waiting work cannot use is replaced. While orders are outstanding, however,

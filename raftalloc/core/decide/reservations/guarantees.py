@@ -3,7 +3,7 @@
 A reservation moves as soon as a supplier fails it, before or during its window. If it fits nowhere
 it is at risk: it keeps its quota and its other suppliers, and is retried on a timer and whenever
 capacity appears (see `evolve.reservations`). Scarce capacity goes to the highest priority, then the
-oldest. A reservation never displaces another that is being served.
+oldest. A move never takes capacity from another reservation.
 
 Three kinds of reservation are at risk:
 
@@ -11,8 +11,12 @@ Three kinds of reservation are at risk:
 - One that awaits a node which its elastic pool has yet to add (`AWAITING_NODE`).
 - A *tentative* one, accepted although work without an end time is in its way (`AWAITING_CAPACITY`).
 
-A *supplier* is a node or provider. With the rule `capacity_waits`, a reservation at risk can have a
-*wait*, whose *hold* keeps freed capacity from lower priorities (see `scheduler.capacity_waits.waits`).
+A *supplier* is a node or provider, and `node_id` can name either. A `booking` is a reservation's
+event: its terms and its current supplier for each kind. A reservation is *open* during its window.
+
+With the rule `capacity_waits`, a reservation at risk can have a *wait* (`CapacityAwaited`). A wait that
+names suppliers has a *hold*, which keeps their freed capacity from lower priorities (see
+`scheduler.capacity_waits.waits`).
 
 `check_supplier` reacts to a change of a node or provider, and `check_reservation` to a timer.
 """
@@ -75,7 +79,10 @@ Events = Generator[Event, None, None]
 
 
 def check_supplier(state: State, node_id: str, reason: str = "") -> Events:
-    """Move the reservations that a changed node or provider cannot serve. A `reason` moves all."""
+    """Move the reservations that a changed node or provider cannot serve.
+
+    If a `reason` is given, all must leave, and it is recorded for those that fit nowhere else.
+    """
     if not state.rules.guaranteed_reservations:
         return
     reservations = sorted(state.reservations.on_supplier(node_id), key=Reservation.rank)
@@ -84,12 +91,13 @@ def check_supplier(state: State, node_id: str, reason: str = "") -> Events:
             yield from _relocate(state, reservation, node_id, failure)
     if reservations:
         yield from _resolve_overbooking(state, node_id)
+    # Those that stay may now need victims, for example because the supplier has shrunk.
     for reservation in state.reservations.on_supplier(node_id):
         yield from _preempt(state, reservation)
 
 
 def serve_awaiting(state: State, pool: str) -> Events:
-    """Offer an ordered node to the reservations that wait for its pool, earliest start first.
+    """Offer an elastic pool's new node to the reservations that lack one, earliest start first.
 
     A later one has time for another order, so it must not take the node whatever its priority.
     """
@@ -108,8 +116,8 @@ def check_reservation(state: State, reservation: Reservation) -> Events:
     """Retry or verify a reservation's placement, notify its victims, and set its timer."""
     reservation_id = reservation.event.reservation_id
     if reservation.until_ms > state.now_ms:
-        if hold := _give_way(state, reservation):
-            yield hold
+        if brief_wait := _give_way(state, reservation):
+            yield brief_wait
         elif reservation_id in state.reservations.at_risk:
             yield from _move(state, reservation, _NO_SUPPLIER)
         yield from _verify_suppliers(state, reservation)
@@ -126,6 +134,7 @@ def _verify_suppliers(state: State, reservation: Reservation) -> Events:
         if failure := _find_failure(state, reservation, node_id):
             yield from _relocate(state, reservation, node_id, failure)
     for node_id in reservation.supplier_ids():
+        # The supplier's free capacity over this window, if all that may be preempted were gone.
         profile = for_reservation.profile_after_evictions(
             state, state.fleet.row(node_id), reservation.event.start_ms, reservation.until_ms
         )
@@ -134,6 +143,7 @@ def _verify_suppliers(state: State, reservation: Reservation) -> Events:
 
 
 def _next_check_ms(state: State, reservation: Reservation) -> int:
+    """Return when victims are due their notice or a retry is due, whichever is first, or 0."""
     times = [state.notice_ms(reservation)]
     if reservation.event.reservation_id in state.reservations.at_risk:
         times.append(state.now_ms + retry_delay_ms(state, reservation.event.start_ms))
@@ -141,12 +151,15 @@ def _next_check_ms(state: State, reservation: Reservation) -> int:
 
 
 def retry_delay_ms(state: State, start_ms: int) -> int:
-    """Return the time until the next attempt, which is shortest around the start of the window."""
+    """Return the time until the next attempt, which is shortest around the start of the window.
+
+    It is an eighth of the distance to the start, within bounds: 30 minutes at 4 hours before or after.
+    """
     return min(max(abs(start_ms - state.now_ms) // 8, RETRY_MS_MIN), RETRY_MS_MAX)
 
 
 def _find_failure(state: State, reservation: Reservation, node_id: str) -> str:
-    """Return the reason, other than capacity, why a supplier cannot serve a reservation."""
+    """Return the reason, other than capacity, why a supplier cannot serve a reservation, or ""."""
     fleet = state.fleet
     booking = reservation.event
     row = state.fleet.row(node_id)
@@ -156,6 +169,7 @@ def _find_failure(state: State, reservation: Reservation, node_id: str) -> str:
         return DRAINED
     if fleet.is_node[row] and not _node_matches(state, booking, row):
         return NODE_CHANGED
+    # The supplier's pool may have been dedicated to other tenants.
     return "" if state.may_use(booking.agent_type, row) else NODE_CHANGED
 
 
@@ -165,7 +179,7 @@ def _node_matches(state: State, booking: ReservationMade, row: int) -> bool:
     return bool(
         fleet.constraint_mask(booking.constraints)[row]
         and booking.pool in ("", fleet.pool(row))
-        and not fleet.count_untolerated_taints(())[row]
+        and not fleet.count_untolerated_taints(())[row]  # A reservation has no tolerations.
         and all(
             fleet.model_mask(booking.gpu_models)[row, int(device)] for device, _ in booking.devices
         )
@@ -197,7 +211,7 @@ def _select_displaced(state: State, node_id: str) -> list[Reservation]:
     # So a kind's index is its column, and a GPU's is `~number`: -1 for GPU 0, -2 for GPU 1.
     spare = np.hstack([profile.free, profile.device_free[:, ::-1]])
     ranked = sorted(state.reservations.on_supplier(node_id), key=Reservation.rank)
-    bookings = []
+    footprints = []
     for reservation in work.counted(ranked):
         event = reservation.event
         needs = {
@@ -208,12 +222,12 @@ def _select_displaced(state: State, node_id: str) -> list[Reservation]:
         if event.node_id == node_id:
             needs.update((~int(device), units) for device, units in event.devices)
         first, end = profile.times.searchsorted((event.start_ms, reservation.until_ms))
-        cells = slice(first, end), list(needs)
+        cells = slice(first, end), list(needs)  # The times of its window, and its columns.
         amounts = list(needs.values())
         spare[cells] += amounts
-        bookings.append((reservation, cells, amounts))
+        footprints.append((reservation, cells, amounts))
     displaced = []
-    for reservation, cells, amounts in work.counted(bookings):
+    for reservation, cells, amounts in work.counted(footprints):
         if (spare[cells] >= amounts).all():
             spare[cells] -= amounts
         else:
@@ -224,6 +238,7 @@ def _select_displaced(state: State, node_id: str) -> list[Reservation]:
 def _relocate(state: State, reservation: Reservation, node_id: str, reason: str) -> Events:
     """Move a reservation off a supplier, or report that it is at risk."""
     booking = reservation.event
+    # Its victims were chosen for the old placement, so their notices are withdrawn.
     for allocation_id in state.allocations.victim_ids(booking.reservation_id):
         yield build_spared_event(state, allocation_id)
     has_moved = yield from _move(state, reservation, node_id)
@@ -234,7 +249,11 @@ def _relocate(state: State, reservation: Reservation, node_id: str, reason: str)
 
 
 def _move(state: State, reservation: Reservation, node_id: str) -> Generator[Event, None, bool]:
-    """Replace one supplier, preferring free capacity to preemption. Return whether it worked."""
+    """Replace one supplier, and return whether that worked.
+
+    Try free capacity, then a slightly smaller node, then capacity that it could preempt. Nothing is
+    preempted here: `_preempt` does that when the start is near.
+    """
     moved = _plan_move(state, reservation, (node_id,))
     if moved is None and reservation.event.whole_node:
         moved = _move_to_smaller_node(state, reservation, node_id)
@@ -258,9 +277,10 @@ def _move_to_smaller_node(
     fleet = state.fleet
     booking = reservation.event
     if state.allocations.by_reservation.get(booking.reservation_id):
-        return None
+        return None  # Allocations have been granted from it.
     columns = [state.kinds.column(kind) for kind, _ in booking.demand]
     empty_rows = [row for row in pool_nodes(state, booking.pool) if not fleet.allocations[row]]
+    # The distinct sizes of those nodes, each as its capacity for every booked kind.
     sizes = dict.fromkeys(
         tuple(fleet.matrix.capacity[row, columns].tolist())
         for row in work.counted(empty_rows[::-1], 3)
@@ -283,7 +303,10 @@ def _move_to_smaller_node(
 
 
 def move_to_fixed_node(state: State, reservation: Reservation) -> ReservationMoved | None:
-    """Plan a move to a node that the autoscaler does not manage, which placement prefers."""
+    """Plan a move to a *fixed* node, one that the autoscaler does not manage, or return None.
+
+    Placement prefers fixed nodes, so it is enough to place once and check the result.
+    """
     moved = _plan_move(state, reservation, (reservation.event.node_id,))
     return None if moved is None or moved.node_id in state.pools.managed else moved
 
@@ -291,13 +314,17 @@ def move_to_fixed_node(state: State, reservation: Reservation) -> ReservationMov
 def _plan_move(
     state: State, reservation: Reservation, leaving: Sequence[str], ended: Column | None = None
 ) -> ReservationMoved | None:
-    """Place the resources that the suppliers in `leaving` provide. The rest stay in place."""
+    """Place the resources that the suppliers in `leaving` provide. The rest stay in place.
+
+    The allocation rows in `ended` count as free. Return None if the resources fit nowhere.
+    """
     booking = reservation.event
     resources = _supplied_by(reservation, leaving)
     placement = _place(state, reservation, resources, ended)
     if placement is None:
         return None
     node_id, chosen, devices = placement_ids(state, resources, placement)
+    # `chosen` has a supplier for each moved kind, in the same order as `booking.suppliers`.
     replacements = iter(chosen)
     suppliers = tuple(next(replacements) if old in leaving else old for old in booking.suppliers)
     if not node_id:  # Only providers changed.
@@ -318,13 +345,14 @@ def _supplied_by(reservation: Reservation, supplier_ids: Sequence[str]) -> Vecto
 def _place(
     state: State, reservation: Reservation, resources: Vector, ended: Column | None
 ) -> Placement | None:
-    """Place some of a reservation's resources, supposing that these allocation rows have ended."""
+    """Place some of a reservation's resources, supposing that the allocation rows `ended` are gone."""
     booking = reservation.event
     demand = compile_reserved(state, booking, resources)
     assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
     window = max(booking.start_ms, state.now_ms), reservation.until_ms
     free = window_capacity(state, *window, moving_id=booking.reservation_id, ended=ended)
     if booking.reservation_id in state.reservations.at_risk:
+        # It competes with other waits, and must leave what is held for those ahead of it.
         ahead = waits.holds_ahead(state, booking.priority, booking.reservation_id)
         waits.subtract_plans(state, free, ahead, *window)
     taken, eligible = _nodes_within_group(state, reservation, demand)
@@ -337,6 +365,9 @@ def _nodes_within_group(
     """Return the node rows that a reservation must leave to others, and its eligible nodes.
 
     A reservation of several nodes is a *group* of members, each of which needs a node of its own.
+    So the nodes that other members have, or hold with precedence, are taken. A node for which a
+    tentative member waits is taken too if that member has another size. If it has the same size, the
+    node stays eligible even when cordoned.
     """
     booking = reservation.event
     taken = []
@@ -374,15 +405,18 @@ def _build_wait(state: State, reservation: Reservation) -> CapacityAwaited:
 
 
 def _give_way(state: State, reservation: Reservation) -> CapacityAwaited | None:
-    """Return a brief hold if a tentative reservation fits, but higher priorities must go first.
+    """Return a wait with a brief hold if an open tentative reservation fits, but rivals go first.
+
+    Timers fire before the queue is served, so moving now could overtake a higher priority. A later
+    check tries the move again. None means that it may proceed.
 
     A reservation that lost its supplier had a guarantee, so it does not give way.
     """
     if not (reservation.open and _tentative_supplier(state, reservation)):
         return None
-    need = _build_wait(state, reservation)
-    placement = _place(state, reservation, need.demand, None)
-    return wait_turns.give_way(state, need, [(need.demand, placement)]) if placement else None
+    wanted = _build_wait(state, reservation)
+    placement = _place(state, reservation, wanted.demand, ended=None)
+    return wait_turns.give_way(state, wanted, [(wanted.demand, placement)]) if placement else None
 
 
 def _update_wait(state: State, reservation: Reservation) -> Events:
@@ -397,17 +431,19 @@ def _update_wait(state: State, reservation: Reservation) -> Events:
     if _tentative_supplier(state, reservation):
         horizons_ms.append(FOREVER_MS)
     is_due = state.rules.capacity_waits and booking.start_ms <= state.now_ms + horizons_ms[-1]
+    # One that awaits a new node relies on its pool to add it, and competes only once it is open.
     if risk is None or not is_due or (risk.reason == AWAITING_NODE and not reservation.open):
         yield from waits.end_wait(state, booking.reservation_id)
         return
-    need = _build_wait(state, reservation)
+    wanted = _build_wait(state, reservation)
 
     def place_after(ended: Column) -> list[waits.Slot]:
+        """Place it as if these allocation rows, and all that it may preempt, had ended."""
         ended = np.union1d(ended, for_reservation.evictable_rows(state, booking.priority))
-        placement = _place(state, reservation, need.demand, ended)
-        return [(need.demand, placement)] if placement else []
+        placement = _place(state, reservation, wanted.demand, ended)
+        return [(wanted.demand, placement)] if placement else []
 
-    for wait in waits.keep_waiting(state, need, place_after, reservation.until_ms, horizons_ms):
+    for wait in waits.keep_waiting(state, wanted, place_after, reservation.until_ms, horizons_ms):
         # Releases retry it anyway, so a wait is of use only with a hold.
         if wait.suppliers:
             yield wait
@@ -418,6 +454,7 @@ def _update_wait(state: State, reservation: Reservation) -> Events:
 def _preempt(state: State, reservation: Reservation) -> Events:
     """Notify the allocations in the way of an imminent or open reservation, unless it can move."""
     booking = reservation.event
+    # `notice_ms` is one grace period before the start, or 0 if preemption is off.
     if not 0 < state.notice_ms(reservation) <= state.now_ms:
         return
     victims = for_reservation.select_victims(state, reservation)
@@ -429,7 +466,8 @@ def _preempt(state: State, reservation: Reservation) -> Events:
             yield moved
             victims = for_reservation.select_victims(state, reservation)
     deadline_ms = state.now_ms + state.queue.settings.grace_ms
-    # The notice is due one grace period before the start. This tests whether its timer is firing.
+    # If the timer set for the notice is firing, the victims must be gone by the start. Victims found
+    # by any later check get a full grace period.
     if reservation.check_ms == state.notice_ms(reservation) and state.now_ms < booking.start_ms:
         deadline_ms = booking.start_ms  # A timer that fires late must not delay the window.
     for row in victims:

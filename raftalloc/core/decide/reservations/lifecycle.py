@@ -4,6 +4,10 @@
 A reservation of several nodes is a *group*, with one `Reservation` per node. A *template* is a
 recurring, conditional or named reservation, which books ordinary ones (see `templates`).
 A booking plan has one *slot*, the resources and their placement, for each node.
+
+A `booking` is a reservation's event: its terms, and its *supplier* (node or provider) for each kind. A
+reservation *opens* at its start, after which allocations can be *drawn* from it. It is *at risk* while
+it lacks a supplier (see `guarantees`).
 """
 
 from __future__ import annotations
@@ -58,7 +62,10 @@ from raftalloc.core.state.root import State
 
 
 def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
-    """Book a reservation on the best-fitting rows if quota and capacity allow it."""
+    """Book a reservation if quota and capacity allow it.
+
+    It starts at `start_ms` (0 for now), or with `earliest` at the first time from then on that fits.
+    """
     if 0 < command.start_ms < state.now_ms and not command.earliest:
         late = (("late_ms", state.now_ms - command.start_ms),)
         return Rejection(rejections.WINDOW_PAST, "start_ms", "", late)
@@ -87,19 +94,30 @@ def plan_overdue_starts(state: State, command: Reserve) -> list[Promised | Unpro
     """
     if not overdue_slots(state).any():
         return []
+    # Unknown kinds cannot be planned. `build_planner` rejects them afterwards.
     known = tuple(
         (kind, amount) for kind, amount in command.demand if state.kinds.column(kind) >= 0
     )
     # Planning takes a request, so this one stands in for the reservation. It is never queued.
-    request = Allocate(command.agent_id, command.agent_type, "", command.priority, known)
+    request = Allocate(
+        command.agent_id,
+        command.agent_type,
+        workflow_id="",
+        priority=command.priority,
+        demand=known,
+    )
     return plan_starts_ahead(state, to_queued(state, request, Origin()))
 
 
 def build_planner(
     state: State, command: Reserve, principal: str, template_id: int = 0
 ) -> Planner | Rejection:
+    """Prepare the search for a window and suppliers, or reject an unknown kind.
+
+    `template_id` is the template that books, or 0 for a new reservation, which will get the next ID.
+    """
     demand = compile_reserved(state, command, command.demand)
-    if not isinstance(demand, Demand):
+    if not isinstance(demand, Demand):  # It is the name of the unknown kind.
         return Rejection(rejections.UNKNOWN_KIND, f"resources.{demand}", demand)
     tenant = tenant_of(state, principal, command.agent_type)
     evictable = evictable_rows(state, command.priority)
@@ -109,7 +127,10 @@ def build_planner(
 def limit_protection(
     state: State, command: Reserve, plan: Plan | Rejection, principal: str
 ) -> Plan | Rejection:
-    """Return the plan, or a rejection if it exceeds the principal's limit on reserved time."""
+    """Return the plan, or a rejection if it exceeds the principal's limit on reserved time.
+
+    Reserved work is protected from preemption, hence the name. See `access.protection`.
+    """
     if isinstance(plan, Rejection):
         return plan
     return protection.check_window(state, command, principal, (plan.start_ms, plan.end_ms)) or plan
@@ -153,8 +174,9 @@ def book(
             whole_node=is_elastic and not command.demand,
         )
         owner = command.agent_id, command.workflow_id
-        if not all(suppliers):
+        if not all(suppliers):  # A node that does not exist yet has an empty ID.
             yield ReservationAtRisk(reservation_id, AWAITING_NODE, *owner, "")
+        # For each slot, the suppliers on which work without an end is in the way.
         if plan.occupied:
             for row in plan.occupied[reservation_id - first_id]:
                 yield ReservationAtRisk(
@@ -164,7 +186,7 @@ def book(
 
 
 def can_open(state: State, reservation: Reservation) -> bool:
-    """Return whether a reservation's booked rows can supply it now."""
+    """Return whether a reservation's suppliers are serving, and have its amounts and GPUs free now."""
     booking = reservation.event
     fleet = state.fleet
     for (kind, amount), supplier in zip(booking.demand, booking.suppliers, strict=True):
@@ -186,7 +208,7 @@ def open_reservation(state: State, reservation: Reservation) -> Generator[Event,
         yield from guarantees.check_reservation(state, reservation)
     elif not can_open(state, reservation):
         yield from relocate_reservation(state, reservation)
-    if reservation_id in state.reservations.by_id:
+    if reservation_id in state.reservations.by_id:  # A failed relocation has ended it.
         yield ReservationOpened(reservation_id)
 
 
@@ -220,7 +242,7 @@ def end_reservation(
 
 
 def complete_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
-    """End a reservation that has reached its end time."""
+    """End a reservation that has reached its end time. One still at risk counts as `BROKEN`."""
     is_at_risk = reservation.event.reservation_id in state.reservations.at_risk
     yield from end_reservation(state, reservation, BROKEN if is_at_risk else COMPLETED)
 
@@ -235,6 +257,8 @@ def cancel_reservation(state: State, command: CancelReservation, origin: Origin)
     """End a reservation early at its owner's request. For a template, end its bookings too."""
     reservations = state.reservations
     reservation_id = command.reservation_id
+    # The ID names a reservation or a template. An unnamed conditional template is dropped once it is
+    # booked, but its ID still finds the booking. `groups` has a list of nodes for each window to end.
     template = state.templates.by_id.get(reservation_id)
     groups = reservations.booked_by(reservation_id)
     if reservation_id in reservations.by_id:
@@ -250,6 +274,7 @@ def cancel_reservation(state: State, command: CancelReservation, origin: Origin)
         return Rejection(rejections.WRONG_OWNER, "id", f"reservation {reservation_id}")
     for group in groups:
         yield from end_group(state, group, CANCELLED)
+    # A series, or a template that is not booked yet.
     if reservation_id in state.templates.by_id:
         yield ReservationEnded(reservation_id, CANCELLED, owner.agent_id, owner.workflow_id)
     return Outcome(DONE, reservation_id, 1)

@@ -3,6 +3,9 @@
 A name is unique within the quota that is charged, which keeps the names of tenants apart. Every
 named reservation is a *template*: a stored definition, from which ordinary reservations are booked.
 So its ID stays the same when those bookings are replaced.
+
+A definition is a *series* of windows (`cron`), a conditional window (`trigger`) or a single window.
+Only a single window is booked here; `templates` books the others when their time comes.
 """
 
 from __future__ import annotations
@@ -32,11 +35,16 @@ from raftalloc.core.state.root import State
 
 
 def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
-    """Make a reservation match its definition. After a rejection it holds what it held before."""
+    """Create a named reservation, or make it match a new definition. A repeat changes nothing.
+
+    After a rejection it has the same windows and suppliers as before, possibly under new booking IDs.
+    """
+    # `agent_type` names the quota.
     template = state.templates.by_name.get(command.name, {}).get(command.agent_type)
     old = template.event if template else None
     if old and _definition(templates.to_command(old)) == _definition(command):
         return Outcome(DONE, old.reservation_id, 1)
+    # A change keeps the owner, even if another principal makes it.
     owner = old.principal if old else _first_owner(origin)
     if old:
         outdated = _outdated_bookings(state, old, command)
@@ -56,7 +64,7 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
         yield from plan_overdue_starts(state, command)
     # The planner must see the capacity and quota of the old bookings as free, so they end first.
     # If the new definition does not fit, `undo` books them again.
-    undo = list(_rebook(state, outdated))
+    undo = list(_rebook(state, outdated))  # Built now, while their at-risk records still exist.
     yield from end_group(state, outdated, REPLACED)
     plan = _plan_window(state, command, owner) if is_single_window else None
     if isinstance(plan, Rejection):
@@ -70,17 +78,19 @@ def reserve_named(state: State, command: Reserve, origin: Origin) -> Decision:
 
 
 def _first_owner(origin: Origin) -> str:
-    # Nobody can act as the configuration file, so its reservations go to the first administrator.
+    """Return the owner of a new reservation."""
+    # Nobody can act as the configuration file, so its reservations go to the built-in principal `LOCAL`.
     return LOCAL if origin.principal == CONFIG_PRINCIPAL else origin.principal
 
 
 def _definition(command: Reserve) -> Reserve:
-    """Clear the fields that describe the caller's rights."""
+    """Return a command without the fields that describe the caller's rights, for comparison."""
     return replace(command, overrides_owner=False, limited_protection=False)
 
 
 def _outdated_bookings(state: State, old: ReservationDefined, new: Reserve) -> list[Reservation]:
     """Return the bookings to replace. A series keeps its open window, and changes from the next."""
+    # A group is one window, with a reservation for each of its nodes. They open together.
     groups = state.reservations.booked_by(old.reservation_id)
     if old.cron and new.cron:
         groups = [group for group in groups if not group[0].open]
@@ -90,9 +100,10 @@ def _outdated_bookings(state: State, old: ReservationDefined, new: Reserve) -> l
 def _check_change(
     state: State, old: ReservationDefined, outdated: list[Reservation], new: Reserve, origin: Origin
 ) -> Rejection | None:
+    """Reject a change by another principal, or one that would end running allocations."""
     if old.principal != origin.principal and not new.overrides_owner:
         return Rejection(rejections.WRONG_OWNER, "id", f"reservation {old.reservation_id}")
-    draws = state.allocations.by_reservation
+    draws = state.allocations.by_reservation  # The allocations granted from each reservation.
     count = sum(len(draws.get(reservation.event.reservation_id, ())) for reservation in outdated)
     if count:
         return Rejection(rejections.RESERVATION_IN_USE, "name", old.name, (("allocations", count),))
@@ -118,7 +129,7 @@ def _plan_window(state: State, command: Reserve, owner: str) -> Plan | Rejection
     start_ms = max(command.start_ms, state.now_ms)
     if isinstance(planner, Rejection):
         return planner
-    end_ms = _fixed_end_ms(command)
+    end_ms = _fixed_end_ms(command)  # If 0, the planner derives the end from the duration.
     plan = planner.earliest(start_ms) if command.earliest else planner.at(start_ms, end_ms)
     return limit_protection(state, command, plan, owner)
 
@@ -133,5 +144,6 @@ def _rebook(state: State, bookings: list[Reservation]) -> Iterator[Event]:
             group_id=group_ids.setdefault(reservation.event.group_id, new_id),
             start_ms=max(reservation.event.start_ms, state.now_ms),
         )
+        # A booking that lacked a supplier still lacks it.
         if risk := state.reservations.at_risk.get(reservation.event.reservation_id):
             yield replace(risk, reservation_id=new_id)

@@ -6,10 +6,12 @@ Both are *templates*: they hold no capacity, and book ordinary reservations when
   them in `ExtendSeries`.
 - A conditional one is booked once, when its trigger fires or its workflow starts or ends.
 
-A window that cannot be booked is recorded in `Template.unbooked`, under the start of its occurrence
-or, for a conditional reservation, under 0. It is retried on a timer. The first window that lacks
-only capacity also has a *wait*, which can *hold* capacity for it as that is freed (see
-`scheduler.capacity_waits.waits`).
+A window that cannot be booked is recorded in `Template.unbooked` under its *window key*: the start of
+its occurrence, or `_CONDITIONAL_KEY`. It is retried on a timer.
+
+The first window that lacks only capacity also has a *wait*, recorded by a `CapacityAwaited` event. A
+wait that names suppliers has a *hold*: it keeps their capacity from lower priorities as that is freed.
+The wait ends once the window is booked or over (see `scheduler.capacity_waits.waits`).
 """
 
 from __future__ import annotations
@@ -55,6 +57,9 @@ from raftalloc.core.state.reservations.templates import Template
 from raftalloc.core.state.root import State
 
 Events = Generator[Event, None, None]
+
+_CONDITIONAL_KEY: Final = 0
+"""The window key of a conditional reservation, whose only window has no fixed start."""
 
 # The fields that a `Reserve` command and the event that stores it have in common.
 _COMMON_FIELDS: Final = tuple(
@@ -106,6 +111,9 @@ def check_definition(state: State, command: Reserve, principal: str) -> Rejectio
 def build_defined_event(
     state: State, command: Reserve, reservation_id: int, principal: str
 ) -> ReservationDefined:
+    """Build the event that stores a template."""
+    # Only a named reservation needs these two fields stored: `named` compares them with a later
+    # definition to detect a change. The expiry itself is in `expires_ms`.
     recorded = command if command.name else replace(command, earliest=False, wait_ms=0)
     return ReservationDefined(
         reservation_id=reservation_id,
@@ -117,20 +125,27 @@ def build_defined_event(
 
 
 def extend_series(state: State, command: ExtendSeries) -> Decision:
-    """Book the occurrences that are new. A repeat, or one for a cancelled series, does nothing."""
+    """Book the occurrences that are new. A repeat, or one for a cancelled series, does nothing.
+
+    - `command.starts` are the occurrences that are near enough to be booked now.
+    - `command.schedule` looks further ahead. It is only stored, so that other bookings can leave room.
+    - `template.through_ms` is the latest of the `starts` handled so far, whether or not it was booked.
+    """
     template = state.templates.by_id.get(command.reservation_id)
     if template is None or not template.event.cron:
         return Outcome(DONE)
+    # Only a named series can be redefined. For any other, `defined_index` is 0.
     if command.defined_index not in (0, template.index):
         return Outcome(DONE)  # The schedule has changed since the leader read it.
-    starts = _distinct_after(command.starts, template.through_ms)
-    if starts:
-        schedule = _distinct_after(command.schedule, max(template.schedule, default=0))
-        yield SeriesExtended(command.reservation_id, starts[-1], tuple(schedule))
-        yield from _book_occurrences(state, template, starts)
+    new_starts = _distinct_after(command.starts, template.through_ms)
+    if new_starts:
+        new_schedule = _distinct_after(command.schedule, max(template.schedule, default=0))
+        yield SeriesExtended(command.reservation_id, new_starts[-1], tuple(new_schedule))
+        yield from _book_occurrences(state, template, new_starts)
         yield from _update_wait(state, template)
+        # An extension must not postpone a retry that is already scheduled.
         yield from _set_timer(state, template, latest_ms=template.check_ms)
-    return Outcome(DONE, command.reservation_id, len(starts))
+    return Outcome(DONE, command.reservation_id, len(new_starts))
 
 
 def _distinct_after(times_ms: tuple[int, ...], after_ms: int) -> list[int]:
@@ -138,7 +153,10 @@ def _distinct_after(times_ms: tuple[int, ...], after_ms: int) -> list[int]:
 
 
 def fire_trigger(state: State, command: FireTrigger, origin: Origin) -> Decision:
-    """Fire every reservation that waits for a name, highest priority first."""
+    """Fire every reservation that waits for a name, highest priority first.
+
+    If `command.quotas` is set, only the reservations within those quota subtrees fire.
+    """
     waiting = [
         template
         for template in work.counted(state.templates.by_id.values(), 1)
@@ -164,10 +182,13 @@ def check_template(state: State, template: Template) -> Events:
         yield ReservationEnded(event.reservation_id, EXPIRED, event.agent_id, event.workflow_id)
     else:
         if not template.is_triggered and _is_condition_met(state, template):
-            yield _build_triggered_event(template, "")
+            yield _build_triggered_event(template, principal="")  # No caller fired it.
         if template.is_triggered:
             start_ms = max(event.start_ms, state.now_ms)
-            yield from _book(state, template, 0, _build_planner(state, event).earliest(start_ms))
+            plan = _build_planner(state, event).earliest(start_ms)
+            yield from _book(state, template, _CONDITIONAL_KEY, plan)
+    # A conditional reservation needs no more checks once it has expired or is booked. Then it has
+    # left `templates.by_id`, except that a named one stays while it is booked. A series continues.
     is_booked = not event.cron and state.reservations.find_group(event.reservation_id)
     if event.reservation_id in state.templates.by_id and not is_booked:
         yield from _update_wait(state, template)
@@ -181,10 +202,10 @@ def _is_condition_met(state: State, template: Template) -> bool:
     """
     event = template.event
     if event.trigger_on == ON_NAME or not template.has_started:
-        return False
+        return False  # A named trigger fires only through `fire_trigger`.
     if event.trigger_on == ON_WORKFLOW_START:
         return True
-    watched = state.templates.watched[event.trigger][event.tenant]
+    watched = state.templates.watched[event.trigger][event.tenant]  # `trigger` is a workflow ID.
     return not (watched.live or watched.pending)
 
 
@@ -211,65 +232,76 @@ def _book_occurrences(state: State, template: Template, starts: list[int]) -> Ev
         yield from _book(state, template, start_ms, plan)
 
 
-def _book(state: State, template: Template, start_ms: int, plan: Plan | Rejection) -> Events:
-    """Book a plan, or report a new rejection. `start_ms` is 0 for a conditional reservation."""
+def _book(state: State, template: Template, window_key: int, plan: Plan | Rejection) -> Events:
+    """Book a plan unless it must give way, or report a rejection that differs from the last one."""
     event = template.event
     command = to_command(template.event)
     plan = limit_protection(state, command, plan, event.principal)
-    if isinstance(plan, Plan) and (hold := _give_way(state, template, start_ms, plan)):
-        yield hold
+    if isinstance(plan, Plan) and (brief_wait := _give_way(state, template, window_key, plan)):
+        yield brief_wait
     elif isinstance(plan, Plan):
         yield from book(state, command, plan, event.principal, event.reservation_id)
-    elif template.unbooked.get(start_ms) != plan.code:
+    elif template.unbooked.get(window_key) != plan.code:
         yield ReservationNotBooked(
-            event.reservation_id, start_ms, plan.code, event.agent_id, event.workflow_id
+            event.reservation_id, window_key, plan.code, event.agent_id, event.workflow_id
         )
 
 
 def _build_wait(state: State, template: Template) -> CapacityAwaited | None:
-    """Describe the window for which a template competes. A conditional one has no fixed end."""
+    """Describe the template's wait, without a hold, or return None if it should have none.
+
+    It has none if no window lacks capacity, or if the first that does is still distant.
+    """
     event = template.event
     start_ms = waits.awaited_start_ms(state, template)
     if not start_ms:
         return None
-    occurrence_ms = template.first_without_capacity()
-    end_ms = template.end_ms(occurrence_ms) if occurrence_ms else 0
+    window_key = template.first_without_capacity()
+    # An occurrence has a fixed end. A conditional window moves with its start, so it has none (0).
+    end_ms = template.end_ms(window_key) if window_key else 0
     return CapacityAwaited(
         event.reservation_id, event.priority, event.demand, event.constraints, start_ms, end_ms
     )
 
 
 def _give_way(
-    state: State, template: Template, occurrence_ms: int, plan: Plan
+    state: State, template: Template, window_key: int, plan: Plan
 ) -> CapacityAwaited | None:
-    """Return a brief hold if the awaited window fits now, but higher priorities must go first."""
-    if occurrence_ms != template.first_without_capacity():
+    """Return a wait with a brief hold if the awaited window fits now, but rivals must go first.
+
+    Timers fire before the queue is served, so booking now could overtake a higher priority. The booking
+    is tried again at the wait's `review_ms` (see `_set_timer`). None means that it may proceed.
+    """
+    if window_key != template.first_without_capacity():
         return None
-    need = _build_wait(state, template)
+    wanted = _build_wait(state, template)
     # A plan has one slot per node. A slot lacks suppliers if its pool has yet to add the node.
     is_placed = all(
         len(placement.suppliers) == len(resources) for resources, placement in plan.slots
     )
-    if need is None or not is_placed or plan.start_ms > state.now_ms:
+    if wanted is None or not is_placed or plan.start_ms > state.now_ms:
         return None
-    return wait_turns.give_way(state, need, plan.slots)
+    return wait_turns.give_way(state, wanted, plan.slots)
 
 
 def _update_wait(state: State, template: Template) -> Events:
-    """Keep freed capacity for the first window that lacks it."""
+    """Begin, review or end the wait for the first window that lacks capacity."""
     event = template.event
-    need = _build_wait(state, template)
-    if need is None or 0 < need.end_ms <= state.now_ms:
+    wanted = _build_wait(state, template)
+    if wanted is None or 0 < wanted.end_ms <= state.now_ms:
         yield from waits.end_wait(state, event.reservation_id)
         return
-    if need.end_ms:
-        end_ms = need.end_ms
+    # The hold must fit a whole window: an occurrence, or a conditional window that begins at the
+    # wait's start and has a duration or no end.
+    if wanted.end_ms:
+        end_ms = wanted.end_ms
     elif event.duration_ms:
-        end_ms = need.start_ms + event.duration_ms
+        end_ms = wanted.start_ms + event.duration_ms
     else:
         end_ms = FOREVER_MS
-    place = partial(_build_planner(state, event).place_after, need.start_ms, end_ms)
-    yield from waits.keep_waiting(state, need, place, need.end_ms or event.expires_ms)
+    place = partial(_build_planner(state, event).place_after, wanted.start_ms, end_ms)
+    # Waiting is of no use after the occurrence ends, or the conditional reservation expires.
+    yield from waits.keep_waiting(state, wanted, place, wanted.end_ms or event.expires_ms)
 
 
 def _set_timer(state: State, template: Template, latest_ms: int = 0) -> Events:
@@ -279,13 +311,14 @@ def _set_timer(state: State, template: Template, latest_ms: int = 0) -> Events:
     """
     event = template.event
     now_ms = state.now_ms
-    times = [event.expires_ms, latest_ms]
+    times = [event.expires_ms, latest_ms]  # Candidates, of which those that are 0 do not apply.
     if (wait := state.waits.by_id.get(event.reservation_id)) and wait.review_ms > now_ms:
         times.append(wait.review_ms)
-    for start_ms in work.counted(template.unbooked, 2):
-        times.append(now_ms + retry_delay_ms(state, start_ms or now_ms))
+    for window_key in work.counted(template.unbooked, 2):
+        start_ms = window_key or now_ms  # A conditional window is treated as starting now.
+        times.append(now_ms + retry_delay_ms(state, start_ms))
         if event.cron:
-            times.append(start_ms if start_ms > now_ms else template.end_ms(start_ms))
+            times.append(window_key if window_key > now_ms else template.end_ms(window_key))
     next_ms = min((at_ms for at_ms in times if at_ms), default=0)
     if next_ms != template.check_ms:
         yield ReservationChecked(event.reservation_id, next_ms)
