@@ -1,6 +1,12 @@
 """Requeue a preempted allocation as a new request. A gang that ends as a whole returns as one.
 
-An allocation saves its original request, in the `again` column, only if it opted into requeueing.
+Two allocation columns hold the string IDs of records that were saved at the grant:
+
+    again   a `RequeueSpec`: the request as submitted. It is 0 unless the request opted into requeueing.
+    wish    a `SavedRequest`: the placement requirements of the granted option, and the gang.
+
+The new request is built from `again`. `wish` serves here only to find the other members of a gang.
+
 The new request has the original demand, full duration and wait timeout. Its age restarts; otherwise
 it would return overdue and overtake every request made since. It never ranks ahead of its pending
 preemptor, which `Queued.behind` names (see `order.ranking`).

@@ -4,9 +4,11 @@ A request is overdue once it has aged past every priority (`ranking.is_overdue`)
 looks only at the first few buckets. This module looks at the whole queue, so that requests which
 cannot be planned hide no others.
 
-A *search* looks for a request's earliest start, and a *plan* keeps resources for that start. Only the
-*head* of a bucket of alike requests is planned. Plans leave capacity idle and searches cost time, so
-both are limited:
+An *overtaker* is a request that is about to start before the overdue ones.
+
+A *search* looks for a request's earliest start, and a *plan* keeps resources for that start. A *hold* is
+a plan that also waits for allocations without an end time. Only the *head* of a bucket of alike
+requests is planned. Plans leave capacity idle and searches cost time, so both are limited:
 
 - A request waits for its plan while earlier overdue requests have too many plans, in total or of
   its agent type, or, with the rule `bounded_holds`, while their plans cover too much of the nodes
@@ -102,7 +104,6 @@ def unplanned(
     Only those ahead of `overtaker` count, if it is given. The caller may append to `new_starts`
     while it iterates.
     """
-    queue = state.queue
     buckets = state.queue.buckets
     slots = overdue_slots(state)
     if not slots.any():
@@ -110,16 +111,10 @@ def unplanned(
     # The buckets that wait to repeat a failed search.
     deferred = slots & (buckets.next_plan_ms > state.now_ms)
     slots &= ~deferred
-    pending = queue.requests.get(overtaker.request_id) if overtaker else None
-    # The overtaker may be new, and so not pending. One that is overdue passes only older heads.
-    if pending and ranking.priority_class(state, pending.queued.priority, pending) == OVERDUE:
-        slots &= buckets.head < pending.queued.request_id  # Arrival orders the overdue class.
+    if overtaker:
+        _clear_later_heads(state, slots, overtaker)
+    _clear_current_plans(state, slots)
     plans = state.planned_starts.by_id
-    # A head that has a plan is searched again only to replace or improve it.
-    for request_id, plan in plans.items():
-        slot = queue.requests[request_id].slot
-        if slots[slot] and buckets.head[slot] == request_id:
-            slots[slot] = is_outdated(state, plan) or _is_review_due(state, plan)
     # Any search may fail, so start only as many as could still fail within the limit.
     searches_left = FAILURES_MAX - np.count_nonzero(deferred)
     skipped_count = 0
@@ -137,6 +132,22 @@ def unplanned(
         searches_left -= 1
         if overtaker is None or ranking.is_ahead(state, head, overtaker):
             yield head.queued
+
+
+def _clear_later_heads(state: State, slots: SlotMask, overtaker: Queued) -> None:
+    """Clear the slots behind an overtaker that is itself in the overdue class, which arrival orders."""
+    pending = state.queue.requests.get(overtaker.request_id)  # None for a new request.
+    if pending and ranking.priority_class(state, pending.queued.priority, pending) == OVERDUE:
+        slots &= state.queue.buckets.head < pending.queued.request_id
+
+
+def _clear_current_plans(state: State, slots: SlotMask) -> None:
+    """Clear the slots whose head has a plan, unless it is time to replace or improve that plan."""
+    queue = state.queue
+    for request_id, plan in state.planned_starts.by_id.items():
+        slot = queue.requests[request_id].slot
+        if slots[slot] and queue.buckets.head[slot] == request_id:
+            slots[slot] = is_outdated(state, plan) or _is_review_due(state, plan)
 
 
 def _least_recently_tried(state: State, slots: SlotMask) -> PendingRequest | None:
@@ -176,7 +187,6 @@ def must_wait_for_turn(state: State, queued: Queued, new_starts: Sequence[Planne
     """Return whether earlier overdue plans cover `PLANNED_PERCENT_MAX` of what a request can use."""
     request_id = queued.request_id
     requests = state.queue.requests
-    fleet = state.fleet
     if not state.rules.bounded_holds or state.queue.settings.backfill == NO_BACKFILL:
         return False
     pending = requests[request_id]
@@ -190,18 +200,22 @@ def must_wait_for_turn(state: State, queued: Queued, new_starts: Sequence[Planne
     ]
     if not earlier or pending.queued.terms.alternatives:
         return False
-    demand = compile_pending(state, pending.queued)
+    return _reaches_planned_limit(state, earlier, compile_pending(state, pending.queued))
+
+
+def _reaches_planned_limit(state: State, plans: list[PlannedStart], demand: Demand) -> bool:
+    """Return whether plans keep `PLANNED_PERCENT_MAX` of any requested kind on the usable nodes."""
+    fleet = state.fleet
     capacity = fleet.matrix.capacity
     usable = usable_nodes(state, demand)
     planned = [
         amounts
-        for plan in earlier
+        for plan in plans
         for node_id, amounts in work.counted(plan.amounts.items(), 1)
         if (row := fleet.row(node_id)) >= 0 and usable[row]
     ]
     if not planned:
         return False
-    # Reaching the limit in any one requested kind is enough.
     for column, _ in demand.node_parts:
         kind = state.kinds.names[column]
         planned_amount = sum(amounts.get(kind, 0) for amounts in planned)

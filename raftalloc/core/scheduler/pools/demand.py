@@ -63,6 +63,7 @@ from raftalloc.core.scheduler.pools.batch import Batch
 from raftalloc.core.scheduler.pools.nodes import NodeCensus
 from raftalloc.core.scheduler.pools.spread import DomainBalancer, balancing_rule
 from raftalloc.core.scheduler.pools.turnover import Turnover
+from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
 from raftalloc.core.state.quotas.tenancy import Agent
 from raftalloc.core.state.root import State
@@ -115,8 +116,17 @@ class PendingDemand:
     def _migrations(self) -> Iterator[Batch]:
         """Yield the allocations that must move and have no victims, with identical ones together."""
         state = self._state
-        allocations = self._state.allocations
-        fleet = self._state.fleet
+        groups = self._migration_groups()
+        for group in work.counted(groups.values(), 100 + len(self._templates.pools) // 20):
+            request = build_moving_request(state, group[0])
+            if batch := self._select(request, compile_pending(state, request), len(group)):
+                yield batch
+
+    def _migration_groups(self) -> dict[Hashable, list[int]]:
+        """Group the allocation rows that must move by what they need, in the order of their IDs."""
+        state = self._state
+        allocations = state.allocations
+        fleet = state.fleet
         # Ordered set of the allocations on draining nodes, and of those that wait to migrate.
         rows = {
             row: None
@@ -138,10 +148,7 @@ class PendingDemand:
                 # The `wish` column refers to the request's saved placement requirements.
                 identity = (allocations.get(row, name) for name in ("agent_type", "wish", "labels"))
                 alike.setdefault((*identity, *allocations.parts(row)), []).append(row)
-        for group in work.counted(alike.values(), 100 + len(self._templates.pools) // 20):
-            request = build_moving_request(state, group[0])
-            if batch := self._select(request, compile_pending(state, request), len(group)):
-                yield batch
+        return alike
 
     def _requests(self) -> Iterator[Batch]:
         """Yield the pending members of each queue bucket."""
@@ -194,12 +201,15 @@ class PendingDemand:
         # A spread rule decides how many members each topology domain takes.
         if rule := balancing_rule(self._state, demand.spec):
             batch = replace(batch, shares=self._balancer.split(batch, rule))
-            return self._accept_or_refuse(
-                option, batch, sum(count for _, count in batch.shares), existing=0
-            )
+            shared_members = sum(count for _, count in batch.shares)
+            return self._accept_or_refuse(option, batch, shared_members, existing=0)
+        return self._select_by_room(option, batch)
+
+    def _select_by_room(self, option: Queued, batch: Batch) -> Batch | None:
+        """Return the batch cut down to the whole gangs for which its pools have room, or None."""
         room = int(batch.room(self._state, self._census.spare(batch.pools)).sum())
         existing = 0
-        if room < batch.gang_size <= members and batch.together == 1:
+        if room < batch.gang_size <= batch.members and batch.together == 1:
             # The gang is too large for new nodes alone, so it must also use existing ones. The batch
             # shrinks to the rest of this one gang, and any further gangs are not counted for now.
             existing = min(self._room_on_existing_nodes(batch), batch.gang_size - 1)
@@ -249,32 +259,17 @@ class PendingDemand:
     def _passes(self, demand: Demand, rule: Spread | Affinity, domain: str | None) -> bool:
         """Return whether a new node whose attribute is `domain` would satisfy a hard rule."""
         state = self._state
-        labels = demand.spec.labels
         if rule == balancing_rule(state, demand.spec):
             return domain is not None  # `DomainBalancer` applies this rule.
-        is_affinity = isinstance(rule, Affinity) and not rule.anti
         if domain is not None:
-            peers = state.fleet.constraint_mask((Constraint(rule.key, IN, (domain,)),))
-            peers = peers & state.fleet.is_node
+            in_domain = state.fleet.constraint_mask((Constraint(rule.key, IN, (domain,)),))
+            peers = in_domain & state.fleet.is_node
             if peers.any():  # It would fare like the nodes that its domain already has.
-                spec = PlacementSpec(
-                    labels=labels,
-                    spread=(rule,) if isinstance(rule, Spread) else (),
-                    affinity=(rule,) if isinstance(rule, Affinity) else (),
-                )
-                # Count the peers as eligible even if they are not, since they stand in for the new node.
-                eligible = eligible_nodes(state, demand) | peers
-                only_rule = replace(demand, spec=spec)
-                filters = topology_filters(state, FreeCapacity(state), only_rule, eligible)
-                return all(passing[peers].any() for _, passing in filters)
+                return _passes_on_peers(state, demand, rule, peers)
         elif rule.key:
             # A node without the attribute satisfies only anti-affinity.
             return isinstance(rule, Affinity) and rule.anti
-        # The node would be in a new, empty domain. Affinity allows that only for the first
-        # allocation with the label.
-        is_labelled = rule.label in labels
-        is_first = is_labelled and not len(rows_with_label(state, rule.label, demand.tenant))
-        return is_first or not is_affinity
+        return _passes_in_new_domain(state, demand, rule)
 
     def _with_layout(self, option: Queued, batch: Batch) -> Batch:
         """Add a request's gang size and the rules for where its members go."""
@@ -293,16 +288,20 @@ class PendingDemand:
         if spec.gang_layout != GANG_STRICT_PACK:
             return batch
         if spec.gang_key:  # Pools may lie in different domains, so use only one.
-            if state.rules.adaptive_scaling:
-                ranked = batch.pools[batch.rank(state, self._census, batch.gang_size)]
-                # Stay with the pool that already has the most nodes empty or on order.
-                order = np.argsort(-self._census.unused(ranked), kind="stable")
-                batch = replace(batch, pools=ranked[order])
-            room = batch.room(state, self._census.spare(batch.pools))
-            # The first pool that holds a whole gang, or else the one that holds the most of it.
-            best = np.minimum(room, batch.gang_size).argmax()
-            return replace(batch, pools=batch.pools[[best]])
+            return self._with_single_pool(batch)
         return replace(batch, together=batch.gang_size)
+
+    def _with_single_pool(self, batch: Batch) -> Batch:
+        """Keep the first pool that holds a whole gang, or else the one that holds the most of it."""
+        state = self._state
+        if state.rules.adaptive_scaling:
+            ranked = batch.pools[batch.rank(state, self._census, batch.gang_size)]
+            # Stay with the pool that already has the most nodes empty or on order.
+            order = np.argsort(-self._census.unused(ranked), kind="stable")
+            batch = replace(batch, pools=ranked[order])
+        room = batch.room(state, self._census.spare(batch.pools))
+        best = np.minimum(room, batch.gang_size).argmax()
+        return replace(batch, pools=batch.pools[[best]])
 
     def _room_on_existing_nodes(self, batch: Batch) -> int:
         """Count the members that fit now on existing nodes, other than the spare ones."""
@@ -372,6 +371,31 @@ class PendingDemand:
                 taken = min(left, self._provider_free(row, column) // amount)
                 self._supplied[row, column] += taken * amount
                 left -= taken
+
+
+def _passes_on_peers(state: State, demand: Demand, rule: Spread | Affinity, peers: Mask) -> bool:
+    """Return whether a hard rule admits any of `peers`, the existing nodes of a new node's domain."""
+    spec = PlacementSpec(
+        labels=demand.spec.labels,
+        spread=(rule,) if isinstance(rule, Spread) else (),
+        affinity=(rule,) if isinstance(rule, Affinity) else (),
+    )
+    # Count the peers as eligible even if they are not, since they stand in for the new node.
+    eligible = eligible_nodes(state, demand) | peers
+    only_rule = replace(demand, spec=spec)
+    filters = topology_filters(state, FreeCapacity(state), only_rule, eligible)
+    return all(passing[peers].any() for _, passing in filters)
+
+
+def _passes_in_new_domain(state: State, demand: Demand, rule: Spread | Affinity) -> bool:
+    """Return whether a hard rule admits an empty domain.
+
+    Spread and anti-affinity always do. Affinity does only for the first allocation with the label.
+    """
+    is_affinity = isinstance(rule, Affinity) and not rule.anti
+    is_labelled = rule.label in demand.spec.labels
+    is_first = is_labelled and not len(rows_with_label(state, rule.label, demand.tenant))
+    return is_first or not is_affinity
 
 
 def _exclusive_keys(spec: PlacementSpec) -> list[str]:

@@ -132,29 +132,41 @@ class _Packing:
         work.spend(100 + len(batch.pools) // 20)
         spare_nodes = self._census.spare(batch.pools)
         packed_nodes = self.nodes_used[batch.pools]
-        room_on_packed = np.zeros(len(packed_nodes), np.int64)
-        # In the other pools, the room left on packed nodes is ignored.
+        room_on_packed = self._room_on_packed(batch, packed_nodes)
+        room = room_on_packed + batch.room(self._state, spare_nodes - packed_nodes)
+        if batch.one_per_pool:
+            room = np.minimum(room, 1)
+        members = batch.startable(int(room.sum()))
+        pool_limits = room
+        if self._state.rules.adaptive_scaling and members and len(room) > 1:
+            # Fill the nodes that need no new order first.
+            unused_nodes = np.maximum(self._census.unused(batch.pools) - packed_nodes, 0)
+            room_on_unused = batch.room(self._state, unused_nodes)
+            room_without_order = np.minimum(room_on_packed + room_on_unused, room)
+            without_order = self._allot(batch, room_without_order, members)
+            members_left = members - int(without_order.sum())
+            pool_limits = without_order + self._allot(batch, room - without_order, members_left)
+        self._add_to_packers(batch, members, pool_limits, spare_nodes)
+
+    def _room_on_packed(self, batch: Batch, packed_nodes: Column) -> Column:
+        """Count the members that fit beside earlier batches, in at most `USED_POOLS_TRIED` pools."""
+        room: Column = np.zeros(len(packed_nodes), np.int64)
         for position in np.flatnonzero(packed_nodes)[-USED_POOLS_TRIED:].tolist():
-            room_on_packed[position] = self._packers[batch.pools.item(position)].room_on_used_nodes(
+            packer = self._packers[batch.pools.item(position)]
+            room[position] = packer.room_on_used_nodes(
                 batch.demand, batch.members, apart=batch.apart, together=batch.together
             )
-        room = room_on_packed + batch.room(self._state, spare_nodes - packed_nodes)
-        room = np.minimum(room, 1) if batch.one_per_pool else room
-        members_left = batch.startable(int(room.sum()))
-        if self._state.rules.adaptive_scaling and members_left and len(room) > 1:
-            # Fill the nodes that need no new order first. `room` becomes each pool's allotment.
-            unused_nodes = np.maximum(self._census.unused(batch.pools) - packed_nodes, 0)
-            room_without_order = np.minimum(
-                room_on_packed + batch.room(self._state, unused_nodes), room
-            )
-            allotted = self._fill(batch, room_without_order, members_left)
-            room = allotted + self._fill(batch, room - allotted, members_left - int(allotted.sum()))
-        # Pack each pool up to its room. Without an allotment, the first pools in the batch fill first.
-        for position in np.flatnonzero(room):
+        return room
+
+    def _add_to_packers(
+        self, batch: Batch, members_left: int, pool_limits: Column, spare_nodes: Column
+    ) -> None:
+        """Pack members into the batch's pools in order, giving each at most its limit."""
+        for position in np.flatnonzero(pool_limits):
             if not members_left:
                 break
             index = batch.pools.item(position)
-            members = min(members_left, room.item(position))
+            members = min(members_left, pool_limits.item(position))
             if index not in self._packers:
                 pool = self._pools[index]
                 self._packers[index] = TemplatePacker(self._state, pool, spare_nodes.item(position))
@@ -164,7 +176,7 @@ class _Packing:
             )
             self.nodes_used[index] = packer.nodes_used
 
-    def _fill(self, batch: Batch, room: Column, members: int) -> Column:
+    def _allot(self, batch: Batch, room: Column, members: int) -> Column:
         """Return how many of `members` each pool takes, filling the `room` of the best pool first."""
         taken = np.zeros(len(room), np.int64)
         if members and room.any():

@@ -73,13 +73,15 @@ class DomainBalancer:
         census = self._census
         pools = batch.pools
         has_failed = census.ranking.failed_ms(pools, batch.since_ms) > 0
-        # Of the pools with a failed order, keep marked only those without a ready node.
-        has_failed[has_failed] = [
+        is_avoided = has_failed.copy()
+        is_avoided[has_failed] = [
             not census.counts(index).ready for index in pools[has_failed].tolist()
         ]
-        has_choice = 0 < has_failed.sum() < len(pools)
-        shares = self._split(replace(batch, pools=pools[~has_failed]), rule) if has_choice else ()
-        return shares or self._split(batch, rule)
+        if 0 < is_avoided.sum() < len(pools):
+            shares = self._split(replace(batch, pools=pools[~is_avoided]), rule)
+            if shares:
+                return shares
+        return self._split(batch, rule)
 
     def _split(self, batch: Batch, rule: Spread) -> Shares:
         """Divide a batch among all of its pools. The arrays of counts are indexed by domain."""
@@ -113,20 +115,14 @@ class DomainBalancer:
         on_unused = by_domain(pool_domains, batch.room(state, census.unused(pools)))
         room = np.maximum(on_occupied + on_spare - planned, 0)
 
-        # The domain that fills up at the lowest count caps all others. Only domains with an eligible
-        # node or one of the pools take part.
+        # Only domains with an eligible node or one of the pools count towards the skew.
         compared = np.concatenate([node_domains[eligible], pool_domains])
-        highest_count = (counts + room)[compared].min() + rule.max_skew
-        room = np.clip(highest_count - counts, 0, room)
+        allowed = _room_within_skew(counts, room, compared, rule.max_skew)
 
-        members = batch.startable(int(room.sum()))
-        # Domain numbers follow the fleet's rows, so ties go by the age of the pools instead. A domain
-        # without a pool keeps an index beyond all templates, and so comes last.
-        oldest_pools = np.full(domain_count, len(template_domains))
-        np.minimum.at(oldest_pools, pool_domains, pools)
-        # The members that each domain can take without a new order.
-        paid_for = on_occupied + on_unused - planned
-        shares = _level(counts, room, members, paid_for, oldest_pools)
+        members = batch.startable(int(allowed.sum()))
+        oldest_pools = _oldest_pools(pools, template_domains, domain_count)
+        room_without_order = on_occupied + on_unused - planned
+        shares = _water_fill(counts, allowed, members, room_without_order, oldest_pools)
         # Occupied nodes fill up first, and only the rest of a share concerns the pools.
         on_empty_nodes = shares - np.maximum(on_occupied - planned, 0)
         planned += shares
@@ -169,13 +165,30 @@ class DomainBalancer:
         return self._domains[key]
 
 
-def _level(
-    counts: Column, room: Column, members: int, paid_for: Column, oldest_pools: Column
+def _room_within_skew(counts: Column, room: Column, compared: Column, max_skew: int) -> Column:
+    """Cap each domain's room. Of the `compared` domains, the one that is full first sets the cap."""
+    highest_count = (counts + room)[compared].min() + max_skew
+    allowed: Column = np.clip(highest_count - counts, 0, room)
+    return allowed
+
+
+def _oldest_pools(pools: Column, template_domains: Column, domain_count: int) -> Column:
+    """Return the oldest of `pools` in each domain, or an index beyond all templates if it has none.
+
+    Domain numbers follow the fleet's rows, so ties go by the age of the pools instead.
+    """
+    oldest: Column = np.full(domain_count, len(template_domains))
+    np.minimum.at(oldest, template_domains[pools], pools)
+    return oldest
+
+
+def _water_fill(
+    counts: Column, room: Column, members: int, room_without_order: Column, oldest_pools: Column
 ) -> Column:
     """Return how many members each domain gets if the lowest counts are raised first.
 
     A *level* is the count to which all domains are raised, as far as their room allows. Ties go to a
-    domain whose share is still below `paid_for`, so that it needs no order, and then to the oldest pool.
+    domain that can take another member without ordering a node, and then to the oldest pool.
     """
 
     def up_to(level: int) -> Column:
@@ -187,7 +200,7 @@ def _level(
     level = bisect_left(levels, members, key=lambda level: up_to(level).sum())
     shares = up_to(level - 1)
     tied = np.flatnonzero(up_to(level) > shares)
-    needs_order = shares[tied] >= paid_for[tied]
+    needs_order = shares[tied] >= room_without_order[tied]
     tied = tied[np.lexsort((oldest_pools[tied], needs_order))]
     left = members - shares.sum()
     shares[tied[:left]] += 1

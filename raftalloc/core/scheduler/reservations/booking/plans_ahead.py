@@ -54,6 +54,7 @@ class PlansAhead:
         """Subtract the plans and holds that overlap a window from `capacity` in place, and return it."""
         for plan in self._during(start_ms, end_ms):
             subtract_plan(self._state, plan, capacity.free, capacity.device_free)
+        # `subtract_plans` itself skips the wait holds outside the window.
         waits.subtract_plans(self._state, capacity, self._wait_holds, start_ms, end_ms)
         return capacity
 
@@ -120,6 +121,8 @@ def _until_ms(state: State, plan: PlannedStart) -> int:
     # Any other such request may run until a reservation that is at least `DISTANT_MS` away. So
     # it is enough to keep reservations that far from the last time at which the plan lets it start:
     #
-    #   start_ms                   expires_ms (0 unless the plan is an overdue hold)
+    #   start_ms                   expires_ms
     #   |--- it may be granted ----|--- DISTANT_MS ---|--- a reservation may open ...
+    #
+    # `expires_ms` is 0 unless the plan waits for allocations without an end, and so outlasts its start.
     return max(event.start_ms, event.expires_ms) + DISTANT_MS

@@ -152,15 +152,15 @@ class Planner:
 
         It relies on an elastic pool's growth only once a node has had time to start.
         """
-        on_existing = self._search(from_ms, may_grow=False)
-        if not self._growth():
+        on_existing = self._best_sweep(from_ms, may_grow=False)
+        if not self._addable_nodes():
             return on_existing
         startup_ms = self._state.pools.by_name[self._command.pool].startup_ms
-        grown = self._search(max(from_ms, self._state.now_ms + startup_ms), may_grow=True)
+        grown = self._best_sweep(max(from_ms, self._state.now_ms + startup_ms), may_grow=True)
         plans = [result for result in (on_existing, grown) if isinstance(result, Plan)]
         return min(plans, key=lambda plan: plan.start_ms) if plans else grown
 
-    def _search(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
+    def _best_sweep(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
         """Return the earliest plan of several sweeps, or else the rejection at `from_ms`.
 
         A sweep does not try the times at which a request's plan or a series' later occurrence ends,
@@ -179,7 +179,7 @@ class Planner:
         return best
 
     def _sweep(self, from_ms: int, *, may_grow: bool) -> Plan | Rejection:
-        """Return the first plan from `from_ms` on, or else the rejection at `from_ms`."""
+        """Bisect each run from `from_ms` on for the first plan, or return the rejection at `from_ms`."""
         state = self._state
         command = self._command
         attempt = cache(partial(self.at, may_grow=may_grow))
@@ -195,7 +195,7 @@ class Planner:
             return isinstance(attempt(start_ms), Plan)
 
         # The existing fleet must supply only the nodes that the pool cannot add.
-        new_nodes = self._growth() if may_grow else 0
+        new_nodes = self._addable_nodes() if may_grow else 0
         nodes = max(self._node_count - new_nodes, 0)
         window = from_ms, command.duration_ms
         starts = possible_starts(
@@ -221,7 +221,7 @@ class Planner:
         pool = state.pools.by_name.get(demand.spec.pool)
         if pool is not None and pool.dedicated_to and pool.name not in demand.admitted:
             return Rejection(rejections.POOL_DEDICATED, "pool", pool.name)
-        possible = self._count_suited(matching_nodes(state, demand)) + self._growth()
+        possible = self._count_suited(matching_nodes(state, demand)) + self._addable_nodes()
         if demand.parts:
             possible = min(possible, max_members_when_empty(state, demand))
         numbers = (("members", self._node_count), ("members_possible", possible))
@@ -294,7 +294,7 @@ class Planner:
             displacing = self._place_on(self._capacity(start_ms, end_ms, self._evictable))
             if len(displacing) == self._node_count:
                 return displacing
-        if len(slots) < self._node_count and may_grow and self._growth():
+        if len(slots) < self._node_count and may_grow and self._addable_nodes():
             slots += self._await_nodes(capacity, self._node_count - len(slots), start_ms, end_ms)
         return slots
 
@@ -400,7 +400,7 @@ class Planner:
         assert isinstance(demand, Demand), "a node template has an unknown resource kind"
         return demand if members_per_template(state, pool, demand) else None
 
-    def _growth(self) -> int:
+    def _addable_nodes(self) -> int:
         """Return how many nodes the requested pool can still add, or 0 if they would not serve."""
         if self._template_demand() is None:
             return 0
