@@ -104,12 +104,18 @@ def rebind(state: State, command: Rebind, origin: Origin) -> Decision:
         yield from _move(state, row, command.node_id, demand, devices)
         for other in displaced:
             yield from _place_again(state, other)
-    for preemptor in dict.fromkeys(get(moved, "preemptor") for moved in (row, *displaced)):
-        if state.has_firm_claim(preemptor):  # A victim that has moved may no longer help.
+    yield from _review_claims(state, [row, *displaced])
+    return Outcome(DONE, command.allocation_id, 1 + len(displaced))
+
+
+def _review_claims(state: State, moved_rows: list[int]) -> Iterator[Event]:
+    """Review the claims whose victims have moved, since those may no longer free what is needed."""
+    preemptors = dict.fromkeys(state.allocations.get(row, "preemptor") for row in moved_rows)
+    for preemptor in preemptors:
+        if state.has_firm_claim(preemptor):
             # A claim is stored as the preemptor's planned start.
             yield from review_claim(state, state.planned_starts.by_id[preemptor].event)
             yield Sought(preemptor, state.now_ms)  # Makes its next victim search due now.
-    return Outcome(DONE, command.allocation_id, 1 + len(displaced))
 
 
 def _node_demand(state: State, row: int) -> Vector:

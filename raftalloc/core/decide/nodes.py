@@ -11,6 +11,7 @@ A *provider* supplies cluster-wide kinds, such as database connections, and has 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 from raftalloc.core.decide.allocations import Decision, build_ended_event
@@ -36,6 +37,7 @@ from raftalloc.core.model.events import (
     LOST,
     NODE_REMOVED,
     READY,
+    Event,
     NodeContactChanged,
     NodeRegistered,
     NodeRemoved,
@@ -176,37 +178,45 @@ def change_node_state(
     if isinstance(command, Cordon | Uncordon) and state.pools.is_retired(command.node_id):
         return Rejection(rejections.NODE_STATE, "stage", command.node_id)
     current = state.fleet.states[row]
-    deadline_ms = 0
     match command:
-        case Cordon():
-            target = CORDONED
-        case Uncordon():
-            # It may have been lost meanwhile.
-            target = LOST if row in state.fleet.lost_ms else READY
-        case Drain():
-            target = DRAINING
-            deadline_ms = command.deadline_ms
         case MarkLost():
-            target = LOST
+            if current != READY:  # It keeps its state, since it already accepts no allocations.
+                return (yield from _set_contact(state, row, lost=True))
+            yield from _set_state(state, row, LOST)
         case MarkReturned():
-            target = READY
             if current != LOST:  # Coming back does not undo a cordon or drain.
                 return (yield from _set_contact(state, row, lost=False))
-    # A `LOST` node cannot be cordoned, uncordoned or drained until it is back.
-    if current == LOST and not isinstance(command, MarkLost | MarkReturned):
-        return Rejection(rejections.NODE_STATE, "node_id", command.node_id)
-    if isinstance(command, MarkLost) and current != READY:
-        # A cordoned or draining node keeps its state, since it already accepts no allocations.
-        return (yield from _set_contact(state, row, lost=True))
-    if (target, deadline_ms) != (current, state.fleet.deadlines_ms[row]):
-        yield NodeStateChanged(command.node_id, target, deadline_ms)
+            yield from _set_state(state, row, READY)
+        case _ if current == LOST:
+            # It cannot be cordoned, uncordoned or drained until it is back.
+            return Rejection(rejections.NODE_STATE, "node_id", command.node_id)
+        case Cordon():
+            yield from _set_state(state, row, CORDONED)
+        case Uncordon():
+            # It may have been lost meanwhile.
+            yield from _set_state(state, row, LOST if row in state.fleet.lost_ms else READY)
+        case Drain():
+            return (yield from _drain(state, row, command))
+    return Outcome(DONE)
+
+
+def _set_state(state: State, row: int, target: int, deadline_ms: int = 0) -> Iterator[Event]:
+    """Record a new state or drain deadline, and move the reservations that the node cannot serve."""
+    fleet = state.fleet
+    node_id = fleet.ids[row]
+    if (target, deadline_ms) != (fleet.states[row], fleet.deadlines_ms[row]):
+        yield NodeStateChanged(node_id, target, deadline_ms)
         if target in (DRAINING, LOST):  # A cordoned node still serves its reservations.
-            yield from check_supplier(state, command.node_id)
-    # Migrate the work instead of waiting for its end.
-    if isinstance(command, Drain) and command.moves:
-        moved = yield from start_drain(state, row, deadline_ms)
+            yield from check_supplier(state, node_id)
+
+
+def _drain(state: State, row: int, command: Drain) -> Decision:
+    """Close a node to new work. The outcome counts the migrations started."""
+    yield from _set_state(state, row, DRAINING, command.deadline_ms)
+    if command.moves:  # Migrate the work instead of waiting for its end.
+        moved = yield from start_drain(state, row, command.deadline_ms)
         return Outcome(DONE, count=moved)
-    if isinstance(command, Drain) and row in state.fleet.drains:
+    if row in state.fleet.drains:
         # Without a retry time, this stops an earlier drain's moves.
         yield DrainTried(command.node_id)
     return Outcome(DONE)

@@ -88,7 +88,7 @@ def set_quota(state: State, command: SetQuota) -> Decision:
     ):
         return rejection
     # Its subtree moves with it, so count the levels above it, itself and those below it.
-    depth = _level(state, parent) + 1 + _height(state, row)
+    depth = _current_depth(state, parent) + 1 + _height(state, row)
     if depth > QUOTA_DEPTH_MAX:
         limit = (("limit", QUOTA_DEPTH_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "parent", "levels of quotas", limit)
@@ -134,7 +134,7 @@ def _current_weight(state: State, row: int) -> int:
     return state.quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE
 
 
-def _level(state: State, row: int) -> int:
+def _current_depth(state: State, row: int) -> int:
     """Count a quota and its ancestors."""
     return sum(1 for _ in state.quotas.chain(row))
 
@@ -151,7 +151,7 @@ def _height(state: State, row: int) -> int:
     if row < 0 or not quotas.child_counts[row]:
         return 0
     subtree = [other for other in quotas.rows_in_order() if quotas.in_subtree(other, row)]
-    return max(_level(state, other) for other in subtree) - _level(state, row)
+    return max(_current_depth(state, other) for other in subtree) - _current_depth(state, row)
 
 
 def delete_quota(state: State, command: DeleteQuota) -> Decision:
@@ -190,7 +190,9 @@ def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
     if rejection is not None:
         return rejection
     count = 0
-    parents_first = sorted(tree.changed.values(), key=lambda node: _depth(tree, node.name))
+    parents_first = sorted(
+        tree.changed.values(), key=lambda node: _count_proposed_ancestors(tree, node.name)
+    )
     for node in parents_first:
         event = _build_set_event(state, node, tree.parents[node.name])
         if event is not None:
@@ -198,7 +200,9 @@ def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
             yield event
             count += 1
     deleted_names = [name for name, _ in command.deleted]
-    children_first = sorted(deleted_names, key=lambda name: -_level(state, state.quotas.row(name)))
+    children_first = sorted(
+        deleted_names, key=lambda name: -_current_depth(state, state.quotas.row(name))
+    )
     for name in children_first:
         yield QuotaDeleted(name, state.index)
         count += 1
@@ -277,16 +281,24 @@ def _check_structure(tree: _ProposedTree) -> Rejection | None:
             return Rejection(rejections.QUOTA_CYCLE, "parent", ROOT)
         if tree.parents[name] and tree.parents[name] not in tree.parents:
             return Rejection(rejections.UNKNOWN_QUOTA, "parent", tree.parents[name])
-    # Walk up from each quota to one of known depth, so that each is visited once.
+    return _check_ancestry(tree)
+
+
+def _check_ancestry(tree: _ProposedTree) -> Rejection | None:
+    """Reject cycles and excessive depth.
+
+    Walk up from each quota to one of known depth, so that each is visited once.
+    """
     depths: dict[str, int] = {"": 0}  # "" is the parent of the root, whose depth is thus 1.
     for name in work.counted(tree.parents, 2):
         path: dict[str, None] = {}
-        while name not in depths:
-            if name in path:
-                return Rejection(rejections.QUOTA_CYCLE, "parent", name)
-            path[name] = None
-            name = tree.parents.get(name, "")
-        for depth, descendant in enumerate(reversed(path), depths[name] + 1):
+        ancestor = name
+        while ancestor not in depths:
+            if ancestor in path:
+                return Rejection(rejections.QUOTA_CYCLE, "parent", ancestor)
+            path[ancestor] = None
+            ancestor = tree.parents.get(ancestor, "")
+        for depth, descendant in enumerate(reversed(path), depths[ancestor] + 1):
             depths[descendant] = depth
             if depth > QUOTA_DEPTH_MAX:
                 limit = (("limit", QUOTA_DEPTH_MAX),)
@@ -328,6 +340,13 @@ def _check_bounds(state: State, command: ApplyQuotas, tree: _ProposedTree) -> Re
     if _rules_after(state, command) > RULES_MAX:
         limit = (("limit", RULES_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "adjustments", "adjustments of quotas", limit)
+    return _check_nominal_totals(state, command, tree)
+
+
+def _check_nominal_totals(
+    state: State, command: ApplyQuotas, tree: _ProposedTree
+) -> Rejection | None:
+    """Reject nominal amounts whose sum over all quotas would exceed `FLEET_AMOUNT_MAX`."""
     quotas = state.quotas
     # For each kind, total the nominal amounts of the untouched quotas, then add the new ones.
     nominal_totals = dict.fromkeys(_referenced_kinds(command), 0)
@@ -368,8 +387,8 @@ def _end_replaced_adjustments(state: State, node: QuotaNode) -> Iterator[Adjustm
             yield adjustment.build_end_event(state, row, rule, REPLACED)
 
 
-def _depth(tree: _ProposedTree, name: str) -> int:
-    """Count the ancestors of a quota in the proposed tree. `_level` is for the current one."""
+def _count_proposed_ancestors(tree: _ProposedTree, name: str) -> int:
+    """Count the ancestors of a quota in the proposed tree."""
     depth = 0
     while tree.parents[name]:
         name = tree.parents[name]

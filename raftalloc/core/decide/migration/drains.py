@@ -18,6 +18,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.decide.migration.moves import (
     check_allocation,
+    has_strict_layout,
     place_replacement,
     start_migration,
     target_mask,
@@ -26,11 +27,12 @@ from raftalloc.core.decide.migration.waits import DrainWaits
 from raftalloc.core.model.drains import DrainTried, schedule_drain_retry
 from raftalloc.core.model.events import (
     Event,
+    Queued,
 )
 from raftalloc.core.model.placement_spec import GANG_STRICT_SPREAD
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.scheduler.capacity_waits.replacements import (
@@ -80,7 +82,8 @@ def _schedule_retry(
 
     `waited_ms` is the previous delay. The result has `retry_ms=0` if nothing is left to move.
 
-    The attempt comes earlier if a hold is due for review. With the rule `late_drain_retries` it also comes
+    A wait's hold stays on its target node until `review_ms`, after which an attempt may choose a better
+    one. So the next attempt comes no later than that. With the rule `late_drain_retries` it also comes
     within half the time left to the deadline, so that capacity which appears late is still used.
     """
     node_id = state.fleet.ids[row]
@@ -111,8 +114,13 @@ def evacuate(
 ) -> Generator[Event, None, int]:
     """Migrate those of a node's or provider's allocations that fit elsewhere; return the count.
 
-    Scarce capacity goes to the highest priority, then the oldest. After a failure, equivalent
-    allocations are skipped until the next attempt, unless waiting for capacity could help them.
+    Scarce capacity goes to the highest priority, then the oldest. Each allocation has one outcome:
+
+    - It is skipped, because it may not move, or because an equivalent one has just failed to fit and
+      waiting for capacity would not help.
+    - It does not fit, and stays until the next attempt. If it competes, it waits and may preempt.
+    - It fits, but competes with a higher priority that may want the capacity, and gives way for now.
+    - It fits, and starts to migrate.
     """
     moved = 0
     failed_keys: dict[Hashable, None] = {}
@@ -124,31 +132,22 @@ def evacuate(
         is_competing = competes(state, row, deadline_ms)
         if not is_competing:
             yield from end_wait(state, allocation_id)  # It may have competed in an earlier attempt.
-        rejection = check_allocation(state, row)
-        # Unlike `Migrate`, a drain moves the members of a strict layout if it can find their gang.
-        # Grants made without the rule `gang_identity` have no `gang_id`.
-        is_strict_member = rejection is not None and rejection.field == "gang_layout"
-        if rejection and not (is_strict_member and load_saved_request(state, row).gang_id):
+        if not _may_move(state, row):
             continue
         key = _equivalence_key(state, row)
         if key in failed_keys and not (is_competing and drain_waits.can_help(row)):
             continue
 
-        allowed_nodes = _allowed_nodes(state, row, source_row, is_strict_member=is_strict_member)
-        result = place_replacement(state, row, allowed_nodes)
-        if is_competing and isinstance(result, Rejection):
-            has_begun_waiting = yield from drain_waits.wait(row, allowed_nodes)
-            if has_begun_waiting:  # It may now use capacity that is planned for lower priorities.
-                result = place_replacement(state, row, allowed_nodes)
-            if isinstance(result, Rejection):
-                # Only a strict layout restricts the nodes on which victims are sought.
-                yield from drain_waits.preempt(row, allowed_nodes if is_strict_member else None)
+        allowed_nodes = _allowed_nodes(state, row, source_row)
+        if is_competing:
+            result = yield from _place_or_compete(state, row, allowed_nodes, drain_waits)
+        else:
+            result = place_replacement(state, row, allowed_nodes)
         if isinstance(result, Rejection):
             failed_keys[key] = None
             continue
 
         queued, placement = result
-        # It fits, but a higher priority may want the same capacity. If so, move at a later attempt.
         if is_competing and (brief_wait := drain_waits.give_way(row, placement)):
             yield brief_wait
             continue
@@ -156,6 +155,36 @@ def evacuate(
         yield from end_wait(state, allocation_id)
         moved += 1
     return moved
+
+
+def _may_move(state: State, row: int) -> bool:
+    """Return whether a drain may migrate an allocation.
+
+    Unlike `Migrate`, a drain moves the members of a strict layout, provided that it can find their gang.
+    """
+    if check_allocation(state, row):
+        return False
+    if has_strict_layout(state, row):
+        # Grants made without the rule `gang_identity` have no `gang_id`.
+        return bool(load_saved_request(state, row).gang_id)
+    return True
+
+
+def _place_or_compete(
+    state: State, row: int, allowed_nodes: Mask | None, drain_waits: DrainWaits
+) -> Generator[Event, None, tuple[Queued, Placement] | Rejection]:
+    """Place a replacement. If it does not fit, wait for capacity, and preempt if possible."""
+    # Only a strict layout restricts the nodes on which victims are sought.
+    victim_nodes = allowed_nodes if has_strict_layout(state, row) else None
+    result = place_replacement(state, row, allowed_nodes)
+    if not isinstance(result, Rejection):
+        return result
+    has_begun_waiting = yield from drain_waits.wait(row, allowed_nodes)
+    if has_begun_waiting:  # It may now use capacity that is planned for lower priorities.
+        result = place_replacement(state, row, allowed_nodes)
+    if isinstance(result, Rejection):
+        yield from drain_waits.preempt(row, victim_nodes)
+    return result
 
 
 def _by_priority(state: State, ids: list[int]) -> list[int]:
@@ -168,12 +197,10 @@ def _by_priority(state: State, ids: list[int]) -> list[int]:
     return sorted(ids, key=rank)
 
 
-def _allowed_nodes(
-    state: State, row: int, source_row: int, *, is_strict_member: bool
-) -> Mask | None:
+def _allowed_nodes(state: State, row: int, source_row: int) -> Mask | None:
     """Select the nodes that a replacement may use. None allows all, as when leaving a provider."""
     other_nodes = target_mask(state, source_row, to="") if state.fleet.is_node[source_row] else None
-    if not is_strict_member:
+    if not has_strict_layout(state, row):
         return other_nodes
     in_layout = _nodes_in_layout(state, row, source_row)
     return in_layout if other_nodes is None else in_layout & other_nodes
@@ -203,17 +230,23 @@ def _nodes_in_layout(state: State, row: int, source_row: int) -> Mask:
         in_domain: Mask = domains == domains[nodes[staying[0]]]
         return in_domain
     # The whole gang leaves, so its first member goes where there is room for all.
+    gang_node = _find_room_for_gang(state, row, len(members))
+    return np.isin(domains, [] if gang_node is None else [domains[gang_node]])
+
+
+def _find_room_for_gang(state: State, row: int, member_count: int) -> int | None:
+    """Place a member's whole gang anew. Return the first node row, or None if it does not fit."""
     queued = build_replacement_request(state, row)
     capacity = FreeCapacity(state)
+    capacity.planned_starts = state.planned_starts  # Leave what is kept for pending requests.
     demand = compile_request(state, queued)
-    capacity.planned_starts = state.planned_starts
     assert isinstance(demand, Demand), "a live allocation has an unknown resource kind"
     demand = replace(demand, provider_parts=())  # Only the choice of nodes matters here.
     end_ms = end_time_ms(state, queued)
     placements = place_gang(
-        state, capacity, demand, members=len(members), min_members=len(members), end_ms=end_ms
+        state, capacity, demand, members=member_count, min_members=member_count, end_ms=end_ms
     )
-    return np.isin(domains, [domains[placements[0].node]] if placements else [])
+    return placements[0].node if placements else None
 
 
 def _equivalence_key(state: State, row: int) -> Hashable:

@@ -190,15 +190,22 @@ def _place_draw(
 
 def check_migratable(state: State, row: int, to: str) -> Rejection | None:
     """Check the allocation and the target node, regardless of capacity."""
-    return check_allocation(state, row) or _check_target(state, row, to)
+    if rejection := check_allocation(state, row):
+        return rejection
+    if has_strict_layout(state, row):
+        allocation_id = str(state.allocations.get(row, "id"))
+        return Rejection(rejections.NOT_MIGRATABLE, "gang_layout", allocation_id)
+    return _check_target(state, row, to)
+
+
+def has_strict_layout(state: State, row: int) -> bool:
+    """Return whether an allocation's gang must be all in one topology domain, or each in its own."""
+    layout = load_saved_request(state, row).terms.gang_layout
+    return layout in (GANG_STRICT_PACK, GANG_STRICT_SPREAD)
 
 
 def check_allocation(state: State, row: int) -> Rejection | None:
-    """Reject an allocation that may not migrate.
-
-    That is a draw that is not left behind, a preemption victim, either side of a migration, or a
-    member of a gang with a strict layout (all in one topology domain, or each in its own).
-    """
+    """Reject a draw that is not left behind, a preemption victim, or either side of a migration."""
     allocations = state.allocations
     allocation_id = str(state.allocations.get(row, "id"))
     reservation_id = allocations.get(row, "reservation_id")
@@ -212,9 +219,6 @@ def check_allocation(state: State, row: int) -> Rejection | None:
     for field in ("replacement", "replaces"):
         if other_id := allocations.get(row, field):
             return Rejection(rejections.NOT_MIGRATABLE, field, allocation_id, ((field, other_id),))
-    layout = load_saved_request(state, row).terms.gang_layout
-    if layout in (GANG_STRICT_PACK, GANG_STRICT_SPREAD):
-        return Rejection(rejections.NOT_MIGRATABLE, "gang_layout", allocation_id)
     return None
 
 

@@ -23,7 +23,7 @@ import numpy as np
 from raftalloc.core import work
 from raftalloc.core.decide.migration.drains import MOVES_MAX
 from raftalloc.core.decide.migration.moves import check_migratable, place_replacement, target_mask
-from raftalloc.core.decide.reservations.guarantees import move_to_fixed_node
+from raftalloc.core.decide.reservations.relocation import move_to_fixed_node
 from raftalloc.core.model.commands import Migrate
 from raftalloc.core.model.events import ReservationMoved
 from raftalloc.core.model.pools import PoolSet
@@ -62,9 +62,18 @@ def plan_moves(state: State, pool: PoolSet, size: PoolSize) -> Iterator[Reservat
         booked = [row for row in can_be_emptied if _has_reservations(state, row)]
         for row in _current_turn(state, booked):
             yield from _move_reservations(state, pool, row)
-    if not consolidates:
-        return
+    if consolidates:
+        yield from _consolidate(state, pool, ready, elastic)
 
+
+def _consolidate(
+    state: State, pool: PoolSet, ready: list[int], elastic: list[int]
+) -> Iterator[Migrate]:
+    """Yield the migrations that empty elastic nodes, starting with the emptiest.
+
+    `ready` has the fleet rows of the pool's ready nodes, and `elastic` those of them that may be retired.
+    """
+    fleet = state.fleet
     busy = [row for row in elastic if fleet.allocations[row] and not _has_reservations(state, row)]
     # A node's score is its free capacity, weighted by kind.
     emptiest_first = sorted(busy, key=lambda row: -fleet.matrix.score.item(row))
@@ -125,8 +134,8 @@ def _plan_migrations(state: State, pool: PoolSet, source: int, targets: Mask) ->
     if len(rows) > MOVES_MAX or not _is_worth_moving(state, pool, rows):
         return []
     capacity = FreeCapacity(state).copy()  # A scratch copy, from which each planned move is taken.
+    capacity.planned_starts = state.planned_starts  # Leave what is kept for pending requests.
     moves = []
-    capacity.planned_starts = state.planned_starts
     for allocation_id, row in work.counted(list(zip(ids, rows, strict=True)), 100):
         queued = build_replacement_request(state, row)
         # Only the node changes.

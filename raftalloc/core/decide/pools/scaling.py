@@ -181,15 +181,21 @@ def _removal_reason(state: State, pool: PoolSet, size: PoolSize, row: int, surpl
         # must be able to grow back. `size.needed` counts the further nodes that waiting work needs.
         can_grow_back = not size.needed and size.total <= pool.max_nodes
         return IDLE if surplus > 0 and can_grow_back else ""
-    # An idle node that waiting work cannot use is replaced. While orders are outstanding, however,
-    # a gang may be waiting for them together with this node.
-    is_work_stuck = size.needed and not size.ordered
-    if state.rules.adaptive_scaling:
-        # The node need only be as large as the waiting work, not as the whole template.
-        pool = replace(pool, capacity=size.largest_load)
-    if is_work_stuck and not matches_template(state, pool, row):
+    if _needs_replacing(state, pool, size, row):
         return MISMATCHED
     return IDLE if surplus > 0 else ""
+
+
+def _needs_replacing(state: State, pool: PoolSet, size: PoolSize, row: int) -> bool:
+    """Return whether work waits for a node that is not on order, and cannot use this idle one."""
+    # While orders are outstanding, a gang may be waiting for them together with this node.
+    if not size.needed or size.ordered:
+        return False
+    required = pool
+    if state.rules.adaptive_scaling:
+        # The node need only be as large as the waiting work, not as the whole template.
+        required = replace(pool, capacity=size.largest_load)
+    return not matches_template(state, required, row)
 
 
 def _retire(node: PoolNodeChanged, reason: str) -> PoolNodeChanged:

@@ -1,5 +1,6 @@
 """Commands and timers of reservations.
 
 Start with `lifecycle`, which books, opens and ends one. `guarantees` moves it when a supplier
-fails. `templates` handles recurring and conditional reservations, and `named` those with a name.
+fails, to suppliers that `relocation` finds. `templates` handles recurring and conditional
+reservations, and `named` those with a name.
 """

@@ -1,0 +1,170 @@
+"""Find other suppliers for a reservation. `guarantees` decides when, and emits the events.
+
+A *supplier* is a node or provider. A `booking` is a reservation's event: its terms and its current
+supplier for each kind. Only the resources of the suppliers that it leaves are placed again, in the
+capacity that stays free for the rest of its window.
+
+A reservation is *at risk* while it lacks a supplier. It is *tentative* if it was accepted although work
+without an end time is in its way. One at risk can have a *hold*, which keeps freed capacity for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from raftalloc.core import work
+from raftalloc.core.model.events import (
+    AWAITING_CAPACITY,
+    ReservationMoved,
+)
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.placement.pools import pool_nodes, reserved_on_new_node
+from raftalloc.core.placement.reservations import (
+    compile_reserved,
+    cordoned_nodes,
+    place_reservation,
+    placement_ids,
+    window_capacity,
+)
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.scheduler.capacity_waits import waits
+from raftalloc.core.state.fleet.inventory import Mask
+from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.pools.history import USUAL_DEVIATION_PERCENT
+from raftalloc.core.state.reservations.table import Reservation
+from raftalloc.core.state.root import State
+
+SIZES_TRIED: Final = 4
+"""Maximum distinct node sizes that `move_to_smaller_node` tries."""
+
+
+def move_to_smaller_node(
+    state: State, reservation: Reservation, node_id: str
+) -> ReservationMoved | None:
+    """Plan to shrink an unused reservation of a whole node, so that it fits an empty node of its pool.
+
+    Machines often register slightly less than their template states. A node is acceptable if it is
+    within `USUAL_DEVIATION_PERCENT` of the expected size.
+    """
+    fleet = state.fleet
+    booking = reservation.event
+    if state.allocations.by_reservation.get(booking.reservation_id):
+        return None  # Allocations have been granted from it.
+    columns = [state.kinds.column(kind) for kind, _ in booking.demand]
+    empty_rows = [row for row in pool_nodes(state, booking.pool) if not fleet.allocations[row]]
+    # The distinct sizes of those nodes, each as its capacity for every booked kind.
+    sizes = dict.fromkeys(
+        tuple(fleet.matrix.capacity[row, columns].tolist())
+        for row in work.counted(empty_rows[::-1], 3)
+    )
+    expected = dict(reserved_on_new_node(state, booking))
+    min_percent = 100 - USUAL_DEVIATION_PERCENT
+    for size in list(sizes)[:SIZES_TRIED]:
+        reductions = {
+            kind: booked - actual
+            for (kind, booked), actual in zip(booking.demand, size, strict=True)
+            if actual < booked and actual * 100 >= expected[kind] * min_percent
+        }
+        if not reductions:
+            continue
+        demand = tuple((kind, booked - reductions.get(kind, 0)) for kind, booked in booking.demand)
+        smaller = replace(reservation, event=replace(booking, demand=demand))
+        if moved := plan_move(state, smaller, (node_id,)):
+            return replace(moved, reduced_by=tuple(reductions.items()))
+    return None
+
+
+def move_to_fixed_node(state: State, reservation: Reservation) -> ReservationMoved | None:
+    """Plan a move to a *fixed* node, one that the autoscaler does not manage, or return None.
+
+    Placement prefers fixed nodes, so it is enough to place once and check the result.
+    """
+    moved = plan_move(state, reservation, (reservation.event.node_id,))
+    return None if moved is None or moved.node_id in state.pools.managed else moved
+
+
+def plan_move(
+    state: State, reservation: Reservation, leaving: Sequence[str], ended: Column | None = None
+) -> ReservationMoved | None:
+    """Place the resources that the suppliers in `leaving` provide. The rest stay in place.
+
+    The allocation rows in `ended` count as free. Return None if the resources fit nowhere.
+    """
+    booking = reservation.event
+    resources = supplied_by(reservation, leaving)
+    placement = place_resources(state, reservation, resources, ended)
+    if placement is None:
+        return None
+    node_id, chosen, devices = placement_ids(state, resources, placement)
+    # `chosen` has a supplier for each moved kind, in the same order as `booking.suppliers`.
+    replacements = iter(chosen)
+    suppliers = tuple(next(replacements) if old in leaving else old for old in booking.suppliers)
+    if not node_id:  # Only providers changed.
+        node_id = booking.node_id
+        devices = booking.devices
+    return ReservationMoved(booking.reservation_id, node_id, suppliers, devices)
+
+
+def supplied_by(reservation: Reservation, supplier_ids: Sequence[str]) -> Vector:
+    """Return the part of a reservation's demand that some suppliers provide."""
+    return tuple(
+        (kind, amount)
+        for kind, amount in reservation.event.demand
+        if reservation.supplier(kind) in supplier_ids
+    )
+
+
+def place_resources(
+    state: State, reservation: Reservation, resources: Vector, ended: Column | None
+) -> Placement | None:
+    """Place some of a reservation's resources, supposing that the allocation rows `ended` are gone."""
+    booking = reservation.event
+    demand = compile_reserved(state, booking, resources)
+    assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
+    window = max(booking.start_ms, state.now_ms), reservation.until_ms
+    free = window_capacity(state, *window, moving_id=booking.reservation_id, ended=ended)
+    if booking.reservation_id in state.reservations.at_risk:
+        # It competes with other waits, and must leave what is held for those ahead of it.
+        ahead = waits.holds_ahead(state, booking.priority, booking.reservation_id)
+        waits.subtract_plans(state, free, ahead, *window)
+    taken, eligible = _nodes_within_group(state, reservation, demand)
+    return place_reservation(state, free, demand, taken, eligible)
+
+
+def _nodes_within_group(
+    state: State, reservation: Reservation, demand: Demand
+) -> tuple[list[int], Mask]:
+    """Return the node rows that a reservation must leave to others, and its eligible nodes.
+
+    A reservation of several nodes is a *group* of members, each of which needs a node of its own.
+    So the nodes that other members have, or hold with precedence, are taken. A node for which a
+    tentative member waits is taken too if that member has another size. If it has the same size, the
+    node stays eligible even when cordoned.
+    """
+    booking = reservation.event
+    taken = []
+    eligible = eligible_nodes(state, demand).copy()
+    for member in work.counted(state.reservations.group(reservation.group_id), 2):
+        tentative_row = state.fleet.row(tentative_supplier(state, member))
+        if tentative_row >= 0:
+            if member.event.demand != booking.demand:
+                taken.append(tentative_row)  # No other node may be large enough for that member.
+            elif not state.fleet.is_ready[tentative_row]:  # A cordon honours existing reservations.
+                eligible[tentative_row] = cordoned_nodes(state, demand)[tentative_row]
+        if member is not reservation:
+            taken.append(state.fleet.row(member.event.node_id))
+            wait = state.waits.by_id.get(member.event.reservation_id)
+            # Between members, the hold of the lower ID wins.
+            if wait and wait.owner_id < booking.reservation_id:
+                taken += map(state.fleet.row, wait.nodes)
+    return [row for row in taken if row >= 0], eligible
+
+
+def tentative_supplier(state: State, reservation: Reservation) -> str:
+    """Return the occupied supplier that a tentative reservation waits for, or an empty string."""
+    risk = state.reservations.at_risk.get(reservation.event.reservation_id)
+    return risk.node_id if risk and risk.reason == AWAITING_CAPACITY else ""
