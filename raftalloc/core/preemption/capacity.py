@@ -317,14 +317,7 @@ class CapacityTrial:
     def _add_timeline(self, row: int, plans: list[PlannedStart]) -> None:
         """Project a row to the start of each reservation and plan before the run ends, if there is one."""
         state = self._state
-        target = self._target
-        reservations = state.reservations.upcoming_on(state.fleet.ids[row])
-        starts = [reservation.event.start_ms for reservation in reservations]
-        starts += [plan.event.start_ms for plan in plans]
-        if target.end_ms:
-            starts = [start_ms for start_ms in starts if start_ms < target.end_ms]
-        # A commitment that begins before the run is checked at the run's start.
-        times = [max(start_ms, target.start_ms) for start_ms in starts]
+        times = self._commitment_times(row, plans)
         if not times:
             return
         timeline = [(0, self.free.free[row].copy(), self.free.device_free[row].copy())]
@@ -345,6 +338,18 @@ class CapacityTrial:
                 )
         self._timelines[row] = timeline
         self._take_minimum(row)
+
+    def _commitment_times(self, row: int, plans: list[PlannedStart]) -> list[int]:
+        """Return the times during the run at which to check a row's reservations and `plans`."""
+        state = self._state
+        target = self._target
+        reservations = state.reservations.upcoming_on(state.fleet.ids[row])
+        starts = [reservation.event.start_ms for reservation in reservations]
+        starts += [plan.event.start_ms for plan in plans]
+        if target.end_ms:
+            starts = [start_ms for start_ms in starts if start_ms < target.end_ms]
+        # A commitment that begins before the run is checked at the run's start.
+        return [max(start_ms, target.start_ms) for start_ms in starts]
 
     def _take_minimum(self, row: int) -> None:
         """Set a row's free capacity to the minimum over its timeline."""

@@ -25,6 +25,7 @@ from raftalloc.core.preemption.eligibility import column
 from raftalloc.core.scheduler.feasibility import effective_spec
 from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.fleet.matrix import Column
+from raftalloc.core.state.queue.planned_starts import PlannedStart
 from raftalloc.core.state.quotas.tenancy import current_tenant, in_tenant
 from raftalloc.core.state.root import State
 
@@ -51,6 +52,19 @@ def affinity_targets(state: State) -> list[int]:
             claimed_domains = domains[list(map(state.fleet.row, claim.amounts))]
             targets += carriers[np.isin(carrier_domains, claimed_domains)].tolist()
     return targets
+
+
+def _claims_ahead(state: State, target: Target, claims: list[PlannedStart]) -> list[PlannedStart]:
+    """Select, from the claims that are due by a target's start, those that start before it.
+
+    Claims that are due together start in arrival order. That matters only when the request's own
+    claim is planned again. A new claim counts them all.
+    """
+    request_id = target.option.request_id
+    if request_id not in state.planned_starts.claims:
+        return claims
+    turn = target.start_ms, request_id
+    return [other for other in claims if (other.event.start_ms, other.event.request_id) < turn]
 
 
 class LabelTrial:
@@ -85,15 +99,8 @@ class LabelTrial:
         carriers &= nodes >= 0
         self._carriers[label] = carriers
         counts = np.bincount(nodes[carriers], minlength=len(state.fleet.is_node))
-        if target.option.request_id in state.planned_starts.claims:
-            # The request's own claim is being planned again. Claims that are due together start in
-            # arrival order, so those behind it have not added their labels yet.
-            turn = target.start_ms, target.option.request_id
-            claims = [
-                other for other in claims if (other.event.start_ms, other.event.request_id) < turn
-            ]
         # Add the preemptors' members, which will carry the label. One without a node has the ID "".
-        for claim in work.counted(claims, 10):
+        for claim in work.counted(_claims_ahead(state, target, claims), 10):
             owner = state.queue.requests[claim.event.request_id].queued
             if label in effective_spec(owner).labels and in_tenant(state, tenant, owner.agent_type):
                 for node_id in filter(None, claim.event.nodes):

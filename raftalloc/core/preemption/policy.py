@@ -46,7 +46,7 @@ from raftalloc.core.preemption.capacity import Kinds
 from raftalloc.core.preemption.eligibility import column, grade, grades
 from raftalloc.core.state.allocations.table import Part
 from raftalloc.core.state.fleet.matrix import Column
-from raftalloc.core.state.quotas.shares import compare_share_paths
+from raftalloc.core.state.quotas.shares import SharePath, compare_share_paths
 from raftalloc.core.state.root import State
 
 
@@ -72,6 +72,15 @@ def modes(state: State, queued: Queued) -> list[Mode]:
     if settings.preemption == LOWER_PRIORITY and preemptor_grade(queued) > GRADE_MIN:
         enabled.append(Mode(below_nominal=True, by_priority=True))
     return enabled
+
+
+@dataclass(slots=True)
+class _Loss:
+    """The effect of preempting some victims on their side of the quota tree."""
+
+    share_before: SharePath
+    share_after: SharePath
+    kinds_below_nominal: list[int]
 
 
 class VictimPolicy:
@@ -177,43 +186,50 @@ class VictimPolicy:
         they are to free, and a reclaim needs one of these to be borrowed. `scarce` lists all that the
         preemptor lacks, and decides whether it is an owner (`_owned_kinds`).
         """
-        allocations = self._state.allocations
-        quota = allocations.get(victims[0], "quota")
-        priority = allocations.get(victims[0], "priority")
+        quota = self._state.allocations.get(victims[0], "quota")
         by_priority = self._mode.by_priority and grade(self._state, victims[0]) < self._grade
         if not self.reclaims or quota == self._quota:
             return "" if by_priority else None
         side, path = self._sides(quota)
-        victim_side = path[0]
         parts = self._charged_parts(victims)
         contested = [kind for kind in dict(parts) if kind in self._kinds]  # Held and requested.
         borrowed = self._borrowed_kinds(path, [kind for kind in contested if kind in short])
+        loss = self._measure_loss(quota, path, parts, contested)
+        is_owner = any(kind in borrowed for kind in self._owned_kinds(side, scarce))
+        if is_owner:
+            may_reclaim = self._may_reclaim_as_owner(borrowed, loss)
+        else:
+            may_reclaim = bool(borrowed) and self._may_reclaim_as_borrower(side, victims[0], loss)
+        if may_reclaim:
+            borrower_row, _ = path[0]
+            return self._state.quotas.names[borrower_row]
+        # `Mode.below_nominal` is only for owners. Priority alone never takes another's nominal quota.
+        return "" if by_priority and not loss.kinds_below_nominal else None
 
-        # Remove the victims' charge for a moment, to see where that would leave their side.
+    def _measure_loss(
+        self, quota: int, path: TreePath, parts: list[tuple[int, int]], contested: list[int]
+    ) -> _Loss:
+        """Refund `parts` to the victims' quota for a moment, to see where that leaves their side."""
+        victim_side = path[0]
         share_before = self._current.share(victim_side)
         self._current.charge(quota, parts, -1)
         share_after = self._current.share(victim_side)
-        below_nominal = self._kinds_below_nominal(path, contested)
+        kinds_below_nominal = self._kinds_below_nominal(path, contested)
         self._current.charge(quota, parts, +1)
+        return _Loss(share_before, share_after, kinds_below_nominal)
 
-        is_owner = any(kind in borrowed for kind in self._owned_kinds(side, scarce))
-        # The two grounds for reclaim, as listed at the top of this module.
-        if is_owner:
-            keeps_nominal = not any(kind in below_nominal for kind in borrowed)
-            reclaimed = keeps_nominal or self._mode.below_nominal
-        else:
-            reclaimed = (
-                self._is_fair
-                and bool(borrowed)
-                and not below_nominal
-                and priority <= self._priority
-                and is_fair_preemption(self._initial.share(side), share_before, share_after)
-            )
-        if reclaimed:
-            borrower_row, _ = victim_side
-            return self._state.quotas.names[borrower_row]
-        # `Mode.below_nominal` is only for owners. Priority alone never takes another's nominal quota.
-        return "" if by_priority and not below_nominal else None
+    def _may_reclaim_as_owner(self, borrowed: list[int], loss: _Loss) -> bool:
+        """Return whether the loss is confined to what was borrowed, or the mode allows more."""
+        keeps_nominal = not any(kind in loss.kinds_below_nominal for kind in borrowed)
+        return keeps_nominal or self._mode.below_nominal
+
+    def _may_reclaim_as_borrower(self, side: TreePosition, victim: int, loss: _Loss) -> bool:
+        """Return whether `fair` reclaim lets the request's side preempt another borrower."""
+        if not self._is_fair or loss.kinds_below_nominal:
+            return False
+        if self._state.allocations.get(victim, "priority") > self._priority:
+            return False
+        return is_fair_preemption(self._initial.share(side), loss.share_before, loss.share_after)
 
     def _charged_parts(self, victims: list[int]) -> list[tuple[int, int]]:
         """Return the `(kind, amount)` pairs for which victims are charged to their quota."""

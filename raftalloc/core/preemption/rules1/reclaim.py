@@ -34,6 +34,8 @@ import numpy as np
 from raftalloc.core.fairshare.borrowers import (
     BorrowerHeap,
     BorrowingOverlay,
+    TreePath,
+    TreePosition,
     common_prefix_length,
     is_fair_preemption,
 )
@@ -311,13 +313,16 @@ class _ReclaimSearch:
             if not selected:
                 return False
             victims += selected
-        # Try to spare all but the last victim, in reverse order of choice.
+        self._spare_unneeded_for_quota(victims)
+        return True
+
+    def _spare_unneeded_for_quota(self, victims: list[int]) -> None:
+        """Try to spare all but the last victim, in reverse order of choice."""
         for victim in reversed(victims[:-1]):
             borrower_row = self._selection.victim_quotas[victim]
             self._deselect(self._selection, victim)
             if self._borrowing_blocker() is not None:
                 self._select(self._selection, victim, borrower_row)
-        return True
 
     def _is_unselected_under(self, victim: int, limiting_row: int) -> bool:
         """Return whether a candidate is still available and in the limiting quota's subtree."""
@@ -373,26 +378,18 @@ class _ReclaimSearch:
     ) -> bool:
         """Select a candidate if the reclaim rules allow it, and return whether they did."""
         borrowing = selection.borrowing
-        state = self._state
         requester_path = borrowing.path(self._quota)
         victim_path = borrowing.path(quota)
         split = common_prefix_length(requester_path, victim_path)
         # For a request in root/a/x and a victim in root/b/y, the sides are a and b, and the victim's
         # branch is (b, y). `borrowed` is usage minus nominal quota, so it can be negative.
         victim_branch = victim_path[split:]
-        held = [kind for kind, _, _ in state.allocations.parts(victim) if kind in missing_kinds]
-        borrowed_kinds = [
-            kind
-            for kind in held
-            if all(borrowing.borrowed(position, kind) > 0 for position in victim_branch)
-        ]
+        borrowed_kinds = self._borrowed_kinds(borrowing, victim, victim_branch, missing_kinds)
         if not borrowed_kinds or not self._within_hourly_cap(selection, victim):
             return False
         requester_side = requester_path[split]
         victim_side = victim_path[split]
-        is_owner = all(
-            borrowing.borrowed(requester_side, kind) <= 0 for kind, _ in self._requested_totals
-        )
+        is_owner = self._is_owner(borrowing, requester_side)
         if not is_owner and not self._may_preempt_as_borrower(victim):
             return False
         # Select the victim on trial, to see where that leaves its side.
@@ -413,6 +410,22 @@ class _ReclaimSearch:
         if not allowed:
             self._deselect(selection, victim)
         return allowed
+
+    def _borrowed_kinds(
+        self, borrowing: BorrowingOverlay, victim: int, branch: TreePath, missing_kinds: Kinds
+    ) -> list[int]:
+        """Return the missing kinds that a victim holds and that every level of its branch borrows."""
+        parts = self._state.allocations.parts(victim)
+        held = [kind for kind, _, _ in parts if kind in missing_kinds]
+        return [
+            kind
+            for kind in held
+            if all(borrowing.borrowed(position, kind) > 0 for position in branch)
+        ]
+
+    def _is_owner(self, borrowing: BorrowingOverlay, side: TreePosition) -> bool:
+        """Return whether the request's side is within its nominal quota for every requested kind."""
+        return all(borrowing.borrowed(side, kind) <= 0 for kind, _ in self._requested_totals)
 
     def _may_preempt_as_borrower(self, victim: int) -> bool:
         """Return whether the mode and priorities let a borrower preempt this victim."""
