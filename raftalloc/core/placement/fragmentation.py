@@ -251,20 +251,9 @@ def _compute_delta(
 ) -> tuple[Column, Column]:
     """Compute `fragmentation_delta` from the model's caches, refreshing their stale rows."""
     model = get_fragmentation_model(state)
-    versions = state.fleet.matrix.row_versions
     cached = model.cache_entry(demand)
-    # The caches are shared, so refresh them from the live state, even if `capacity` is a copy.
-    stale = rows[cached.version[rows] < versions[rows]]
-    if len(stale):
-        after, cached.level[stale] = _measure_after(
-            state, model, FreeCapacity(state), demand, stale
-        )
-        cached.after[stale] = after
-        cached.version[stale] = versions[stale]
-    stale = rows[model.current_version[rows] < versions[rows]]
-    if len(stale):
-        model.current[stale] = _measure_current(model, FreeCapacity(state), stale)
-        model.current_version[stale] = versions[stale]
+    _refresh_after(state, model, cached, demand, rows)
+    _refresh_current(state, model, rows)
     delta = cached.after[rows] - model.current[rows]
     level = cached.level[rows]
     modified = _modified_rows(state, capacity, rows)
@@ -274,6 +263,28 @@ def _compute_delta(
         after, level[modified] = _measure_after(state, model, capacity, demand, modified_rows)
         delta[modified] = after - _measure_current(model, capacity, modified_rows)
     return delta, level
+
+
+def _refresh_after(
+    state: State, model: FragmentationModel, cached: _DemandCache, demand: Demand, rows: Column
+) -> None:
+    """Recompute a demand's cache entry for the stale ones among `rows`, from the live state."""
+    versions = state.fleet.matrix.row_versions
+    stale = rows[cached.version[rows] < versions[rows]]
+    if len(stale):
+        after, level = _measure_after(state, model, FreeCapacity(state), demand, stale)
+        cached.after[stale] = after
+        cached.level[stale] = level
+        cached.version[stale] = versions[stale]
+
+
+def _refresh_current(state: State, model: FragmentationModel, rows: Column) -> None:
+    """Recompute `model.current` for the stale ones among `rows`, from the live state."""
+    versions = state.fleet.matrix.row_versions
+    stale = rows[model.current_version[rows] < versions[rows]]
+    if len(stale):
+        model.current[stale] = _measure_current(model, FreeCapacity(state), stale)
+        model.current_version[stale] = versions[stale]
 
 
 def _modified_rows(state: State, capacity: FreeCapacity, rows: Column) -> Mask | None:

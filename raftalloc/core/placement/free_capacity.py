@@ -52,7 +52,7 @@ class FreeCapacity:
             account for them.
         is_end_imposed: Whether the member's end comes from a reservation and not from the request.
             The member must then also leave capacity for planned starts after that end.
-        planned: The total that `take` has subtracted, by column. It is unrelated to planned starts.
+        taken: The total that `take` has subtracted, by column.
         members_by_node: `(rows,)` the members tentatively placed, or None if there are none.
         label_counts: Allocations by row for some labels, which override the live counts in topology
             rules. Preemption and backfill set them to describe a future fleet.
@@ -67,9 +67,9 @@ class FreeCapacity:
         "is_end_imposed",
         "label_counts",
         "members_by_node",
-        "planned",
         "planned_starts",
         "score",
+        "taken",
         "weights",
     )
 
@@ -81,7 +81,7 @@ class FreeCapacity:
         self.weights = state.fleet.matrix.weights
         self.device_free = state.fleet.device_free
         self.is_end_imposed = False
-        self.planned: dict[int, int] = {}
+        self.taken: dict[int, int] = {}
         self.label_counts: dict[Label, Column] = {}
         self.members_by_node: Column | None = None
         self.fragmentation_memo: dict[object, Column] | None = None
@@ -96,7 +96,7 @@ class FreeCapacity:
         clone.weights = self.weights
         clone.device_free = self.device_free.copy()
         clone.label_counts = self.label_counts
-        clone.planned = dict(self.planned)
+        clone.taken = dict(self.taken)
         clone.members_by_node = None
         if self.members_by_node is not None:
             clone.members_by_node = self.members_by_node.copy()
@@ -107,7 +107,7 @@ class FreeCapacity:
         """Subtract a placement. Call this only on a copy."""
         for column, amount in demand.supplied_parts:
             self.free[placement.suppliers[column], column] -= amount
-            self.planned[column] = self.planned.get(column, 0) + amount
+            self.taken[column] = self.taken.get(column, 0) + amount
         if placement.node >= 0:
             row = placement.node
             if self.members_by_node is None:

@@ -80,7 +80,6 @@ class _GangPlanner:
     """
 
     def __init__(self, state: State, demand: Demand) -> None:
-        """Number the domains by their earliest registered node, so that ties go to the oldest."""
         self.state = state
         self.demand = demand
         self.layout = demand.spec.gang_layout
@@ -93,17 +92,9 @@ class _GangPlanner:
         self._last_node = -1
         if self.layout == GANG_ANY:
             return
-        node_domains = state.fleet.domains(demand.spec.gang_key)
-        rows = np.flatnonzero(node_domains >= 0)
-        rows = rows[np.argsort(state.fleet.serial[rows], kind="stable")]
-        numbers: dict[int, int] = {}
-        for domain in node_domains[rows].tolist():
-            numbers.setdefault(domain, len(numbers))
-        self.domains = np.array(
-            [numbers.get(domain, -1) for domain in node_domains.tolist()], np.int64
-        )
-        self.members = np.zeros(len(numbers), np.int64)
-        self.closed = np.zeros(len(numbers), np.bool_)
+        self.domains, domain_count = _number_domains(state, demand.spec.gang_key)
+        self.members = np.zeros(domain_count, np.int64)
+        self.closed = np.zeros(domain_count, np.bool_)
 
     def place_next(
         self, capacity: FreeCapacity, remaining: int, needed: int, end_ms: int
@@ -134,7 +125,7 @@ class _GangPlanner:
     def _choose_domain(self, capacity: FreeCapacity, remaining: int, needed: int) -> int:
         """Return the domain for the next member, or -1 if the layout allows none."""
         candidates = feasible_nodes(self.state, capacity, self.demand)
-        spare = self._domain_capacity(capacity, candidates)
+        spare = self._count_spare(capacity, candidates)
         is_open = (spare > 0) & ~self.closed
         if self.layout == GANG_STRICT_SPREAD:
             is_open &= self.members == 0
@@ -169,7 +160,7 @@ class _GangPlanner:
         self.chosen = largest
         return largest
 
-    def _domain_capacity(self, capacity: FreeCapacity, candidates: Mask) -> Column:
+    def _count_spare(self, capacity: FreeCapacity, candidates: Mask) -> Column:
         """Return the number of additional members that fit in each domain."""
         if self._node_spare is None:
             self._node_spare = members_per_node(
@@ -183,6 +174,21 @@ class _GangPlanner:
         spare = np.zeros(len(self.members), np.int64)
         np.add.at(spare, self.domains[rows], self._node_spare[rows])
         return spare
+
+
+def _number_domains(state: State, key: str) -> tuple[Column, int]:
+    """Return each row's domain number (-1 for none), and the number of domains.
+
+    Domains are numbered by their earliest registered node, so that ties go to the oldest.
+    """
+    node_domains = state.fleet.domains(key)
+    rows = np.flatnonzero(node_domains >= 0)
+    oldest_first = rows[np.argsort(state.fleet.serial[rows], kind="stable")]
+    numbers: dict[int, int] = {}
+    for domain in node_domains[oldest_first].tolist():
+        numbers.setdefault(domain, len(numbers))
+    row_numbers = [numbers.get(domain, -1) for domain in node_domains.tolist()]
+    return np.array(row_numbers, np.int64), len(numbers)
 
 
 def members_per_node(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:

@@ -41,8 +41,8 @@ from raftalloc.core.state.queue.planned_starts import NO_PLANNED_STARTS
 from raftalloc.core.state.reservations.bookings import FOREVER_MS
 from raftalloc.core.state.root import State
 
-EXCLUDED_MIN = 8
-"""`exclude_planned` pays off after this many nodes have failed, and for plans of this many suppliers."""
+_PLAN_SUPPLIERS_MIN = 8
+"""The fewest suppliers of a plan for which `exclude_planned` pays off."""
 
 
 def exclude_booked(
@@ -87,6 +87,23 @@ def booked_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Col
 def _find_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Column:
     """Compute `booked_horizons` from the spare capacity table: one point per row and reservation start."""
     arrays = state.caches.spare.arrays
+    fleet = state.fleet
+    short_points = _find_short_points(state, capacity, demand)
+    horizons: Column = np.full(len(arrays.counts), FOREVER_MS)
+    if demand.gpu:
+        horizons = _find_gpu_horizons(state, capacity, demand)
+    np.minimum.at(horizons, arrays.rows.take(short_points), arrays.times.take(short_points))
+    # At a claim's start the exact check counts victims as ended, which the table does not. So the
+    # table gives no bound for claimed rows.
+    for request_id in state.planned_starts.claims:
+        claimed = map(fleet.row, state.planned_starts.by_id[request_id].amounts)
+        horizons[[row for row in claimed if row >= 0]] = FOREVER_MS
+    return horizons
+
+
+def _find_short_points(state: State, capacity: FreeCapacity, demand: Demand) -> Column:
+    """Return the indexes of the table's points at which a member lacks some node kind."""
+    arrays = state.caches.spare.arrays
     size = state.caches.spare.size
     fleet = state.fleet
     work.spend(20 + size // 100)
@@ -98,24 +115,11 @@ def _find_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Colu
             tentative_change = capacity.free[:, column] - fleet.matrix.free[:, column]
             free = free + tentative_change.take(rows)
         is_short |= free < amount
-    horizons = np.full(len(arrays.counts), FOREVER_MS)
-    if demand.gpu:
-        # This overwrites `horizons`, so it must precede the minimum below.
-        _limit_by_devices(state, capacity, demand, horizons)
-    short_points = is_short.nonzero()[0]
-    np.minimum.at(horizons, rows.take(short_points), arrays.times.take(short_points))
-    # At a claim's start the exact check counts victims as ended, which the table does not. So the
-    # table gives no bound for claimed rows.
-    for request_id in state.planned_starts.claims:
-        claimed = map(fleet.row, state.planned_starts.by_id[request_id].amounts)
-        horizons[[row for row in claimed if row >= 0]] = FOREVER_MS
-    return horizons
+    return is_short.nonzero()[0]
 
 
-def _limit_by_devices(
-    state: State, capacity: FreeCapacity, demand: Demand, horizons: Column
-) -> None:
-    """Set each node's horizon to the start by which too few of its free GPUs are left."""
+def _find_gpu_horizons(state: State, capacity: FreeCapacity, demand: Demand) -> Column:
+    """Return for each row the reservation start by which too few of its free GPUs are left."""
     arrays = state.caches.spare.arrays
     size = state.caches.spare.size
     fleet = state.fleet
@@ -134,14 +138,15 @@ def _limit_by_devices(
     # Each device's own horizon is the first such point, or 0 if it is unusable now. The array is
     # (devices, rows), because NumPy is slow to reduce or sort short rows.
     device_horizons = np.ascontiguousarray(is_usable.T) * FOREVER_MS
-    flat_indexes = devices * len(horizons) + rows.take(points)
+    flat_indexes = devices * len(arrays.counts) + rows.take(points)
     np.minimum.at(device_horizons.reshape(-1), flat_indexes, arrays.times.take(points))
     # A member that needs n devices can stay until the n-th latest of their horizons. With horizons of
     # 11:00, 12:00 and forever, two devices last until 12:00.
     needed = min(demand.gpu // units, width)
     for _ in range(needed - 1):
         device_horizons = _drop_column_maxima(device_horizons)
-    device_horizons.max(axis=0, out=horizons)
+    horizons: Column = device_horizons.max(axis=0)
+    return horizons
 
 
 def _drop_column_maxima(values: Column) -> Column:
@@ -171,7 +176,7 @@ def exclude_planned(
     for plan in work.counted(state.planned_starts.by_id.values(), 2):
         event = plan.event
         ends_before_plan = 0 < end_ms <= event.start_ms
-        if plan.is_claim or len(plan.amounts) < EXCLUDED_MIN or ends_before_plan:
+        if plan.is_claim or len(plan.amounts) < _PLAN_SUPPLIERS_MIN or ends_before_plan:
             continue
         # Skip a plan that this request may delay. The plans that it must respect can be looked up only
         # by supplier, and any one of this plan's suppliers will do.
@@ -200,7 +205,7 @@ def fit_for_duration(
     is_booked = state.reservations.any_upcoming_on(state.fleet.ids[row])
     if capacity.planned_starts is not NO_PLANNED_STARTS or is_booked:
         if not demand.gpu:
-            return () if _fits_until(state, capacity, row, demand, end_ms) else None
+            return () if _fits_without_gpus(state, capacity, row, demand, end_ms) else None
         # From here on, `device_free` is what stays free for the whole run.
         free, device_free = free_until(state, capacity, row, end_ms)
         if any(free[column] < amount for column, amount in demand.node_parts):
@@ -213,7 +218,7 @@ def fit_for_duration(
     return choose_devices(device_free, state.fleet.model_mask(demand.models)[row], demand.gpu)
 
 
-def _fits_until(
+def _fits_without_gpus(
     state: State, capacity: FreeCapacity, row: int, demand: Demand, end_ms: int
 ) -> bool:
     """Check a demand without GPUs. Unlike `free_until`, read only the requested kinds."""
@@ -289,5 +294,5 @@ def _points_to_check(
     planned_starts = capacity.planned_starts.on_supplier(state.fleet.ids[row])
     if planned_starts or state.reservations.any_upcoming():
         yield from time_points(
-            state, row, planned_starts, until_ms=end_ms, all_plans=capacity.is_end_imposed
+            state, row, planned_starts, until_ms=end_ms, is_end_imposed=capacity.is_end_imposed
         )

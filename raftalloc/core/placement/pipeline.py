@@ -23,7 +23,6 @@ from raftalloc.core.placement.devices import Devices
 from raftalloc.core.placement.filters import feasible_nodes
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.lookahead import (
-    EXCLUDED_MIN,
     exclude_booked,
     exclude_planned,
     fit_for_duration,
@@ -36,6 +35,9 @@ from raftalloc.core.state.fleet.inventory import Mask
 from raftalloc.core.state.root import State
 
 __all__ = ["choose_node", "fit_for_duration", "free_until", "place"]
+
+_FAILURES_BEFORE_EXCLUSION = 8
+"""The number of nodes that must fail the exact check before `exclude_planned` pays off."""
 
 
 def place(
@@ -97,7 +99,7 @@ def _search_masks(
         mask[row] = False
         failures += 1
         # Repeated failures suggest a large planned start. Drop the nodes that it needs all at once.
-        if failures == EXCLUDED_MIN:
+        if failures == _FAILURES_BEFORE_EXCLUSION:
             exclude_planned(state, capacity, demand, end_ms, mask)
 
 

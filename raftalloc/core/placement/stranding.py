@@ -79,8 +79,8 @@ def current_mix(state: State, capacity: FreeCapacity) -> dict[int, int]:
     root = state.quotas.row(ROOT)
     shares: dict[int, int] = {}
     for column in columns:
-        # The root quota is charged for the whole fleet. `planned` adds the members placed tentatively.
-        usage = state.quotas.charged(root, column) + capacity.planned.get(column, 0)
+        # The root quota is charged for the whole fleet. `taken` adds the members placed tentatively.
+        usage = state.quotas.charged(root, column) + capacity.taken.get(column, 0)
         shares[column] = weights[column] * usage
     if not any(shares.values()):
         shares = {column: weights[column] * state.fleet.totals[column] for column in columns}

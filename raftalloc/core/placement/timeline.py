@@ -260,14 +260,17 @@ def time_points(
     planned_starts: Sequence[PlannedStart],
     *,
     until_ms: int,
-    all_plans: bool,
+    is_end_imposed: bool,
 ) -> Iterator[TimePoint]:
     """Yield the lowest points of a row's capacity for members that end at `until_ms` (0 for never).
 
-    There is a point for each planned start before `until_ms`. A claim gets one even if it starts
-    later, because no other request may use what its victims free. With `all_plans`, so does the plan
-    of every pending request, as if the members never ended. That is for members whose end a reservation
-    imposes. The remaining points cover the reservations that start before `until_ms`.
+    There is a point for:
+
+    - each planned start before `until_ms`
+    - each claim, however late, because no other request may use what its victims free
+    - with `is_end_imposed` (a reservation sets `until_ms`), the planned start of every pending request,
+      as if the members never ended
+    - the reservations that start before `until_ms`
     """
     starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts)
     claim_starts = dict.fromkeys(plan.event.start_ms for plan in planned_starts if plan.is_claim)
@@ -276,7 +279,7 @@ def time_points(
     )
     for time_ms in starts:
         is_claimed = time_ms in claim_starts
-        ignores_end = all_plans and time_ms in request_starts
+        ignores_end = is_end_imposed and time_ms in request_starts
         has_ended = 0 < until_ms <= time_ms and not ignores_end
         if has_ended and not is_claimed:
             continue

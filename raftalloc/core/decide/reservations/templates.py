@@ -178,21 +178,33 @@ def check_template(state: State, template: Template) -> Events:
     event = template.event
     if event.cron:
         yield from _book_occurrences(state, template, sorted(template.unbooked))
-    elif event.expires_ms <= state.now_ms:
-        yield ReservationEnded(event.reservation_id, EXPIRED, event.agent_id, event.workflow_id)
     else:
-        if not template.is_triggered and _is_condition_met(state, template):
-            yield _build_triggered_event(template, principal="")  # No caller fired it.
-        if template.is_triggered:
-            start_ms = max(event.start_ms, state.now_ms)
-            plan = _build_planner(state, event).earliest(start_ms)
-            yield from _book(state, template, _CONDITIONAL_KEY, plan)
-    # A conditional reservation needs no more checks once it has expired or is booked. Then it has
-    # left `templates.by_id`, except that a named one stays while it is booked. A series continues.
-    is_booked = not event.cron and state.reservations.find_group(event.reservation_id)
-    if event.reservation_id in state.templates.by_id and not is_booked:
+        yield from _check_conditional(state, template)
+    if _needs_more_checks(state, event):
         yield from _update_wait(state, template)
         yield from _set_timer(state, template)
+
+
+def _check_conditional(state: State, template: Template) -> Events:
+    """Expire a conditional reservation, or else test its condition and book it once triggered."""
+    event = template.event
+    if event.expires_ms <= state.now_ms:
+        yield ReservationEnded(event.reservation_id, EXPIRED, event.agent_id, event.workflow_id)
+        return
+    if not template.is_triggered and _is_condition_met(state, template):
+        yield _build_triggered_event(template, principal="")  # No caller fired it.
+    if template.is_triggered:
+        start_ms = max(event.start_ms, state.now_ms)
+        plan = _build_planner(state, event).earliest(start_ms)
+        yield from _book(state, template, _CONDITIONAL_KEY, plan)
+
+
+def _needs_more_checks(state: State, event: ReservationDefined) -> bool:
+    """Return whether a template is a series, or a conditional reservation still to be booked."""
+    # A conditional reservation leaves `templates.by_id` when it expires or is booked, except that a
+    # named one stays while it is booked.
+    is_booked = not event.cron and state.reservations.find_group(event.reservation_id)
+    return event.reservation_id in state.templates.by_id and not is_booked
 
 
 def _is_condition_met(state: State, template: Template) -> bool:
@@ -291,17 +303,19 @@ def _update_wait(state: State, template: Template) -> Events:
     if wanted is None or 0 < wanted.end_ms <= state.now_ms:
         yield from waits.end_wait(state, event.reservation_id)
         return
-    # The hold must fit a whole window: an occurrence, or a conditional window that begins at the
-    # wait's start and has a duration or no end.
-    if wanted.end_ms:
-        end_ms = wanted.end_ms
-    elif event.duration_ms:
-        end_ms = wanted.start_ms + event.duration_ms
-    else:
-        end_ms = FOREVER_MS
-    place = partial(_build_planner(state, event).place_after, wanted.start_ms, end_ms)
+    window_end_ms = _awaited_window_end_ms(event, wanted)  # The hold must fit the whole window.
+    place = partial(_build_planner(state, event).place_after, wanted.start_ms, window_end_ms)
     # Waiting is of no use after the occurrence ends, or the conditional reservation expires.
     yield from waits.keep_waiting(state, wanted, place, wanted.end_ms or event.expires_ms)
+
+
+def _awaited_window_end_ms(event: ReservationDefined, wait: CapacityAwaited) -> int:
+    """Return the end of the awaited occurrence, or of a conditional window from the wait's start."""
+    if wait.end_ms:
+        return wait.end_ms
+    if event.duration_ms:
+        return wait.start_ms + event.duration_ms
+    return FOREVER_MS
 
 
 def _set_timer(state: State, template: Template, latest_ms: int = 0) -> Events:
