@@ -4,8 +4,12 @@ The leader rehearses the decision without applying its events. If it would only 
 again for the same wait, or refuse a permit that cannot be granted in time, the answer is returned
 directly. A grant, a charge or a renewal always goes to the log: these functions then return None.
 
-Only clients that can *sleep*, that is, wait for the leader to wake them, get such answers. A holder's
-*record* is its latest `RateDrawn` event.
+A holder's *record* is its latest `RateDrawn` event. A throttled holder waits in one of two ways:
+
+    it sleeps   until the leader wakes it. The record's `sleeps_for` is the cost that it waits for.
+    it polls    by drawing again soon. Its claim lapses unless each draw is logged.
+
+Only clients that can sleep get a direct answer. Even they poll if the wait is short.
 """
 
 from __future__ import annotations
@@ -23,13 +27,23 @@ from raftalloc.core.throttle.callers import provider_name
 from raftalloc.core.throttle.sleepers import DEADLINE_SLACK_MS
 
 _INCIDENTAL: Final = (
-    "sequence", "expires_ms", "charged", "fresh", "reason", "retry_after_ms", "earliest_ms", "claim",
-    "claim_until_ms", "asleep_since_ms", "deadline_ms",
-)  # fmt: skip
-"""The fields in which two records of the same wait may differ.
-
-`_is_repeat` checks `reason`, `charged` and `deadline_ms` separately.
-"""
+    # These identify the draw. `fresh` marks a holder's first.
+    "sequence",
+    "fresh",
+    # These are measured from the time of the draw.
+    "expires_ms",
+    "claim_until_ms",
+    "asleep_since_ms",
+    "retry_after_ms",
+    "earliest_ms",
+    # The stored claim stays in force. As in `sleepers.sleep_ms`, only `claim_depth` must match.
+    "claim",
+    # `_is_repeat` has its own checks for these.
+    "reason",
+    "charged",
+    "deadline_ms",
+)
+"""The fields that can differ between two draws although the holder's wait is the same."""
 
 
 def repeat_draw(state: State, command: DrawRate, principal: str, now_ms: int) -> RateDrawn | None:
@@ -86,11 +100,7 @@ def _rehearse(
 
 def _is_repeat(record: RateDrawn, previous: RateDrawn) -> bool:
     """Return whether a new record describes the same wait, so that it need not be stored."""
-    if not record.reason or record.charged:
-        return False
-    # A poller's claim, a token hold and a fallback lease all lapse unless they are stored again.
-    is_polling = record.claim and not record.sleeps_for
-    if is_polling or draws.needs_renewal(record) or record.fallback_until_ms:
+    if not record.reason or record.charged or _lapses_unless_stored(record):
         return False
     # The deadline is recomputed from each draw's timeout, so it drifts by the time in transit.
     if abs(record.deadline_ms - previous.deadline_ms) > DEADLINE_SLACK_MS:
@@ -98,3 +108,12 @@ def _is_repeat(record: RateDrawn, previous: RateDrawn) -> bool:
     # Copy the incidental fields from the old record, so that only the others are compared.
     incidental = {name: getattr(previous, name) for name in _INCIDENTAL}
     return replace(record, **incidental) == previous
+
+
+def _lapses_unless_stored(record: RateDrawn) -> bool:
+    """Return whether a record renews a polling holder's claim, a hold or a fallback lease.
+
+    A fallback lease is the right to use a share of the rate during an outage (see `fallback`).
+    """
+    is_polling = record.claim and not record.sleeps_for
+    return bool(is_polling or draws.needs_renewal(record) or record.fallback_until_ms)

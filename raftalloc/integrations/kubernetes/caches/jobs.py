@@ -3,6 +3,9 @@
 A suspended Job has no pods, so its request is built from *expected pods*: copies of its template,
 one for each pod that it would create if it were resumed. `Job.pod` is that template, with the Job's
 name and UID. A *group* is the agent ID under which the pods of one or more Jobs are requested together.
+
+A template lacks what admission plugins and webhooks add to a pod. So once a Job has had a real gated
+pod, that *sample* corrects its expected pods, until the template changes.
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ class Jobs:
         self._ungrouped: dict[str, dict[str, Pod]] = {}
         """The pods without a group, by the UID of their owner and then their own."""
         self._samples: dict[str, Pod] = {}
-        """A real pod of each Job, by the Job's UID. See `_predict`."""
+        """The sample of each Job that has one, by the Job's UID."""
         self._listeners: list[Callable[[str], None]] = []
         self.cache.subscribe(self._on_job)
         self._classes.subscribe(lambda *_: self._notify(*self._by_group))
@@ -168,12 +171,15 @@ class Jobs:
         """Return the pods that a Job has created from a template without the group."""
         return [pod for pod in self._ungrouped.get(job.pod.uid, {}).values() if not pod.is_deleting]
 
+    def record_sample(self, job: Job, members: Collection[Pod]) -> None:
+        """Keep one of a Job's gated pods among its group's `members` as its sample, if there is any."""
+        for pod in members:
+            if pod.owner == job.pod.uid and pod.awaits_grant:
+                self._samples[job.pod.uid] = pod
+
     def expected(self, job: Job, members: Collection[Pod]) -> list[Pod]:
         """Return an `ExpectedPod` for each pod that a Job lacks among its group's `members`."""
         own = [pod for pod in members if pod.owner == job.pod.uid]
-        for pod in own:
-            if pod.is_ready:
-                self._samples[job.pod.uid] = pod
         present = sum(_counts_as_present(pod, job) for pod in own)
         missing = count_wanted(job, own) - present
         return [self._predict(job)] * missing
@@ -183,27 +189,35 @@ class Jobs:
         return ((self._predict(job), job.wanted) for job in self._by_uid.values())
 
     def _predict(self, job: Job) -> Pod:
-        """Prefer a real pod to the template, which lacks what admission plugins and webhooks add."""
-        classes = self._classes.items
-        # Of several default classes, Kubernetes uses the lowest.
-        defaults = (candidate for candidate in classes.values() if candidate.is_default)
-        default = min(defaults, default=_PriorityClass())
-        chosen = classes.get(job.priority_class, default)
-        pod = with_priority(job.pod, chosen.value, may_preempt=chosen.may_preempt)
+        """Return a Job's expected pod: its template, corrected by its sample."""
+        priority_class = self._priority_class(job)
+        pod = with_priority(job.pod, priority_class.value, may_preempt=priority_class.may_preempt)
         if sample := self._samples.get(job.pod.uid):
             return replace(
                 pod,
                 resources=sample.resources,
                 rounding=sample.rounding,
-                gated=sample.gated,
+                gated=sample.gated,  # Admission can add node selectors and tolerations.
                 requests=sample.requests,
                 priority=sample.priority,
             )
         return pod
 
+    def _priority_class(self, job: Job) -> _PriorityClass:
+        """Return the class that a Job's template names, or else the cluster's default."""
+        classes = self._classes.items
+        # Of several default classes, Kubernetes uses the lowest.
+        defaults = (candidate for candidate in classes.values() if candidate.is_default)
+        default = min(defaults, default=_PriorityClass())
+        return classes.get(job.priority_class, default)
+
 
 def _counts_as_present(pod: Pod, job: Job) -> bool:
     """Return whether a pod makes an expected pod unnecessary."""
     if pod.gated:
-        return pod.is_ready and not job.is_suspended
-    return not pod.has_succeeded and (job.awaits_termination or not pod.is_deleting)
+        # Only such a pod is requested itself. Kubernetes deletes the pods of a suspended Job.
+        return pod.awaits_grant and not job.is_suspended
+    if pod.has_succeeded:
+        return False  # `count_wanted` already allows for it.
+    # Kubernetes replaces a terminating pod at once, unless the Job awaits its termination.
+    return job.awaits_termination or not pod.is_deleting

@@ -55,6 +55,7 @@ class Members:
 
     def active(self, agent: str) -> list[Pod]:
         """Return the pods that have not finished, oldest first."""
+        # Failed pods need no filter: `project_pod` keeps them out of the cache.
         pods = (pod for pod in self.of(agent) if not pod.has_succeeded)
         return sorted(pods, key=lambda pod: (pod.created, pod.name))
 

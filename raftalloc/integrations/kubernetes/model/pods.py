@@ -141,7 +141,7 @@ class Pod:
         return bool(self.gated or self.allocation_id)
 
     @property
-    def is_ready(self) -> bool:
+    def awaits_grant(self) -> bool:
         """Whether a grant is all that the pod lacks."""
         return self.gated is not None and self.gated.is_last_gate and not self.problem
 

@@ -1,10 +1,15 @@
 """Predict whether kube-scheduler would find a node for pods, and which pods it would preempt.
 
-The prediction repeats kube-scheduler's arithmetic on unrounded requests, and its choice of victims:
+The prediction repeats kube-scheduler's arithmetic, and approximates its choice of victims:
 remove all pods of lower priority, then put back as many as still fit, the highest priority first.
 
 For example, a node has 4 cores and runs 1-core pods of priorities 1, 2 and 3. A 2-core pod of
-priority 9 leaves 2 cores, so the pods of priorities 3 and 2 stay, and the third is the victim.
+priority 9 leaves 2 cores, so the pods of priorities 3 and 2 stay, and that of priority 1 is the victim.
+
+Amounts come in two forms:
+
+    unrounded, as kube-scheduler counts   `Pod.requests`    `Node.offers`
+    rounded, as raftalloc counts          `Pod.resources`   `Node.allocatable`
 
 The result only decides whether to hand a pod over (see `handover`). It changes nothing.
 """
@@ -40,7 +45,7 @@ class Option(NamedTuple):
 
     @property
     def cost(self) -> tuple[int, ...]:
-        """Rank as kube-scheduler does, and then prefer an option that raftalloc has too.
+        """Rank approximately as kube-scheduler does, then prefer an option that raftalloc has too.
 
         Lower is better: no victims, then the lowest top priority among them, then the fewest.
         """
@@ -116,7 +121,7 @@ class Prediction:
             other for other in self._view.occupancy.on(node.name) if other.uid not in self._leaving
         ]
         others += self._arriving.get(node.name, ())
-        # Start from an empty node that has only this pod. `offers` is its unrounded allocatable amounts.
+        # Start from an empty node that has only this pod.
         free = {name: node.offers.get(name, 0) - amount for name, amount in pod.requests.items()}
         if min(free.values()) < 0:
             return None

@@ -43,7 +43,6 @@ class VictimReview:
         self._stuck_until: dict[int, float] = {}
         """The event loop time until which each allocation counts as stuck, by ID."""
         self._reviews: dict[frozenset[int], asyncio.Task[set[int]]] = {}
-
         """The recent reviews, by the IDs of their victims. Each gives the IDs to evict."""
 
     def __contains__(self, allocation_id: object) -> bool:

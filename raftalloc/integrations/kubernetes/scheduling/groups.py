@@ -113,12 +113,14 @@ class GroupScheduler:
 
     def _find_waiting(self, agent: str, pods: list[Pod], jobs: list[Job]) -> list[Pod]:
         """Return the real and expected pods that lack only a grant, oldest first. Report invalid Jobs."""
-        waiting = [pod for pod in pods if pod.is_ready and not self._is_suspended(pod)]
+        waiting = [pod for pod in pods if pod.awaits_grant and not self._is_suspended(pod)]
         for job in jobs:
             if problem := job.pod.problem:
                 self._requester.report(agent, [job.pod], "InvalidAnnotation", problem, warning=True)
             else:
-                waiting += self._jobs.expected(job, self._members.of(agent))
+                members = self._members.of(agent)
+                self._jobs.record_sample(job, members)
+                waiting += self._jobs.expected(job, members)
         # Keep each Job's pods together, in case several Jobs use the group's name in turn.
         job_order = {job.pod.uid: (job.pod.created, job.pod.name) for job in jobs}
         return sorted(waiting, key=lambda pod: job_order.get(pod.owner, (pod.created, pod.name)))
@@ -201,11 +203,8 @@ class GroupScheduler:
     async def _suspend(self, group: _Group, *, is_queued: bool = False) -> None:
         """Suspend waiting Jobs, which stops their deadlines and frees their ResourceQuota.
 
-        A Job is *prepared* if its template has the gate and the group. The delay before suspension is:
-
-            it may wait with gated pods                   `INCOMPLETE_SECONDS`, and only if pods are missing
-            it is unprepared, and its request is pending  none
-            otherwise                                     `SUSPEND_AFTER_SECONDS`
+        A Job is *prepared* if its template has the gate and the group. `is_queued` says whether the
+        group's request is pending.
         """
         waiting_owners = {pod.owner for pod in group.waiting}
         for job in group.jobs:
@@ -218,13 +217,9 @@ class GroupScheduler:
                 # Only expected pods have the Job's UID.
                 missing = sum(pod.uid == job.pod.uid for pod in group.waiting)
                 if not missing:
-                    continue
-                seconds = INCOMPLETE_SECONDS
-            elif is_queued and not job.is_prepared:
-                seconds = 0  # Its pods have no gate, so they are already starting.
-            else:
-                seconds = SUSPEND_AFTER_SECONDS
-            if self._has_persisted(group, (job.pod.uid, missing), seconds):
+                    continue  # All its pods exist, and wait behind their gates.
+            delay = _suspension_delay(job, is_queued=is_queued)
+            if self._has_persisted(group, (job.pod.uid, missing), delay):
                 message = "The Job is suspended until its resources are granted"
                 await self._requeuer.suspend(job, "Waiting", message, warning=False)
 
@@ -351,6 +346,15 @@ class GroupScheduler:
         progress = frozenset(pod.uid for pod in running)
         is_short = len(running) + leaving < needed
         return is_short and self._has_persisted(group, progress, self._timeout(group))
+
+
+def _suspension_delay(job: Job, *, is_queued: bool) -> float:
+    """Return the seconds for which a Job must have waited before it is suspended."""
+    if job.may_wait_gated:
+        return INCOMPLETE_SECONDS
+    if is_queued and not job.is_prepared:
+        return 0  # Its pods have no gate, so they are already starting.
+    return SUSPEND_AFTER_SECONDS
 
 
 def _take_preferring(allocations: list[Allocation], node: str) -> Allocation:

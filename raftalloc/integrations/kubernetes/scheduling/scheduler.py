@@ -128,7 +128,7 @@ class PodScheduler:
         self, agent: str, pods: list[Pod], allocations: list[Allocation], spare: list[Allocation]
     ) -> None:
         """Serve a pod's own agent. A group member uses it only if its group has no allocation for it."""
-        waiting = [pod for pod in pods if pod.is_ready]
+        waiting = [pod for pod in pods if pod.awaits_grant]
         for pod in pods:
             if pod.problem:
                 self._requester.report(agent, [pod], "InvalidAnnotation", pod.problem, warning=True)
@@ -138,15 +138,13 @@ class PodScheduler:
                 return  # The group's reconciliation decides that, and then adds this agent again.
             if not may_request:
                 waiting = []
-        if not allocations:
-            if not waiting:
-                self._requester.waits.stop(agent)
-                return
+        if allocations:
+            await self._use_spare(agent, waiting, spare)
+        elif not waiting:
+            self._requester.waits.stop(agent)
+        elif submitted := await self._requester.submit(agent, build_demand(waiting)):
             # Continue at once, or a granted pod would wait behind the whole backlog.
-            spare = await self._requester.submit(agent, build_demand(waiting))
-            if not spare:
-                return
-        await self._use_spare(agent, waiting, spare)
+            await self._use_spare(agent, waiting, submitted)
 
     async def _use_spare(self, agent: str, waiting: Sequence[Pod], spare: list[Allocation]) -> None:
         """Keep a matching pending request, or ungate the pod with a grant. Release the rest."""
