@@ -9,7 +9,7 @@ A holder's *record* is its latest `RateDrawn` event. A throttled holder waits in
     it sleeps   until the leader wakes it. The record's `sleeps_for` is the cost that it waits for.
     it polls    by drawing again soon. Its claim lapses unless each draw is logged.
 
-Only clients that can sleep get a direct answer. Even they poll if the wait is short.
+Only clients that can sleep get a direct answer. Even they may poll if the wait is short.
 """
 
 from __future__ import annotations

@@ -125,32 +125,12 @@ class AffinityBuilder:
     async def _find_excluded(
         self, pod: Pod, allocation: Allocation
     ) -> tuple[Restrictions, set[str]]:
-        """Offer a pod the limited nodes that fit it, and return the nodes to exclude.
-
-        Affinity cannot change after ungating, so wait while the result depends on where other pods bind.
-        """
-        amounts = Counter(pod.node_resources)
-        selector = requirements(pod).selector
-        nodes = self._view.nodes.items
+        """Offer a pod the limited nodes that fit it, and return the nodes to exclude."""
         # An earlier attempt to ungate this pod must not count against it.
         self._withdraw(pod.uid)
-        while True:
-            restrictions = await self._view.restrictions.read(pod.namespace, allocation.ends_ms)
-            # `usable` is the limited nodes that have room for this pod, ignoring the other offers.
-            limited = restrictions.free_capacity.keys()
-            usable = {
-                name
-                for name in limited & nodes.keys()
-                if restrictions.permits(name, amounts) and selector.matches(nodes[name].labels)
-            }
-            fits_beside_offers = all(
-                restrictions.permits(name, self._offered[name] + amounts)
-                for name in usable & self._offered.keys()
-            )
-            if fits_beside_offers:
-                break
-            await asyncio.sleep(_RETRY_SECONDS)
+        restrictions, usable = await self._await_usable_nodes(pod, allocation)
         self._offer(pod, list(usable))
+        limited = restrictions.free_capacity.keys()
         # The allocation may have moved during the wait, so prefer the cached version.
         granted_node = (self._view.allocations.get(allocation.id) or allocation).node_id
         # The granted node is always allowed, unless another pod may have taken its limited capacity.
@@ -162,6 +142,32 @@ class AffinityBuilder:
         if not is_displaced:
             usable.add(granted_node)
         return restrictions, (restrictions.closed | limited) - usable
+
+    async def _await_usable_nodes(
+        self, pod: Pod, allocation: Allocation
+    ) -> tuple[Restrictions, set[str]]:
+        """Return the restrictions, and the limited nodes that have room for a pod.
+
+        Affinity cannot change after ungating, so wait while the result depends on where other pods bind.
+        """
+        amounts = Counter(pod.node_resources)
+        selector = requirements(pod).selector
+        nodes = self._view.nodes.items
+        while True:
+            restrictions = await self._view.restrictions.read(pod.namespace, allocation.ends_ms)
+            limited = restrictions.free_capacity.keys()
+            usable = {
+                name
+                for name in limited & nodes.keys()
+                if restrictions.permits(name, amounts) and selector.matches(nodes[name].labels)
+            }
+            fits_beside_offers = all(
+                restrictions.permits(name, self._offered[name] + amounts)
+                for name in usable & self._offered.keys()
+            )
+            if fits_beside_offers:
+                return restrictions, usable
+            await asyncio.sleep(_RETRY_SECONDS)
 
     def _has_unaccounted_pod(self, node: str) -> bool:
         """Return whether a pod has bound to a node while its allocation is still on another.

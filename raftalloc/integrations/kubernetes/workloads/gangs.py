@@ -96,23 +96,33 @@ def match(
     """
     # In the order of their IDs, a gang's allocations line up with the members of its request.
     free = sorted(spare, key=lambda allocation: allocation.id)
-    pairs = []
     if len(pods) == len(free) and all(map(fits, pods, free)):
         return list(zip(pods, free, strict=True))
+
+    def fits_exactly(pod: Pod, allocation: Allocation) -> bool:
+        return dict(allocation.resources) == pod.resources and fits(pod, allocation)
+
     # Exact sizes go first, so that a small pod does not take the only allocation that a large one fits.
-    for needs_exact_size in (True, False):
-        unpaired: list[Pod] = []
-        failed_shapes: set[Hashable] = set()
-        for pod in pods:
-            # Pods of one shape fit the same allocations, so one failed search answers for all.
-            candidates = [] if shape(pod) in failed_shapes else free
-            for position, allocation in enumerate(candidates):
-                has_exact_size = dict(allocation.resources) == pod.resources
-                if (has_exact_size or not needs_exact_size) and fits(pod, allocation):
-                    pairs.append((pod, free.pop(position)))
-                    break
-            else:
-                failed_shapes.add(shape(pod))
-                unpaired.append(pod)
-        pods = unpaired
-    return pairs
+    exact_pairs, unpaired = _take_first_fits(pods, free, fits_exactly)
+    other_pairs, _ = _take_first_fits(unpaired, free, fits)
+    return exact_pairs + other_pairs
+
+
+def _take_first_fits(
+    pods: Sequence[Pod], free: list[Allocation], fits: Callable[[Pod, Allocation], bool]
+) -> tuple[list[tuple[Pod, Allocation]], list[Pod]]:
+    """Remove from `free` the first allocation that fits each pod. Return the pairs and the pods left."""
+    pairs: list[tuple[Pod, Allocation]] = []
+    unpaired: list[Pod] = []
+    failed_shapes: set[Hashable] = set()
+    for pod in pods:
+        # Pods of one shape fit the same allocations, so one failed search answers for all.
+        candidates = [] if shape(pod) in failed_shapes else free
+        for position, allocation in enumerate(candidates):
+            if fits(pod, allocation):
+                pairs.append((pod, free.pop(position)))
+                break
+        else:
+            failed_shapes.add(shape(pod))
+            unpaired.append(pod)
+    return pairs, unpaired
