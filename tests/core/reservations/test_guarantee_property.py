@@ -85,7 +85,7 @@ def check_sharing(state):
         fits = [
             bool(sharing._plan(state, group, options, each.count if each.gang else 1))
             for each in members
-            if sharing._suits(state, group, options := sharing._options(state, each))
+            if sharing._fits_if_undrawn(state, group, options := sharing._options(state, each))
         ]
         assert not (fits and all(fits))
 

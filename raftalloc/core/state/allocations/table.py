@@ -371,21 +371,26 @@ class AllocationTable:
         self.id_index.rebuild(rows)
         self.by_reservation = {}
         self.victims = {}
-        # List each allocation's first part from each supplier, as parallel rows and positions.
-        by_position = [
-            (occupied[is_first], position)
-            for position, occupied, is_first in self._parts_by_position(rows)
-        ]
-        occupied = np.concatenate([subset for subset, _ in by_position])
-        positions = np.repeat(
-            [position for _, position in by_position], [len(subset) for subset, _ in by_position]
-        )
-        self.supplier_index.rebuild(occupied, positions, columns["suppliers"][occupied, positions])
+        self._rebuild_supplier_index(rows)
         for row in rows[columns["reservation_id"][rows] != 0].tolist():
             self.by_reservation.setdefault(self.get(row, "reservation_id"), {})[row] = None
         for row in rows[columns["preemptor"][rows] != 0].tolist():
             self.victims.setdefault(self.get(row, "preemptor"), {})[row] = None
         self.timed_count = int((columns["ends_ms"][rows] > 0).sum())
+
+    def _rebuild_supplier_index(self, rows: Column) -> None:
+        """Index the first part that each allocation has from each of its suppliers."""
+        first_parts = [
+            (occupied[is_first], position)
+            for position, occupied, is_first in self._parts_by_position(rows)
+        ]
+        # Flatten them into parallel arrays, with one element per part.
+        part_rows = np.concatenate([subset for subset, _ in first_parts])
+        positions = np.repeat(
+            [position for _, position in first_parts], [len(subset) for subset, _ in first_parts]
+        )
+        suppliers = self.table.columns["suppliers"][part_rows, positions]
+        self.supplier_index.rebuild(part_rows, positions, suppliers)
 
 
 def _earlier_deadlines(a_ms: Column, b_ms: Column) -> Column:

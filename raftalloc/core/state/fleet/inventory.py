@@ -87,9 +87,8 @@ class Fleet:
         self.next_serial = 1
         self.node_count = 0
         self.provider_count = 0
-        rows = len(
-            self.matrix.score
-        )  # The arrays have spare rows, so they can be longer than the lists.
+        # The arrays have spare rows, so they can be longer than the lists.
+        rows = len(self.matrix.score)
         self.device_used = np.zeros((rows, _DEVICES_MIN), np.int64)
         self.device_held = np.zeros((rows, _DEVICES_MIN), np.int64)
         self.device_free = np.zeros((rows, _DEVICES_MIN), np.int64)

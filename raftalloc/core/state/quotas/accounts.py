@@ -243,16 +243,11 @@ class Account:
         length_ms = self.budget.length_ms
         first_period_spent = self._accrued(self.ends_ms)
         while self.ends_ms <= now_ms:
-            step_spent = self._accrued(self.ends_ms) if period == ROLLING else 0
+            if period == ROLLING:
+                self.past_steps = (*self.past_steps, self._accrued(self.ends_ms))[-ROLLING_STEPS:]
+                self._skip_steps_outside_window(now_ms)
             self.spent = 0
             self.as_of_ms = self.ends_ms
-            if period == ROLLING:
-                self.past_steps = (*self.past_steps, step_spent)[-ROLLING_STEPS:]
-                # After a long gap, skip the steps that fall outside the window. The loop still visits
-                # enough of the last ones to refill `past_steps`.
-                skipped_steps = (now_ms - self.ends_ms) // step_ms(length_ms) - ROLLING_STEPS - 1
-                self.ends_ms += max(0, skipped_steps) * step_ms(length_ms)
-                self.as_of_ms = self.ends_ms
             self.ends_ms = period_end_ms(period, length_ms, self.ends_ms)
         if self.waivers:
             self._apply_waivers(now_ms)
@@ -261,6 +256,12 @@ class Account:
         self.calls_since_ms = 0
         self._lower_reached(now_ms)
         return first_period_spent
+
+    def _skip_steps_outside_window(self, now_ms: int) -> None:
+        """Advance `ends_ms` over a long gap, leaving enough steps for `renew` to refill `past_steps`."""
+        step_length_ms = step_ms(self.budget.length_ms)
+        skipped_steps = (now_ms - self.ends_ms) // step_length_ms - ROLLING_STEPS - 1
+        self.ends_ms += max(0, skipped_steps) * step_length_ms
 
     def renews_ms(self, now_ms: int) -> int:
         """Return the end of the current period or step, or 0 while a workflow's allocations run."""

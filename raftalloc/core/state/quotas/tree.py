@@ -222,19 +222,23 @@ class Quotas:
 
     def set(self, row: int, parent: int, limits: Mapping[int, int], *, implicit: bool) -> None:
         """Set a quota's parent and limits. The subtree's usage moves to the new ancestors."""
-        old_parent = self.parents[row]
-        if parent != old_parent:
-            self._charge_ancestors(old_parent, row, -1)
-            self.lending.add_subtree(row, list(self.chain(old_parent)), -1)
-            self.history.add_subtree(row, self.chain(old_parent), -1)
-            self.parents[row] = parent
-            self._charge_ancestors(parent, row, +1)
-            self.lending.add_subtree(row, list(self.chain(parent)), +1)
-            self.history.add_subtree(row, self.chain(parent), +1)
-            self._detach(row, old_parent)
-            self._attach(row, parent)
+        if parent != self.parents[row]:
+            self._move(row, parent)
         self._set_implicit(row, implicit=implicit)
         self.set_limits(row, limits)
+
+    def _move(self, row: int, parent: int) -> None:
+        """Give a quota a new parent, and transfer its subtree's usage, lending and history."""
+        old_parent = self.parents[row]
+        self._charge_ancestors(old_parent, row, -1)
+        self.lending.add_subtree(row, list(self.chain(old_parent)), -1)
+        self.history.add_subtree(row, self.chain(old_parent), -1)
+        self.parents[row] = parent
+        self._charge_ancestors(parent, row, +1)
+        self.lending.add_subtree(row, list(self.chain(parent)), +1)
+        self.history.add_subtree(row, self.chain(parent), +1)
+        self._detach(row, old_parent)
+        self._attach(row, parent)
 
     def _set_implicit(self, row: int, *, implicit: bool) -> None:
         self.implicit_count += implicit - self.implicit[row]
@@ -277,6 +281,12 @@ class Quotas:
         )
         self.agent_usage.set_limits(row, to_columns(spec.agent_limits), spec.agent_allocations_max)
         self.adjustments.replace(row, spec.adjustments)
+        self._apply_lending_settings(row, spec, to_columns)
+
+    def _apply_lending_settings(
+        self, row: int, spec: QuotaSpec, to_columns: Callable[[Vector], dict[int, int]]
+    ) -> None:
+        """Bring `lending` up to date with a quota's new spec, which is already stored and indexed."""
         has_lending = bool(spec.nominal or spec.borrowing or spec.lending)
         if has_lending or row in self.lending.configured_rows:  # Old settings must be cleared too.
             if not self.lending.active:

@@ -242,7 +242,7 @@ def needs_more_capacity(state: State, group: Group, queued: Queued, rejection: R
     return len(ids) == reserved_request.count
 
 
-def kept_for_draw(state: State, group: Group, queued: Queued) -> int:
+def named_draw_ahead(state: State, group: Group, queued: Queued) -> int:
     """Return the ID of a waiting draw that ranks ahead and needs what remains of a group, or 0."""
     if not state.queue.buckets.draws:
         return 0

@@ -313,16 +313,7 @@ def _check_available(
         kind = state.kinds.names[column]
         row = state.fleet.row(reservation.supplier(kind))
         if row < 0:
-            # The field tells why there is no supplier: a tentative booking still lacks room, an
-            # elastic pool has yet to add the node, or the supplier has failed.
-            risk = state.reservations.at_risk[reservation_id]
-            failed_node = risk.node_id
-            if risk.reason == AWAITING_CAPACITY:
-                return Rejection(rejections.RESERVATION_AT_RISK, "tentative", failed_node, numbers)
-            if not failed_node:
-                pool = reservation.event.pool
-                return Rejection(rejections.RESERVATION_AT_RISK, "pool", pool, numbers)
-            return Rejection(rejections.RESERVATION_AT_RISK, "reservation_id", failed_node, numbers)
+            return _no_supplier_rejection(state, reservation)
         # `held` is what the reservation has set aside there. Victims may still be using it.
         vacant = matrix.capacity.item(row, column) - matrix.used.item(row, column)
         if min(vacant, reservation.held[kind]) < amount * count:
@@ -330,6 +321,19 @@ def _check_available(
                 rejections.RESERVATION_AT_RISK, "resources", state.fleet.ids[row], numbers
             )
     return None
+
+
+def _no_supplier_rejection(state: State, reservation: Reservation) -> Rejection:
+    """Return a rejection whose field tells why a reservation has no supplier."""
+    reservation_id = reservation.event.reservation_id
+    numbers = (("id", reservation_id),)
+    risk = state.reservations.at_risk[reservation_id]
+    failed_node = risk.node_id
+    if risk.reason == AWAITING_CAPACITY:  # A tentative booking still lacks room.
+        return Rejection(rejections.RESERVATION_AT_RISK, "tentative", failed_node, numbers)
+    if not failed_node:  # An elastic pool has yet to add the node.
+        return Rejection(rejections.RESERVATION_AT_RISK, "pool", reservation.event.pool, numbers)
+    return Rejection(rejections.RESERVATION_AT_RISK, "reservation_id", failed_node, numbers)
 
 
 def _check_counts(state: State, reservation: Reservation, queued: Queued) -> Rejection | None:

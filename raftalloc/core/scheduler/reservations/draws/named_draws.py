@@ -47,7 +47,7 @@ def plan_in_turn(state: State, queued: Queued) -> DrawPlan | Rejection:
         return plan
     reservation = state.reservations.by_id[plan.reservation_ids[0]]
     group = state.reservations.groups[reservation.group_id]
-    ahead = draw_plans.kept_for_draw(state, group, queued)
+    ahead = draw_plans.named_draw_ahead(state, group, queued)
     return Rejection(NO_CAPACITY, HELD_FOR, "", (("request", ahead),)) if ahead else plan
 
 
@@ -95,15 +95,8 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
         state, reserved, next_members(queued)
     )
     # A template for whole nodes has no amounts until it is booked.
-    checked = reserved_request.demand if reserved else ()
-    # Even with the members spread evenly, some node must take this many.
-    members_per_node = -(-reserved_request.count // nodes)  # Rounded up.
-    for kind, amount in checked:
-        needed = amount * members_per_node
-        size = dict(reserved).get(kind, 0)
-        if needed > size:
-            numbers = ((f"asked.{kind}", min(needed, NUMBER_MAX)), (f"limit.{kind}", size))
-            return Rejection(rejections.RESERVATION_EXHAUSTED, "resources", subject, numbers)
+    if reserved and (rejection := _check_size(reserved_request, dict(reserved), nodes, subject)):
+        return rejection
     if rejection := check_agent_type(state, queued.agent_type):
         return rejection
     if unreserved_request is None:
@@ -113,6 +106,21 @@ def check_waitable(state: State, queued: Queued) -> Rejection | None:
     # The reservation's quota pays for the unreserved kinds, so they must fit within its limits.
     charged = replace(unreserved_request, agent_type=booking.agent_type)
     return check_satisfiable(state, charged, compile_pending(state, unreserved_request))
+
+
+def _check_size(
+    request: Queued, reserved_per_node: dict[str, int], nodes: int, subject: str
+) -> Rejection | None:
+    """Return a rejection if a request exceeds the full amounts of a reservation of `nodes` nodes."""
+    # Even with the members spread evenly, some node must take this many.
+    members_per_node = -(-request.count // nodes)  # Rounded up.
+    for kind, amount in request.demand:
+        needed = amount * members_per_node
+        size = reserved_per_node.get(kind, 0)
+        if needed > size:
+            numbers = ((f"asked.{kind}", min(needed, NUMBER_MAX)), (f"limit.{kind}", size))
+            return Rejection(rejections.RESERVATION_EXHAUSTED, "resources", subject, numbers)
+    return None
 
 
 def serve_reservations(state: State) -> Iterator[Event]:

@@ -5,8 +5,16 @@ they try it before the rest of the fleet, taking the one that ends soonest first
 duration draws only if it ends within the window.
 
 `plan_new_draws` serves a request on arrival, and `serve_pending` serves the queue. In both,
-`sharing_order` decides whose turn it is. Requests that name the reservation and rank ahead can keep
-its capacity too (`kept_for_draw`).
+`sharing_order` decides whose turn it is.
+
+A waiting request that does not fit yet can *keep* capacity: others are refused what remains of the
+reservation, so that it accumulates until the request fits. Nothing is stored for this. Each draw
+instead looks for such a request, of either type:
+
+    _sharer_request_ahead   a sharer's request that ranks ahead, and is overdue or has lower shares
+    named_draw_ahead        a request that names the reservation and ranks ahead
+
+`serve_pending` needs only the second, because `Turns` already visits the sharers' requests in order.
 
 A *draw* is an allocation from a reservation, and a *group* is the reservations, one per node, that were
 booked together. A request has *members*. Those of a *gang* start together, from one group, and an
@@ -27,7 +35,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.scheduler.admission import ADMITTED_MAX
 from raftalloc.core.scheduler.feasibility import request_options, required_members
 from raftalloc.core.scheduler.grants import build_grant
-from raftalloc.core.scheduler.reservations.draws.draw_plans import kept_for_draw
+from raftalloc.core.scheduler.reservations.draws.draw_plans import named_draw_ahead
 from raftalloc.core.scheduler.reservations.draws.from_reservation import (
     assign_members,
     check_draw_quota,
@@ -72,11 +80,14 @@ def plan_new_draws(
         if queued.gang and left and not is_last_resort:
             continue
         waiting = waiting or WaitingSharers(state)
-        if not (_kept_for(state, group, waiting, queued) or kept_for_draw(state, group, queued)):
-            yield draw
-            members = left
-            if queued.gang or not members:
-                return
+        if _sharer_request_ahead(state, group, waiting, queued):
+            continue
+        if named_draw_ahead(state, group, queued):
+            continue
+        yield draw
+        members = left
+        if queued.gang or not members:
+            return
 
 
 def draw_new(
@@ -101,7 +112,7 @@ def check_turn(state: State, reservation: Reservation, queued: Queued) -> Reject
     if not any(name in shared_with for name in state.tenant_names(queued.agent_type)):
         return None
     group = state.reservations.groups[reservation.group_id]
-    request_id = _kept_for(state, group, WaitingSharers(state), queued)
+    request_id = _sharer_request_ahead(state, group, WaitingSharers(state), queued)
     return Rejection(NO_CAPACITY, HELD_FOR, "", (("request", request_id),)) if request_id else None
 
 
@@ -109,7 +120,7 @@ def serve_pending(state: State) -> Generator[Event, None, None]:
     """Offer each shared reservation to its sharers' pending requests, up to `ADMITTED_MAX`."""
     granted = 0
     waiting = WaitingSharers(state)
-    for group in _groups(state, state.reservations.shared, waiting.tenants):
+    for group in _groups(state, state.reservations.shared, waiting.types_by_sharer):
         if not waiting.may_fit(group):
             continue
         turns = Turns(state, group, waiting)
@@ -120,9 +131,9 @@ def serve_pending(state: State) -> Generator[Event, None, None]:
             options = _options(state, queued)
             # An array gets one member per turn, because each draw changes the shares.
             draw = _plan(state, group, options, queued.count if queued.gang else 1)
-            if draw is None or kept_for_draw(state, group, queued):
+            if draw is None or named_draw_ahead(state, group, queued):
                 # A request that could never fit this group must not hold up the others.
-                turns.skip(keeps_capacity=_suits(state, group, options))
+                turns.skip(keeps_capacity=_fits_if_undrawn(state, group, options))
                 continue
             yield from _grant_pending(state, pending, draw)
             turns.on_served(draw.demand.parts, len(draw.reservation_ids))
@@ -135,23 +146,24 @@ def find_suitable(state: State, queued: Queued) -> Group | None:
     reservations = state.reservations
     if not (reservations.shared or reservations.shared_later):
         return None
-    tenants = state.tenant_names(queued.agent_type)
+    quotas = state.tenant_names(queued.agent_type)
     options = _options(state, queued)
     groups = (
-        *_groups(state, reservations.shared, tenants),
-        *_groups(state, reservations.shared_later, tenants),
+        *_groups(state, reservations.shared, quotas),
+        *_groups(state, reservations.shared_later, quotas),
     )
     return next(
-        (group for group in groups if _suits(state, group, options, ignore_quota=True)), None
+        (group for group in groups if _fits_if_undrawn(state, group, options, ignore_quota=True)),
+        None,
     )
 
 
-def _groups(state: State, index: dict[str, dict[int, None]], tenants: Iterable[str]) -> list[Group]:
+def _groups(state: State, index: dict[str, dict[int, None]], quotas: Iterable[str]) -> list[Group]:
     """Return the groups that are shared with any of these quotas, earliest end first.
 
     `index` lists group IDs by quota name: `shared` for open groups, or `shared_later` for upcoming ones.
     """
-    ids = dict.fromkeys(group_id for tenant in tenants for group_id in index.get(tenant, ()))
+    ids = dict.fromkeys(group_id for quota in quotas for group_id in index.get(quota, ()))
     work.spend(5 + 2 * len(ids))
     groups = [state.reservations.groups[group_id] for group_id in sorted(ids)]
     return sorted(groups, key=lambda group: group.first.until_ms)
@@ -206,12 +218,13 @@ def _count_within_quota(
     return bisect_left(range(1, members + 1), x=True, key=is_blocked)
 
 
-def _suits(
+def _fits_if_undrawn(
     state: State, group: Group, options: list[Option], *, ignore_quota: bool = False
 ) -> bool:
     """Return whether a request would start if nothing were drawn from a group.
 
-    `ignore_quota` skips the quota rules, except for a request with a delegated budget.
+    `ignore_quota` skips the quota rules, except for a request with a delegated budget. That budget
+    can pay only for a reservation that is charged within its own quota, which these rules check.
     """
     for _, option, demand in options:
         members = required_members(state, option)
@@ -226,14 +239,17 @@ def _suits(
     return False
 
 
-def _kept_for(state: State, group: Group, waiting: WaitingSharers, queued: Queued) -> int:
-    """Return the ID of a waiting request that keeps a group's capacity from `queued`, or 0."""
-    if not waiting.tenants:
+def _sharer_request_ahead(
+    state: State, group: Group, waiting: WaitingSharers, queued: Queued
+) -> int:
+    """Return the ID of a sharer's request that keeps a group's capacity from `queued`, or 0."""
+    if not waiting.types_by_sharer:
         return 0
     turns = Turns(state, group, waiting)
     while (pending := turns.first()) and turns.is_first_ahead_of(queued):
         ahead = pending.queued
-        if turns.would_keep(pending, queued) and _suits(state, group, _options(state, ahead)):
+        would_exclude = turns.would_exclude(pending, queued)
+        if would_exclude and _fits_if_undrawn(state, group, _options(state, ahead)):
             return ahead.request_id
         turns.skip(keeps_capacity=False)  # Only move on: this pass grants nothing.
     return 0

@@ -14,8 +14,8 @@ by ageing. A request is *overdue* once it has aged past every priority. A *group
 one per node, that were made together and are shared as one.
 
 Draws are never preempted, so shares even out as draws end. To let them, a request that does not fit
-yet keeps freed capacity from those that hold more. Once it is overdue, it keeps it from every request
-that ranks behind it.
+yet *keeps* the freed capacity, which *excludes* the requests of those that hold more: they may not
+draw even if they fit. Once it is overdue, it excludes every request that ranks behind it.
 
 For example, A and B share 8 cores with equal weights. A holds all of them, and B waits for 4. As A's
 draws end, its pending requests may not take the freed cores, so B starts once 4 are free.
@@ -65,8 +65,8 @@ class WaitingSharers:
     """The queue buckets of the agent types that share an open reservation.
 
     Attributes:
-        tenants: For each sharer's name, its agent types that have pending requests, as the numbers
-            that `buckets.agent_type` holds.
+        types_by_sharer: Each sharer's agent types that have pending requests, as the numbers that
+            `buckets.agent_type` holds.
         smallest: The `(kind, amount)` minimum over those requests, without the kinds that some do not need.
     """
 
@@ -75,13 +75,13 @@ class WaitingSharers:
         buckets = state.queue.buckets
         slots = np.flatnonzero(buckets.all_slots())
         work.spend(30 + len(slots) // 4)
-        self.tenants: dict[str, list[int]] = {}
+        self.types_by_sharer: dict[str, list[int]] = {}
         for number in work.counted(np.unique(buckets.agent_type[slots]).tolist(), 5):
             for name in state.tenant_names(buckets.agent_type_name(number)):
                 if name in state.reservations.shared:
-                    self.tenants.setdefault(name, []).append(number)
+                    self.types_by_sharer.setdefault(name, []).append(number)
         # The sharers' buckets, and the amounts that one member of each needs, with shape (slots, kinds).
-        self._slots = slots[self._belongs_to(slots, self.tenants)]
+        self._slots = slots[self._belongs_to(slots, self.types_by_sharer)]
         self._needs = buckets.needs(self._slots, list(range(len(state.kinds.names))))
         # An alternative may need less than the primary demand, so assume no minimum.
         self._needs[buckets.has_alternatives[self._slots] > 0] = 0
@@ -107,9 +107,9 @@ class WaitingSharers:
         own: Column = slots[self._belongs_to(slots, group.first.event.shared_with)]
         return own
 
-    def _belongs_to(self, slots: Column, tenants: Iterable[str]) -> SlotMask:
-        """Return which of `slots` belong to one of the sharers that `tenants` names."""
-        numbers = [number for name in tenants for number in self.tenants.get(name, ())]
+    def _belongs_to(self, slots: Column, sharers: Iterable[str]) -> SlotMask:
+        """Return which of `slots` belong to one of `sharers`."""
+        numbers = [number for name in sharers for number in self.types_by_sharer.get(name, ())]
         return np.isin(self._state.queue.buckets.agent_type[slots], numbers)
 
 
@@ -308,9 +308,9 @@ class Turns:
         for priority_class in sorted(self._waiting, reverse=True):
             while head := self._waiting[priority_class].first():
                 rank, agent_type = head
-                # The rest of this class ranks later still, so it is kept out too. A lower class may hold
+                # The rest of this class ranks later still, so it is excluded too. A lower class may hold
                 # a smaller share, and is tried next.
-                if self._is_kept(priority_class, rank):
+                if self._is_excluded(priority_class, rank):
                     break
                 self._current = priority_class, agent_type
                 pending = self._state.queue.requests[rank.request_id]
@@ -322,7 +322,7 @@ class Turns:
     def skip(self, *, keeps_capacity: bool) -> None:
         """Pass over the bucket of the first request, which cannot start now.
 
-        With `keeps_capacity`, `first` no longer returns the requests that this one keeps out.
+        With `keeps_capacity`, `first` no longer returns the requests that this one excludes.
         """
         priority_class, agent_type = self._current
         heap = self._heaps[self._current]
@@ -330,7 +330,7 @@ class Turns:
             pending = self._state.queue.requests[heap.first_id]
             is_overdue = self._is_overdue(pending)
             self._is_overdue_blocked |= is_overdue
-            # Only an overdue request keeps capacity from later ones with equal shares.
+            # Only an overdue request excludes later ones with equal shares.
             request_id = pending.queued.request_id if is_overdue else _NEWEST
             self._blocked[priority_class].push(agent_type, request_id)
             heap.blocked += 1
@@ -362,19 +362,19 @@ class Turns:
         own = -own_class, self._shares.rank(queued)
         return (-priority_class, self._shares.rank(first)) < own
 
-    def would_keep(self, ahead: PendingRequest, queued: Queued) -> bool:
-        """Return whether a blocked request keeps capacity from a new one that ranks behind it."""
+    def would_exclude(self, ahead: PendingRequest, queued: Queued) -> bool:
+        """Return whether a request that keeps capacity excludes a new one that ranks behind it."""
         rank = self._shares.rank
         return self._is_overdue(ahead) or rank(ahead.queued).shares < rank(queued).shares
 
     def _is_overdue(self, pending: PendingRequest) -> bool:
         return ranking.priority_class(self._state, pending.queued.priority, pending) == OVERDUE
 
-    def _is_kept(self, priority_class: int, rank: Rank) -> bool:
-        """Return whether a skipped request keeps the remaining capacity from this rank.
+    def _is_excluded(self, priority_class: int, rank: Rank) -> bool:
+        """Return whether a skipped request that keeps capacity excludes this class and rank.
 
         It must be of the same or a higher class, and have the lower `Rank`. So unless it is overdue, a
-        higher class alone does not keep capacity from a sharer that holds less.
+        higher class alone does not exclude a sharer that holds less.
         """
         # An overdue request ranks in the critical class, so it is ahead of every lower one.
         if self._is_overdue_blocked and priority_class < CRITICAL:
