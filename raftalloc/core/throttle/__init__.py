@@ -30,6 +30,7 @@ Start with `draws`. docs/internals/throttling.md explains why the rate is never 
     reports      whose feedback about the provider counts
     circuits     the groups of calls that can be stopped together
     containment  which of them an error stops
+    breakers     opening and closing their breakers
     tallies      recent outcomes, and the breaker that they open
     health       breaker, pause, billing block and AIMD
     limits       operator commands

@@ -1,4 +1,4 @@
-"""Find the circuits that a caller belongs to.
+"""Find the circuits that a caller belongs to, and so those that its feedback can stop.
 
 A *circuit* is a set of calls that can be stopped together: a quota, an agent and a model, where an
 empty field matches all. A caller is in several at once. For example, agent `a` of the quota `risk`
@@ -16,14 +16,19 @@ from the whole provider. A *probe* is a trial call that is let through a stop.
 
 from __future__ import annotations
 
+from typing import Final, NamedTuple
+
 from raftalloc.core import work
 from raftalloc.core.model import throttle
-from raftalloc.core.model.throttle import WHOLE_PROVIDER, Circuit
+from raftalloc.core.model.throttle import WHOLE_PROVIDER, Circuit, Feedback
 from raftalloc.core.model.throttle_events import RateDrawn
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle.limits import Health
+from raftalloc.core.state.throttle.limits import Health, Provider
 from raftalloc.core.throttle.callers import Route
+
+CIRCUITS_MAX: Final = 8_192
+"""Per provider. Beyond this, no further quota, agent or model is stopped."""
 
 
 class Membership:
@@ -123,6 +128,33 @@ class Membership:
             for circuit, health in self.healths()
             if health.breaker == throttle.HALF_OPEN or health.is_probe_due(now_ms)
         ]
+
+
+class Report(NamedTuple):
+    """One caller's feedback.
+
+    Attributes:
+        member: The circuits that the caller belongs to.
+        probe: The state of its probe, such as `PROBE_SUCCEEDED`.
+        probed: The circuits that its probe was testing, if that has ended.
+    """
+
+    member: Membership
+    principal: str
+    feedback: Feedback
+    probe: int
+    probed: list[Circuit]
+    now_ms: int
+
+    @property
+    def provider(self) -> Provider:
+        return self.member.provider
+
+
+def can_record(provider: Provider, circuit: Circuit) -> bool:
+    """Return whether a circuit's health can be stored without exceeding `CIRCUITS_MAX`."""
+    is_known = circuit == WHOLE_PROVIDER or circuit in provider.circuits
+    return is_known or len(provider.circuits) < CIRCUITS_MAX
 
 
 def breaker_path(own: Circuit, team: str) -> list[Circuit]:

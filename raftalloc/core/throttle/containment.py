@@ -2,13 +2,14 @@
 
 A *circuit* is a set of calls, selected by quota, agent and model (see `circuits`). A caller's *account*
 is the circuit of all calls on its account with the provider, often the whole provider. Its *team* is
-its quota, or `DEFAULT` if no operator has configured that.
+its quota, or `DEFAULT` if no operator has configured that. Its narrowest circuit, `member.own`, has its
+quota, agent and model.
 
 Feedback can *stop* a circuit in three ways:
 
     block    after a billing error, until a probe succeeds or an operator resumes it
     pause    after a 429 or Retry-After, for the time given
-    breaker  after too many failures; `tallies` chooses the circuit
+    breaker  after too many failures; see `breakers`
 
 A block, or a pause of over `PROBE_MS`, is a *long* stop. It lets a single call through from time to
 time, as a *probe*. For a block or pause, `Feedback.scope` selects the circuit:
@@ -28,33 +29,18 @@ to it. For example, agent `a` of the team `risk` keeps getting billing errors:
     second         `risk`              `a`      a teammate's successful probe
     third          `a` alone           none
 
-A circuit's `Health` remembers who was at fault in two separate fields:
-
-    stopped_by  the suspects of its last few long stops, kept when a probe lifts the stop
-    opened_by   the single caller, if any, whose failures opened its breaker
-
-When a caller other than `opened_by` succeeds, the breaker closes, and that of `opened_by` opens instead.
-Events carry either value in their `suspect` field.
+A circuit keeps the suspects of its last few long stops in `Health.stopped_by`, even after a probe has
+lifted the stop.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from itertools import pairwise
 
 from raftalloc.core.model import throttle
-from raftalloc.core.model.throttle import (
-    CLOSED,
-    HALF_OPEN,
-    OPEN,
-    PROBE_MS,
-    WHOLE_PROVIDER,
-    Circuit,
-    Feedback,
-)
+from raftalloc.core.model.throttle import PROBE_MS, WHOLE_PROVIDER, Circuit
 from raftalloc.core.model.throttle_events import (
-    BreakerChanged,
-    CallsReported,
     HealthEvent,
     LevelsLowered,
     ProviderBlocked,
@@ -63,34 +49,9 @@ from raftalloc.core.model.throttle_events import (
 )
 from raftalloc.core.state.quotas.tree import DEFAULT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.throttle.limits import Health, Provider
-from raftalloc.core.throttle import health, tallies
+from raftalloc.core.throttle import breakers, health, tallies
 from raftalloc.core.throttle.buckets import current_limit, lower_levels
-from raftalloc.core.throttle.circuits import Membership
-
-CIRCUITS_MAX: Final = 8_192
-"""Per provider. Beyond this, no further quota, agent or model is stopped."""
-
-
-class Report(NamedTuple):
-    """One caller's feedback.
-
-    Attributes:
-        member: The circuits that the caller belongs to.
-        probe: The state of its probe, such as `PROBE_SUCCEEDED`.
-        probed: The circuits that its probe was testing, if that has ended.
-    """
-
-    member: Membership
-    principal: str
-    feedback: Feedback
-    probe: int
-    probed: list[Circuit]
-    now_ms: int
-
-    @property
-    def provider(self) -> Provider:
-        return self.member.provider
+from raftalloc.core.throttle.circuits import Membership, Report, can_record
 
 
 def apply_report(state: State, report: Report) -> Iterator[HealthEvent | LevelsLowered]:
@@ -105,7 +66,7 @@ def apply_report(state: State, report: Report) -> Iterator[HealthEvent | LevelsL
     if feedback.rate_limited or feedback.retry_after_ms:
         yield from _pause(report)
     if not report.provider.spec().breaker.disabled:
-        yield from _update_breakers(report)
+        yield from breakers.update(report)
     if feedback.remaining:  # The provider's own figures for the requests and tokens left.
         yield from _lower_levels(state, report)
 
@@ -114,6 +75,8 @@ def _lift(report: Report) -> Iterator[HealthEvent]:
     """End the blocks and long pauses that a successful probe was testing."""
     provider = report.provider
     for circuit in report.probed:
+        # A stop stays due while its probe runs. If it is not due, only the circuit's breaker was being
+        # probed, or the stop has ended or been renewed since.
         if provider.health_of(circuit).is_probe_due(report.now_ms):
             yield ProviderResumed(provider.name, *circuit, cause="PROBES_SUCCEEDED")
             rate_percent = provider.health_of(circuit).percent
@@ -126,21 +89,26 @@ def _lift(report: Report) -> Iterator[HealthEvent]:
 def _block(report: Report) -> Iterator[HealthEvent]:
     """Block the caller's account, or the circuit that the feedback names, after a billing error."""
     provider = report.provider
-    circuit = _scoped_circuit(report)
-    if report.feedback.scope == throttle.STOPS_LIMIT:
-        # A quota with a limit of its own may well pay its own bill. The narrowest comes first.
-        for scope in report.member.route.scopes:
-            if scope.startswith(throttle.QUOTA_PREFIX):
-                circuit = Circuit(quota=scope.removeprefix(throttle.QUOTA_PREFIX))
-                break
+    widest = _billed_circuit(report)
     # Unlike a pause, a block is limited to one model only if the feedback asked for that.
-    circuit, suspect = _confine(report, circuit, model=circuit.model)
+    circuit, suspect = _confine(report, widest, model=widest.model)
     # A failed probe renews the block. Other errors during a block add nothing.
     must_record = circuit in report.probed or not provider.health_of(circuit).billing_error
-    if must_record and _can_record(provider, circuit):
+    if must_record and can_record(provider, circuit):
         error = report.feedback.billing_error
         probe_ms = report.now_ms + PROBE_MS
         yield ProviderBlocked(provider.name, error, report.principal, *circuit, probe_ms, suspect)
+
+
+def _billed_circuit(report: Report) -> Circuit:
+    """Return the circuit that a billing error blocks, unless the error is a repeat."""
+    if report.feedback.scope == throttle.STOPS_LIMIT:
+        # A quota with a limit of its own may well pay its own bill.
+        limit_scopes = report.member.route.scopes  # The caller's limits, narrowest first.
+        for scope in limit_scopes:
+            if scope.startswith(throttle.QUOTA_PREFIX):
+                return Circuit(quota=scope.removeprefix(throttle.QUOTA_PREFIX))
+    return _scoped_circuit(report)
 
 
 def _pause(report: Report) -> Iterator[HealthEvent]:
@@ -157,7 +125,7 @@ def _pause(report: Report) -> Iterator[HealthEvent]:
         if not _is_in_force(report, circuit):
             probe_ms = now_ms + PROBE_MS
     extends_pause = until_ms > provider.health_of(circuit).paused_until_ms
-    if (probe_ms or extends_pause) and _can_record(provider, circuit):
+    if (probe_ms or extends_pause) and can_record(provider, circuit):
         yield ProviderPaused(provider.name, until_ms, report.principal, *circuit, probe_ms, suspect)
     if circuit == WHOLE_PROVIDER and report.feedback.rate_limited:
         yield from health.cut_rate(provider, until_ms, now_ms)
@@ -179,30 +147,43 @@ def _scoped_circuit(report: Report) -> Circuit:
     return own._replace(model="")
 
 
-def _confine(report: Report, circuit: Circuit, model: str) -> tuple[Circuit, tuple[str, ...]]:
-    """Return the circuit for a long stop, and the suspect to record, or () if none is narrower.
+def _confine(report: Report, widest: Circuit, model: str) -> tuple[Circuit, tuple[str, ...]]:
+    """Return the widest circuit in which the error is not a repeat, and its suspect or () if it has none.
 
-    Start at `circuit`, with the next narrower circuit as the suspect. The error is a *repeat* if the
-    suspect is in `circuit`'s `stopped_by`, or if the failed call was a probe of the suspect. The suspect
-    then becomes the circuit, and the test is made again. Every suspect has `model`, where "" is all.
+    At the second report in the module's example, the candidates are the whole provider, `risk` and `a`.
+    The provider already suspects `risk`, so there the error is a repeat. `risk` does not yet suspect `a`,
+    so `risk` is stopped, with the suspect `a`.
     """
-    member = report.member
-    # These contain the caller, widest first: its model, its team and its agent.
-    narrower = [circuit._replace(model=model)]
+    candidates = _narrowing_circuits(report.member, widest, model)
+    for circuit, suspect in pairwise(candidates):
+        if not _is_repeat(report, circuit, suspect):
+            return circuit, tuple(suspect)
+    return candidates[-1], ()
+
+
+def _narrowing_circuits(member: Membership, widest: Circuit, model: str) -> list[Circuit]:
+    """List `widest`, then the circuits of the caller's model, team and agent, where each differs.
+
+    All but `widest` are limited to `model`, unless that is empty.
+    """
+    narrower = [widest._replace(model=model)]
     # `DEFAULT` is not a real team, and a circuit of one agent is already narrower than a team.
-    if member.team != DEFAULT and not circuit.agent:
+    if member.team != DEFAULT and not widest.agent:
         narrower.append(Circuit(quota=member.team, model=model))
     narrower.append(member.own._replace(model=model))
-    for suspect in narrower:
-        if suspect == circuit:
-            continue
-        earlier_suspects = report.provider.health_of(circuit).stopped_by
-        is_repeat = suspect in earlier_suspects or suspect in report.probed
-        # A call that began before the current stop is part of the same incident, not a repeat.
-        if not is_repeat or _is_in_force(report, circuit):
-            return circuit, tuple(suspect)
-        circuit = suspect
-    return circuit, ()
+    circuits = [widest]
+    for circuit in narrower:
+        if circuit != circuits[-1]:
+            circuits.append(circuit)
+    return circuits
+
+
+def _is_repeat(report: Report, circuit: Circuit, suspect: Circuit) -> bool:
+    """Return whether `suspect` has stopped `circuit` before, or has just failed a probe of its own."""
+    earlier_suspects = report.provider.health_of(circuit).stopped_by
+    has_failed_before = suspect in earlier_suspects or suspect in report.probed
+    # A call that began before the current stop is part of the same incident.
+    return has_failed_before and not _is_in_force(report, circuit)
 
 
 def _is_in_force(report: Report, circuit: Circuit) -> bool:
@@ -213,75 +194,6 @@ def _is_in_force(report: Report, circuit: Circuit) -> bool:
     circuit_health = report.provider.health_of(circuit)
     has_long_stop = circuit_health.probe_ms > 0 and circuit_health.is_halted(report.now_ms)
     return has_long_stop and circuit not in report.probed
-
-
-def _update_breakers(report: Report) -> Iterator[HealthEvent]:
-    """Apply outcomes to the caller's open or half-open breakers, count them, and open one that is due."""
-    member = report.member
-    provider = report.provider
-    successes = report.feedback.successes
-    failures = report.feedback.failures
-    # A probe's outcome is reported apart from those counts.
-    if report.probe == throttle.PROBE_SUCCEEDED:
-        successes += 1
-    elif report.probe == throttle.PROBE_FAILED:
-        failures += 1
-    if not (successes or failures):
-        return
-    healths = () if provider.is_healthy(report.now_ms) else member.healths()
-    # The breakers that are open or half-open.
-    tripped = [
-        (circuit, circuit_health)
-        for circuit, circuit_health in healths
-        if circuit_health.breaker != CLOSED
-    ]
-    if tripped:
-        yield from _review_tripped(report, tripped, has_failures=failures > 0)
-        if failures:
-            return  # A breaker already covers them, so they must not open another.
-    # Applying this updates the tallies that `find_failing` reads.
-    yield CallsReported(provider.name, successes, failures, *member.own, member.team)
-    if not tripped and (failing := tallies.find_failing(member, report.now_ms)):
-        circuit, is_alone = failing
-        # If no one else failed, record the caller, so that another's success can close the breaker.
-        opened_by = tuple(member.own) if is_alone and circuit != member.own else ()
-        yield from _open(report, circuit, "FAILURES", opened_by)
-
-
-def _review_tripped(
-    report: Report, tripped: list[tuple[Circuit, Health]], *, has_failures: bool
-) -> Iterator[HealthEvent]:
-    """Apply a report to open and half-open breakers.
-
-    Half-open: a failed probe reopens the breaker. If the prober is its `opened_by`, the prober's own
-    breaker opens instead, and this one stays half-open for other callers to probe.
-
-    Open: a success by a caller other than `opened_by` closes it, and opens the breaker of `opened_by`.
-    """
-    own = report.member.own
-    provider = report.provider
-    for circuit, circuit_health in tripped:
-        opened_by = circuit_health.opened_by
-        if circuit_health.breaker == HALF_OPEN and circuit in report.probed:
-            if report.probe == throttle.PROBE_FAILED:
-                at_fault = own if opened_by == own else circuit
-                yield from _open(report, at_fault, "PROBE_FAILED")
-                return
-            if report.probe == throttle.PROBE_SUCCEEDED:
-                yield from health.count_probe_success(provider, circuit)
-        elif circuit_health.breaker == OPEN and not has_failures and opened_by and opened_by != own:
-            until_ms = 0  # Only an open breaker has an end time.
-            yield BreakerChanged(provider.name, CLOSED, "OTHERS_SUCCEED", until_ms, *circuit)
-            yield from _open(report, Circuit(*opened_by), "FAILURES")
-
-
-def _open(
-    report: Report, circuit: Circuit, cause: str, opened_by: tuple[str, ...] = ()
-) -> Iterator[HealthEvent]:
-    """Open a circuit's breaker for the provider's `open_ms`."""
-    if _can_record(report.provider, circuit):
-        until_ms = report.now_ms + report.provider.spec().breaker.open_ms
-        yield BreakerChanged(report.provider.name, OPEN, cause, until_ms, *circuit, opened_by)
 
 
 def _lower_levels(state: State, report: Report) -> Iterator[LevelsLowered]:
@@ -296,9 +208,3 @@ def _lower_levels(state: State, report: Report) -> Iterator[LevelsLowered]:
         yield LevelsLowered(
             provider.name, limit.scope, feedback.remaining, feedback.remaining_age_ms
         )
-
-
-def _can_record(provider: Provider, circuit: Circuit) -> bool:
-    """Return whether a circuit's health can be stored without exceeding `CIRCUITS_MAX`."""
-    is_known = circuit == WHOLE_PROVIDER or circuit in provider.circuits
-    return is_known or len(provider.circuits) < CIRCUITS_MAX

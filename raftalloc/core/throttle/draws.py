@@ -75,39 +75,34 @@ def draw(state: State, command: DrawRate, principal: str, now_ms: int) -> Decisi
         return _answer_retry(state, route, previous, command, now_ms)
     if isinstance(route, Rejection) and not previous:
         # No record is stored, but the calls that were already made must still be billed.
-        record = _renew(state, provider, command, principal, now_ms)
-        yield from billing.read_meter(state, route, command, record)
+        renewed = _renew(state, provider, command, principal, now_ms)
+        yield from billing.read_meter(state, route, command, renewed)
         return route
 
     # Settle and renew, even if the draw is then rejected.
     if name in state.throttle.providers:  # Otherwise `provider` is a blank that is not stored.
         yield from reports.report_draw(state, provider, route, command, principal)
-    record = _renew(state, provider, command, principal, now_ms)
-    yield from billing.read_meter(state, route, command, record)
+    renewed = _renew(state, provider, command, principal, now_ms)
+    yield from billing.read_meter(state, route, command, renewed)
     if isinstance(route, Rejection):
-        yield record
+        yield renewed
         return route
     # `running` is the client's calls in flight, which only a concurrency limit records. `_renew` can
     # lower the count but not raise it, because it does not know the route.
     if command.running and provider.counts_running(route.scopes):
-        record = replace(record, running=command.running)
-    # `record` is not applied yet, so work out what its settlement leaves of each limit.
-    limits = [_after_renewal(limit, previous, record) for limit in route.limits(state, now_ms)]
+        renewed = replace(renewed, running=command.running)
+    # `renewed` is not applied yet, so work out what its settlement leaves of each limit.
+    limits = [_after_renewal(limit, previous, renewed) for limit in route.limits(state, now_ms)]
     funded = billing.FundedCalls(state, route, command, principal)
     if rejection := check_cost(name, limits, command.need) or funded.rejection:
-        yield record
+        yield renewed
         return rejection
 
     # Extend.
-    tag = refund_tag(limits, previous, record) if previous else record.tag
-    member = Membership.of(state, route, record)
-    record = _extend(record, tag, member, limits, command.need, funded, command)
-    if command.fallback and _may_lease_fallback(member, limits, record, command, now_ms):
-        # The lease outlasts the `FALLBACK_MS` for which the client may use it.
-        record = replace(record, fallback_until_ms=now_ms + throttle.FALLBACK_MS + HOLD_MS)
-    # A sleeper that holds no tokens, slots, probe or budget need not renew, so its record lasts longer.
-    if record.sleeps_for and not (needs_renewal(record) or command.billing.keep):
-        record = replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
+    tag = refund_tag(limits, previous, renewed) if previous else renewed.tag
+    member = Membership.of(state, route, renewed)
+    extended = _extend(renewed, tag, member, limits, command.need, funded, command)
+    record = _with_lifetimes(extended, member, limits, command, now_ms)
     yield record
     yield from funded.hold(command, record)
     yield from _count_sleep(previous, now_ms)
@@ -130,6 +125,19 @@ def _answer_retry(
         over_budget = billing.FundedCalls(state, route, command, previous.principal).rejection
     too_large = check_cost(previous.name, route.limits(state, now_ms), command.need)
     return too_large or over_budget or Outcome(DONE)
+
+
+def _with_lifetimes(
+    record: RateDrawn, member: Membership, limits: Sequence[Limit], command: DrawRate, now_ms: int
+) -> RateDrawn:
+    """Return a draw's record with the end of any fallback lease, and a later expiry for an idle sleeper."""
+    if command.fallback and _may_lease_fallback(member, limits, record, command, now_ms):
+        # The lease outlasts the `FALLBACK_MS` for which the client may use it.
+        record = replace(record, fallback_until_ms=now_ms + throttle.FALLBACK_MS + HOLD_MS)
+    # A sleeper that holds no tokens, slots, probe or budget need not renew, so its record lasts longer.
+    if record.sleeps_for and not (needs_renewal(record) or command.billing.keep):
+        record = replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
+    return record
 
 
 def _may_lease_fallback(
@@ -179,26 +187,40 @@ def acquire(state: State, command: AcquirePermit, principal: str, now_ms: int) -
     member = Membership.of(state, route, record)
     record = _extend(record, tag, member, limits, cost, funded, command)
     if record.granted:
-        # The request is charged at once. With `hold_ms`, its tokens stay held until it is settled.
-        held = _without_requests(cost) if command.hold_ms else ()
-        charged = subtract_costs(cost, held)
-        running = 0
-        if provider.counts_running(route.scopes):
-            running = dict(cost).get(throttle.REQUESTS, 0)
-        yield replace(record, held=held, charged=charged, used_total=charged, running=running)
+        yield _admitted_permit(record, route, command)
         yield from funded.admit(command, principal)
         yield from _count_sleep(previous, now_ms)
         return Outcome(DONE)
-    # Only a place in the queue needs state, so throttled calls cannot fill the table of holders.
+    yield from _update_queue_place(record, previous, now_ms)
+    yield from _count_sleep(previous, now_ms)
+    yield _throttled_event(record, _expected_wait_ms(record, command))
+    return _throttled_outcome(record)
+
+
+def _admitted_permit(record: RateDrawn, route: Route, command: AcquirePermit) -> RateDrawn:
+    """Split a granted permit's cost into what is charged now and what is held.
+
+    The request is charged at once. With `hold_ms`, its tokens stay held until it is settled.
+    """
+    cost = command.cost
+    held = _without_requests(cost) if command.hold_ms else ()
+    charged = subtract_costs(cost, held)
+    running = 0
+    if route.provider.counts_running(route.scopes):
+        running = dict(cost).get(throttle.REQUESTS, 0)
+    return replace(record, held=held, charged=charged, used_total=charged, running=running)
+
+
+def _update_queue_place(
+    record: RateDrawn, previous: RateDrawn | None, now_ms: int
+) -> Iterator[RateDrawn | HoldExpired]:
+    """Store a throttled permit only while it waits, so that such calls cannot fill the table of holders."""
     if record.sleeps_for:
         yield replace(record, expires_ms=now_ms + throttle.SLEEP_MS)
     elif record.claim:
         yield replace(record, expires_ms=record.claim_until_ms)
     elif previous:  # It no longer waits, so remove the record of its earlier attempt.
-        yield HoldExpired(name, command.permit_id)
-    yield from _count_sleep(previous, now_ms)
-    yield _throttled_event(record, _expected_wait_ms(record, command))
-    return _throttled_outcome(record)
+        yield HoldExpired(record.name, record.holder)
 
 
 def _throttled_outcome(record: RateDrawn) -> Outcome:

@@ -35,8 +35,8 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle.limits import Provider
 from raftalloc.core.throttle import health
 from raftalloc.core.throttle.callers import ALLOCATION_RANK, Route, find_route, recorded_route
-from raftalloc.core.throttle.circuits import Membership
-from raftalloc.core.throttle.containment import Report, apply_report
+from raftalloc.core.throttle.circuits import Membership, Report
+from raftalloc.core.throttle.containment import apply_report
 
 
 def report_draw(
@@ -105,7 +105,7 @@ def report_settlement(
     )
     if probed_circuits:
         # Unlike a draw, a settlement has no field for its probe: `probe_result` came from these
-        # counts. `containment` adds it to them, which would count the one call twice.
+        # counts. `breakers` adds it to them, which would count the one call twice.
         feedback = replace(feedback, successes=0, failures=0)
     else:
         probe_result = NO_PROBE
