@@ -105,12 +105,15 @@ def fund(
         allowance = max(0, unheld) // AHEAD_SHARE  # What the further calls may spend.
         extra_spending = max(1, spending.weigh(weights, extra))
         funded_calls = min(funded_calls, calls * allowance // extra_spending)
-        # Calls may exceed their estimates by as many tokens as the allowance buys at the highest price.
-        # A budget of requests has no token weights. The others have one for every token dimension.
-        highest_weight = max(_token_weights(weights)) if INPUT in weights else 0
-        if highest_weight:
-            margin = min(margin, allowance // highest_weight)
+        margin = min(margin, _token_margin(weights, allowance))
     return Funding(funded_calls, margin, blocked)
+
+
+def _token_margin(weights: Weights, allowance: int) -> int:
+    """Return the tokens that `allowance` buys at the highest price, or `COST_MAX` if tokens are free."""
+    # A budget of requests has no token weights. The others have one for every token dimension.
+    highest_weight: int = max(_token_weights(weights)) if INPUT in weights else 0
+    return allowance // highest_weight if highest_weight else COST_MAX
 
 
 def _hard_accounts(state: State, meter: CallsBilled) -> Iterator[tuple[int, str, Account, Weights]]:

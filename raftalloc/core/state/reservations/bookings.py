@@ -201,15 +201,16 @@ class Bookings:
 
         `quota` is the row of the subtree's top, and `in_subtree(row, ancestor)` tests membership.
         """
-        if (quota, column) not in self._quota_steps or until_ms <= from_ms:
+        # The interval is empty or reversed for an allocation that is past its end, but whose timer has
+        # yet to fire. Bookings that overlap it all span it, so their sum is their peak.
+        if until_ms <= from_ms:
             bookings = self._upcoming(column)
-            inside = [row for row in np.unique(bookings.quota).tolist() if in_subtree(row, quota)]
-            amounts = bookings.amount * np.isin(bookings.quota, inside)  # 0 outside the subtree.
-            # The interval is empty or reversed for an allocation that is past its end, but whose timer
-            # has yet to fire. Bookings that overlap it all span it, so their sum is their peak.
-            if until_ms <= from_ms:
-                overlaps = (bookings.start_ms < until_ms) & (bookings.end_ms > from_ms)
-                return int(amounts[overlaps].sum())
+            amounts = _subtree_amounts(bookings, quota, in_subtree)
+            overlaps = (bookings.start_ms < until_ms) & (bookings.end_ms > from_ms)
+            return int(amounts[overlaps].sum())
+        if (quota, column) not in self._quota_steps:
+            bookings = self._upcoming(column)
+            amounts = _subtree_amounts(bookings, quota, in_subtree)
             # Every slot equals `column`, so this is a single step function.
             steps = _to_steps(bookings, bookings.slot, amounts)
             self._quota_steps[quota, column] = steps, np.maximum.accumulate(steps.levels)
@@ -273,6 +274,15 @@ class Bookings:
 def peak_amount(bookings: BookingColumns) -> int:
     """Return the largest total of bookings that overlap in time and have the same slot."""
     return int(_to_steps(bookings, bookings.slot, bookings.amount).levels.max(initial=0))
+
+
+def _subtree_amounts(
+    bookings: BookingColumns, quota: int, in_subtree: Callable[[int, int], bool]
+) -> Column:
+    """Return each booking's amount, or 0 if it is charged outside the subtree of `quota`."""
+    inside = [row for row in np.unique(bookings.quota).tolist() if in_subtree(row, quota)]
+    amounts: Column = bookings.amount * np.isin(bookings.quota, inside)
+    return amounts
 
 
 def _depths(parent_of: Column) -> Column:
