@@ -16,9 +16,9 @@ A gang that must share a domain (strict pack) tries one domain after another. Th
 
     run
       _free_nodes                   all members
-        _fill or _fill_by_member    one member after another; the latter under topology rules
+        _fill_slots                 one member after another (`_fill_by_member` under topology rules)
           _free_best_node           steps 1 and 3
-            _free_node              step 2, through `_add_until`
+            _free_node              step 2: `_add_obstacles`, `_add_until`, `_spare_unneeded`
       _free_providers, _free_quota  whatever is still short, through `_add_until`
 
 Every victim goes through `_try_add`, which applies `policy`, gang minimums and the *hourly cap* on
@@ -53,9 +53,10 @@ from raftalloc.core.state.fleet.matrix import Column
 
 COMPARED_MAX = 16
 """Maximum workable nodes compared per member. More members or claims lower it, to bound the work."""
-_FEW_MEMBERS: Final = 16
-"""Bounds two costly steps: a request with more members gets no exhaustive search, and a victim gang
-with more is not reconsidered once it has been refused."""
+_EXHAUSTIVE_MEMBERS_MAX: Final = 16
+"""A request with more members gets no exhaustive search for the cheapest victims on a node."""
+_RECHECKED_GANG_MAX: Final = 16
+"""A victim gang with more members is not reconsidered once it has been refused."""
 
 
 class _NodeOption(NamedTuple):
@@ -112,7 +113,7 @@ class Selection:
         if not trial.labels.has_rules and capacity.members_on_nodes() >= trial.members:
             return True
         ranking = NodeRanking(trial, self._candidates)
-        fill = self._fill_by_member if trial.labels.has_rules else self._fill
+        fill = self._fill_by_member if trial.labels.has_rules else self._fill_slots
         if capacity.demand.spec.gang_layout != GANG_STRICT_PACK:
             return ranking.members_max >= trial.members and fill(ranking, capacity.nodes)
         # All members must share a domain, so a domain that fails gives its victims back.
@@ -122,7 +123,7 @@ class Selection:
             trial.remove(trial.victims)
         return False
 
-    def _fill(self, ranking: NodeRanking, nodes: Mask) -> bool:
+    def _fill_slots(self, ranking: NodeRanking, nodes: Mask) -> bool:
         """Add slots on `nodes` until all members fit, and return whether they do."""
         capacity = self._capacity
         while capacity.members_on_nodes() < self._trial.members:
@@ -136,7 +137,7 @@ class Selection:
         return True
 
     def _fill_by_member(self, ranking: NodeRanking, nodes: Mask) -> bool:
-        """Like `_fill`, but choose each member's node in turn.
+        """Like `_fill_slots`, but choose each member's node in turn.
 
         Under topology rules, the nodes allowed to a member depend on where the earlier ones went.
         """
@@ -212,36 +213,48 @@ class Selection:
         If that is impossible, add none.
         """
         trial = self._trial
-        labels = self._trial.labels
-        chosen = []
         short_kinds = partial(self._capacity.short_node_kinds, node, members)
-        placed = self._placed
+        chosen = self._add_obstacles(node, short_kinds, max_grade)
+        candidates = self._node_candidates(node, members, max_grade)
+        chosen += self._add_until(candidates, short_kinds, node)
+        if short_kinds() or not self._topology_allows(node):
+            trial.remove(chosen)
+        elif len(chosen) > 1:
+            self._spare_unneeded(chosen, node, members)
+        return [row for row in chosen if row in trial.victims]
 
-        def is_allowed() -> bool:
-            return not labels.has_rules or bool(labels.allowed_nodes(placed)[node])
+    def _topology_allows(self, node: int) -> bool:
+        """Return whether the topology rules allow the next member on a node, without the victims."""
+        labels = self._trial.labels
+        return not labels.has_rules or bool(labels.allowed_nodes(self._placed)[node])
+
+    def _add_obstacles(
+        self, node: int, short_kinds: Callable[[], Kinds], max_grade: int
+    ) -> list[int]:
+        """Add and return the victims for which the topology rules forbid a node, until they allow it."""
+        chosen: list[int] = []
+        if self._topology_allows(node):
+            return chosen
+        obstacles = self._trial.labels.obstacles(node, self._candidates)
+        for row in self._ordered(obstacles, max_grade):
+            short = short_kinds()
+            chosen += self._try_add(row, still_short=short, initially_short=short, node=node)
+            if self._topology_allows(node):
+                break
+        return chosen
+
+    def _spare_unneeded(self, chosen: list[int], node: int, members: int) -> None:
+        """Take back those of a node's victims that later ones have made unnecessary."""
+        trial = self._trial
 
         def can_spare(row: int) -> bool:
             """Return whether the node still works, now that `row` is no longer a victim."""
-            if short_kinds():
+            if self._capacity.short_node_kinds(node, members):
                 return False
-            return not labels.is_counted(row) or is_allowed()
+            return not trial.labels.is_counted(row) or self._topology_allows(node)
 
-        # First remove what the topology rules object to, and then make room.
-        if not is_allowed():
-            for row in self._ordered(labels.obstacles(node, self._candidates), max_grade):
-                short = short_kinds()
-                chosen += self._try_add(row, short, scarce=short, node=node)
-                if is_allowed():
-                    break
-        candidates = self._node_candidates(node, members, max_grade)
-        chosen += self._add_until(candidates, short_kinds, node)
-        if short_kinds() or not is_allowed():
-            trial.remove(chosen)
-        elif len(chosen) > 1:
-            # A later victim may have made an earlier one unnecessary.
-            doubtful = [row for row in chosen if not trial.is_needed(row, node, members)]
-            trial.prune(doubtful, can_spare)
-        return [row for row in chosen if row in trial.victims]
+        doubtful = [row for row in chosen if not trial.is_needed(row, node, members)]
+        trial.prune(doubtful, can_spare)
 
     def _node_candidates(self, node: int, members: int, max_grade: int) -> list[int]:
         """Order a node's candidates, with the cheapest sufficient set first if there are few."""
@@ -249,7 +262,7 @@ class Selection:
         capacity = self._capacity
         on_node = np.array(state.allocations.supplier_index.rows(node), np.int64)
         rows = self._ordered(on_node[self._is_candidate[on_node]], max_grade)
-        is_small = self._trial.members <= _FEW_MEMBERS and 2 <= len(rows) <= EXACT_MAX
+        is_small = self._trial.members <= _EXHAUSTIVE_MEMBERS_MAX and 2 <= len(rows) <= EXACT_MAX
         if members > 1 or not is_small:  # The exhaustive search makes room for only one member.
             return rows
         # If every candidate is needed, there are no subsets to compare.
@@ -321,13 +334,13 @@ class Selection:
         """Add and return victims from `rows` that hold a short kind, until no kind is short."""
         chosen: list[int] = []
         initially_short = short_kinds()
-        short = initially_short
+        still_short = initially_short
         for row in work.counted(self._policy.in_order(rows), 20):
-            if not short or self._is_cap_used_up():
+            if not still_short or self._is_cap_used_up():
                 break
-            if self._holds_any(row, short):
-                chosen += self._try_add(row, short, scarce=initially_short, node=node)
-                short = short_kinds()
+            if self._holds_any(row, still_short):
+                chosen += self._try_add(row, still_short, initially_short, node)
+                still_short = short_kinds()
         return chosen
 
     def _holds_any(self, row: int, kinds: Kinds) -> bool:
@@ -335,12 +348,14 @@ class Selection:
             return True
         return any(kind in kinds for kind, _, _ in self._state.allocations.parts(row))
 
-    def _try_add(self, row: int, short: Kinds, scarce: Kinds, node: int) -> list[int]:
+    def _try_add(
+        self, row: int, still_short: Kinds, initially_short: Kinds, node: int
+    ) -> list[int]:
         """Add and return an allocation and those that end with it, if all the rules allow it.
 
-        `short` lists the kinds that are still missing, and `scarce` those that were missing when this
-        step began. The first decide whether this victim helps, and the second whether the request may
-        reclaim as an owner, which earlier victims must not change. `node` is the node being freed, or -1.
+        The kinds `still_short` decide whether this victim helps. Those `initially_short`, when this
+        step began, decide whether the request may reclaim as an owner, which earlier victims must not
+        change. `node` is the node being freed, or -1.
         """
         trial = self._trial
         gang = self._trial.gangs.of(row)
@@ -349,10 +364,10 @@ class Selection:
         rows = trial.ending_with(row)
         # The quota to reclaim from, "" to preempt by priority, or None if the policy refuses.
         reclaimed_from = self._policy.justify(
-            rows, short + self._short_everywhere, scarce + self._short_everywhere
+            rows, still_short + self._short_everywhere, initially_short + self._short_everywhere
         )
         if reclaimed_from is None or not self._is_candidate[rows].all() or self._exceeds_cap(rows):
-            if gang is not None and len(rows) > _FEW_MEMBERS:
+            if gang is not None and len(rows) > _RECHECKED_GANG_MAX:
                 self._refused_gangs[gang] = None  # Rechecking it on every node would be quadratic.
             return []
         trial.add(dict.fromkeys(rows, reclaimed_from))

@@ -71,21 +71,21 @@ def plan_starts_ahead(
 ) -> list[Promised | Unpromised]:
     """Plan starts for the requests that `queued` would overtake. Few searches run per call.
 
-    A request that takes the turn of another (`in_place_of`) overtakes only what that one would.
+    A request that takes the turn of another (`in_place_of`) overtakes only what that one would, but
+    is judged by its own duration.
     """
-    # The duration is that of the request that will run, and the rank that of the one whose turn it is.
-    duration_ms = queued.duration_ms
-    queued = in_place_of or queued
+    turn_owner = in_place_of or queued
     if not state.queue.requests:
         return []
-    if state.rules.firm_claims and queued.request_id in state.planned_starts.claims:
+    if state.rules.firm_claims and turn_owner.request_id in state.planned_starts.claims:
         return []  # A preemptor yields to no plan.
     forecast = ReleaseForecast(state)
     events: list[Promised | Unpromised] = []
     new_starts: list[PlannedStart] = []
     # Both generators read `new_starts` as it grows, so each new plan counts against their limits.
     for head in chain(
-        overdue.unplanned(state, queued, new_starts), _unplanned_ahead(state, queued, new_starts)
+        overdue.unplanned(state, turn_owner, new_starts),
+        _unplanned_ahead(state, turn_owner, new_starts),
     ):
         start = earliest_start(forecast, head, tuple(new_starts))
         event = _search_outcome(state, head.request_id, start)
@@ -94,9 +94,10 @@ def plan_starts_ahead(
         if isinstance(event, Promised):
             new_starts.append(build_planned_start(event))
     # Short work may pass a hold, but not a planned start, so first convert the holds that it would delay.
-    if 0 < duration_ms <= short_run_ms(state):
-        events += _close_holds(forecast, queued, state.now_ms + duration_ms, new_starts)
-        # A hold that was planned and then closed in this call keeps only its last event.
+    if 0 < queued.duration_ms <= short_run_ms(state):
+        end_ms = state.now_ms + queued.duration_ms
+        events += _convert_holds(forecast, turn_owner, end_ms, new_starts)
+        # A hold that was planned and then converted in this call keeps only its last event.
         last_by_request = {event.request_id: event for event in events}
         events = list(last_by_request.values())
     return events
@@ -126,18 +127,19 @@ def _search_outcome(
     return Unpromised(request_id, state.now_ms + REPLAN_INTERVAL_MS)
 
 
-def _close_holds(
-    forecast: ReleaseForecast, queued: Queued, end_ms: int, new_starts: list[PlannedStart]
+def _convert_holds(
+    forecast: ReleaseForecast, turn_owner: Queued, end_ms: int, new_starts: list[PlannedStart]
 ) -> Iterator[Promised]:
     """Turn a hold into a planned start if known end times alone let its request start before `end_ms`.
 
-    `end_ms` is when the short request `queued` would end. Each new plan is appended to `new_starts`.
+    `end_ms` is when the short request would end. The hold of `turn_owner`, whose turn it has, stays.
+    Each new plan is appended to `new_starts`.
     """
     state = forecast.state
     plans = state.planned_starts.by_id | {plan.event.request_id: plan for plan in new_starts}
     for request_id, plan in sorted(plans.items()):
         pending = state.queue.requests[request_id]
-        if plan.is_overdue_hold and request_id != queued.request_id:
+        if plan.is_overdue_hold and request_id != turn_owner.request_id:
             earlier = tuple(other for other in new_starts if other.event.request_id < request_id)
             start = known_start(forecast, pending, earlier)
             if start is not None and start.start_ms < end_ms:
@@ -162,9 +164,7 @@ def _unplanned_ahead(
     if not depth or not _can_plan(state):
         return
     key = _order_key(state)
-    # Skip the scan if every protected head had a plan and the order has not changed since. The key
-    # does not cover shares. For those, the end of this function lists the pending requests' quotas in
-    # `watched`, and a change to the usage of any of them empties it.
+    # Skip the scan while the record of `_cache_all_planned` is valid.
     if state.caches.backfill_key == key and (
         state.caches.shares.watched or not _shares_matter(state)
     ):
@@ -181,11 +181,20 @@ def _unplanned_ahead(
             yield head
     # With backfill off, any release can outdate a hold, so the result cannot be cached.
     if state.queue.settings.backfill != NO_BACKFILL and _all_heads_planned(state, depth):
-        state.caches.backfill_key = key
-        names = state.queue.buckets.agent_types(state.queue.buckets.all_slots())
-        state.caches.shares.watched = {
-            ranking_quota(state, name): None for name in work.counted(names, 3)
-        }
+        _cache_all_planned(state, key)
+
+
+def _cache_all_planned(state: State, key: tuple[object, ...]) -> None:
+    """Record that no scan is needed until the plans or the order change.
+
+    The key does not cover shares. For those, `watched` lists the pending requests' quotas, and a change
+    to the usage of any of them empties it.
+    """
+    state.caches.backfill_key = key
+    agent_types = state.queue.buckets.agent_types(state.queue.buckets.all_slots())
+    state.caches.shares.watched = {
+        ranking_quota(state, agent_type): None for agent_type in work.counted(agent_types, 3)
+    }
 
 
 def unplanned_heads(

@@ -33,7 +33,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import partial
 
 import numpy as np
 
@@ -111,24 +110,12 @@ def earliest_start(
     state = forecast.state
     pending = state.queue.requests[queued.request_id]
     ahead = _plans_ahead(state, queued, extra_starts)
-    best = _Search(forecast, pending, ahead, _NOTHING_AWAITED).run()
+    certain = _Search(forecast, pending, ahead, _NOTHING_AWAITED).run()
     if not overdue.may_hold(state, pending):
-        return best
-    hold_ms = state.queue.hold_ms(pending)
-
-    def is_soon_enough(certain: Start, hoped_ms: int) -> bool:
-        # A more certain start is worth waiting for, but not for longer than a hold would last.
-        return certain.start_ms < min(hoped_ms + hold_ms, queued.deadline_ms)
-
-    for awaited in _awaited_sets(state, pending):
-        if best and is_soon_enough(best, state.now_ms):
-            break
-        start = _Search(forecast, pending, ahead, awaited).run()
-        if start is None or (best and best.start_ms <= start.start_ms):
-            continue
-        if best is None or not is_soon_enough(best, start.start_ms):
-            best = _to_hold(state, pending, start)
-    best = best or _hold_on_throttled_nodes(forecast, pending, ahead)
+        return certain
+    best = _improve_by_awaiting(forecast, pending, ahead, certain, queued.deadline_ms)
+    if best is None:
+        best = _hold_on_throttled_nodes(forecast, pending, ahead)
     if best is None:
         return None
     waiting_count = overdue.waiting_starts(state, pending)
@@ -153,6 +140,32 @@ def _plans_ahead(state: State, queued: Queued, extra_starts: EarlierStarts) -> E
     """Return the plans to respect. One in `extra_starts` replaces the same request's stored plan."""
     plans = (*planned_starts_ahead(state, queued), *extra_starts)
     return tuple({plan.event.request_id: plan for plan in plans}.values())
+
+
+def _improve_by_awaiting(
+    forecast: ReleaseForecast,
+    pending: PendingRequest,
+    ahead: EarlierStarts,
+    certain: Start | None,
+    deadline_ms: int,
+) -> Start | None:
+    """Return the certain start, or a hold for a hoped-for start that beats it."""
+    state = forecast.state
+    hold_ms = state.queue.hold_ms(pending)
+
+    def is_worth_waiting_for(more_certain: Start, hoped_ms: int) -> bool:
+        return more_certain.start_ms < min(hoped_ms + hold_ms, deadline_ms)
+
+    best = certain
+    for awaited in _awaited_sets(state, pending):
+        if best and is_worth_waiting_for(best, state.now_ms):
+            break  # It would beat even a start that is hoped for now.
+        hoped = _Search(forecast, pending, ahead, awaited).run()
+        if hoped is None or (best and best.start_ms <= hoped.start_ms):
+            continue
+        if best is None or not is_worth_waiting_for(best, hoped.start_ms):
+            best = _to_hold(state, pending, hoped)
+    return best
 
 
 def _hold_on_throttled_nodes(
@@ -304,68 +317,85 @@ class _Search:
         ((option, demand),) = known_options(self._state, first.option)
         demand = _best_fit(demand)
         placements = list(first.placements)
-        later = self._times[(self._times > first.start_ms) & (self._times < until_ms)]
-        # Try the 1st, 2nd, 4th, ... and the last of the later times, which bounds the work.
-        indexes = [(1 << power) - 1 for power in range(len(later).bit_length())]
-        sampled = (first.start_ms, *later[indexes].tolist(), *later[-1:].tolist())
-        for at_ms in dict.fromkeys(sampled):
+        for at_ms in self._sample_times(first.start_ms, until_ms):
             for end_ms in self._possible_ends(option, at_ms):
-                has_quota = partial(self._has_quota, option, demand, at_ms, end_ms, self._ahead)
                 capacity = self._capacity.free_during(at_ms, end_ms)
-                # Add one start per round, until quota or capacity runs out (`_place` returns None).
-                # `capacity` is fresh, so the first round subtracts all members placed so far, and each
-                # later round only those that the previous one added.
-                to_subtract: list[Placement] | None = placements
-                while to_subtract is not None:
-                    for placement in to_subtract:
-                        capacity.take(demand, placement)
+                for placement in placements:
+                    capacity.take(demand, placement)
+                # Add one start per round, until quota or capacity runs out at this time.
+                while True:
                     total = len(placements) + first.members
                     if total > members:
                         return placements
-                    if not has_quota(total):
+                    if not self._has_quota(option, demand, at_ms, end_ms, self._ahead, total):
                         break
-                    to_subtract = self._place(capacity, option, demand, at_ms, first.members)
-                    placements += to_subtract or ()
+                    added = self._place(capacity, option, demand, at_ms, first.members)
+                    if added is None:
+                        break
+                    placements += added
+                    for placement in added:
+                        capacity.take(demand, placement)
         return placements
 
-    def _plan_option(self, option: Queued, demand: Demand) -> Start | None:
+    def _sample_times(self, from_ms: int, until_ms: int) -> list[int]:
+        """Return `from_ms`, then the 1st, 2nd, 4th, ... and last start time before `until_ms`.
+
+        Sampling bounds the work.
+        """
+        later = self._times[(self._times > from_ms) & (self._times < until_ms)]
+        indexes = [(1 << power) - 1 for power in range(len(later).bit_length())]
+        sampled = (from_ms, *later[indexes].tolist(), *later[-1:].tolist())
+        return list(dict.fromkeys(sampled))
+
+    def _plan_option(self, option: Queued, option_demand: Demand) -> Start | None:
         """Return the earliest start of one option, if any."""
-        state = self._state
-        times = self._times
-        if self._is_hold:
-            demand = _best_fit(demand)
-        # Let placement consider throttled nodes. `_place` excludes those that have not recovered.
-        if self._throttled:
-            roles = tuple(
-                (replace(role, throttleable=False), count) for role, count in demand.roles
-            )
-            demand = replace(demand, throttleable=False, roles=roles)
-
-        def has_capacity(at_ms: int) -> bool:
-            return bool(self._place(self._capacity.upper_bound(at_ms), option, demand, at_ms))
-
+        demand = self._adapt_demand(option_demand)
         # Remember a request that would not fit even after every known end. One with further `terms`,
         # such as topology rules or alternatives, may fail for other reasons, and is not remembered.
-        if self._queued.terms == NO_PLACEMENT_SPEC and not has_capacity(_NEVER_MS):
-            state.caches.unplannable[option.request_id] = None
+        is_plain = self._queued.terms == NO_PLACEMENT_SPEC
+        if is_plain and not self._fits_upper_bound(option, demand, _NEVER_MS):
+            self._state.caches.unplannable[option.request_id] = None
             return None
         if self._lacks_budget(option, demand):
             return None
+        for index in self._indexes_from(self._first_possible_index(option, demand)):
+            start = self._try_start_at(option, demand, self._times.item(index))
+            if start is not None:
+                return start
+        return None
 
-        # This ignores the plans ahead, and checks a single instant, to give a lower bound for the scan.
+    def _adapt_demand(self, demand: Demand) -> Demand:
+        """Adjust a demand's placement settings to what this search awaits."""
+        if self._is_hold:
+            demand = _best_fit(demand)
+        if not self._throttled:
+            return demand
+        # Let placement consider throttled nodes. `_place` excludes those that have not recovered.
+        roles = tuple((replace(role, throttleable=False), count) for role, count in demand.roles)
+        return replace(demand, throttleable=False, roles=roles)
+
+    def _fits_upper_bound(self, option: Queued, demand: Demand, at_ms: int) -> bool:
+        """Return whether the option fits into the most capacity that can be free at `at_ms`."""
+        return bool(self._place(self._capacity.upper_bound(at_ms), option, demand, at_ms))
+
+    def _first_possible_index(self, option: Queued, demand: Demand) -> int:
+        """Bisect for the first start time that may work, ignoring plans and the rest of the run."""
+
         def may_fit(index: int) -> bool:
-            at_ms = times.item(index)
-            return self._has_quota(option, demand, at_ms, at_ms + 1, ()) and has_capacity(at_ms)
+            at_ms = self._times.item(index)
+            has_quota = self._has_quota(option, demand, at_ms, at_ms + 1, plans=())
+            return has_quota and self._fits_upper_bound(option, demand, at_ms)
 
-        first_possible = bisect_left(range(len(times)), True, key=may_fit)
-        for index in self._indexes_from(first_possible):
-            start_ms = times.item(index)
-            for end_ms in self._possible_ends(option, start_ms):
-                if not self._has_quota(option, demand, start_ms, end_ms, self._ahead):
-                    continue
-                capacity = self._capacity.free_during(start_ms, end_ms)
-                if placements := self._place(capacity, option, demand, start_ms):
-                    return Start(option, len(placements), placements, start_ms, end_ms)
+        return bisect_left(range(len(self._times)), True, key=may_fit)
+
+    def _try_start_at(self, option: Queued, demand: Demand, start_ms: int) -> Start | None:
+        """Return a start at `start_ms`, if quota and capacity last throughout the run."""
+        for end_ms in self._possible_ends(option, start_ms):
+            if not self._has_quota(option, demand, start_ms, end_ms, self._ahead):
+                continue
+            capacity = self._capacity.free_during(start_ms, end_ms)
+            if placements := self._place(capacity, option, demand, start_ms):
+                return Start(option, len(placements), placements, start_ms, end_ms)
         return None
 
     def _indexes_from(self, first: int) -> Iterator[int]:
