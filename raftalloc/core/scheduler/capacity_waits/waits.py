@@ -99,8 +99,9 @@ def holds_ahead(state: State, priority: int, owner_id: int) -> list[PlannedStart
             continue
         other = state.waits.by_id[other_id]
         goes_first = hold.is_claim or (-other.priority, other_id) < (-priority, owner_id)
+        is_migration = bool(other.node_id)
         # A drain is recorded only after its first attempt, so its waits may not look current yet.
-        if goes_first and (other.node_id or is_current(state, other)):
+        if goes_first and (is_migration or is_current(state, other)):
             ahead.append(hold)
     return ahead
 
@@ -160,19 +161,25 @@ def keep_waiting(
         return
 
     @cache
-    def attempt(horizon_ms: int) -> list[Slot]:
+    def slots_within(horizon_ms: int) -> list[Slot]:
         return place(expected_to_end(state, horizon_ms, until_ms))
 
     # A longer horizon frees at least as much, so test the longest and then bisect for the shortest.
-    if attempt(horizons_ms[-1]):
-        first = bisect_left(horizons_ms, True, key=lambda span_ms: bool(attempt(span_ms)))
+    if slots_within(horizons_ms[-1]):
+        shortest = bisect_left(horizons_ms, True, key=lambda span_ms: bool(slots_within(span_ms)))
         waited_ms = state.now_ms - old.since_ms if old else 0
-        term_ms = max(REVIEW_MS_MIN, waited_ms)
-        yield with_hold(state, need, attempt(horizons_ms[first]), state.now_ms + term_ms)
-    elif old is None or old.suppliers or (old.demand, old.end_ms) != (need.demand, need.end_ms):
-        # No room is expected within any horizon, so record the wait without a hold. That is needed
-        # only if the wait is new, loses its hold, or has a different need.
+        review_ms = state.now_ms + max(REVIEW_MS_MIN, waited_ms)
+        yield with_hold(state, need, slots_within(horizons_ms[shortest]), review_ms)
+    elif not _is_stored_without_hold(old, need):
+        # No room is expected within any horizon, so record the wait without a hold.
         yield replace(need, since_ms=state.now_ms)
+
+
+def _is_stored_without_hold(old: CapacityAwaited | None, need: CapacityAwaited) -> bool:
+    """Return whether the stored wait already has this need, and no hold."""
+    if old is None or old.suppliers:
+        return False
+    return old.demand == need.demand and old.end_ms == need.end_ms
 
 
 def may_begin(state: State, priority: int) -> bool:
