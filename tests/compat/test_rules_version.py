@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -12,8 +13,8 @@ from raftalloc.cli.local_cluster import free_ports
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.server.wiring import components
 from tests.compat.deployment import Deployment
-from tests.compat.test_data_0_1_0 import FIXTURES
 
+FIXTURES = Path(__file__).with_name("fixtures")
 NEW_FEATURES = ("limit set openai requests=600/min", "queue set --cpu-threshold 80")
 RAISE_TO_NEWEST = f"admin raise-rules {RULES_VERSION}"
 
