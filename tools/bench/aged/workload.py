@@ -1,7 +1,7 @@
 """A month of steady work, in steps of nine simulated minutes.
 
-In each step, every long-lived client renews a lease, and short-lived managers run tasks under names
-that never recur. A step is shorter than a session's idle timeout, so the long-lived sessions stay
+In each step, every holder renews its lease, and short-lived managers run tasks under names
+that never recur. A step is shorter than a session's idle timeout, so the holders' sessions stay
 open for the whole month.
 """
 
@@ -15,15 +15,11 @@ from hashlib import blake2b
 from typing import Final
 
 from raftalloc import ResourceManager, TokenUsage
-from raftalloc.api.v1 import allocator_pb2
 from raftalloc.cli.local_cluster import LocalCluster
-from raftalloc.client.client import Client
-from raftalloc.client.handles.keepalive import build_renew_request
+from tools.bench.aged.holders import Holders
 
 STEP_MS: Final = 540_000
 STEPS_PER_DAY: Final = 86_400_000 // STEP_MS
-HOLDERS_PER_CLIENT: Final = 4
-"""A client's holders take turns, so a lease must last this many steps."""
 TASKS_PER_MANAGER: Final = 5
 LIMIT: Final = "llm"
 TEAM: Final = "research"
@@ -52,7 +48,7 @@ class Workload:
         self.counts: Counter[str] = Counter()
         self._cluster = cluster
         self._size = size
-        self._holders: list[tuple[Client, list[allocator_pb2.RenewRequest]]] = []
+        self._holders = Holders(cluster)
         self._name_numbers = itertools.count()
 
     def connect(self) -> ResourceManager:
@@ -70,21 +66,11 @@ class Workload:
             await manager.set_quota(
                 TEAM, {}, budgets={"cost": "100000/month"}, workflow_budgets={"cost": 5}
             )
-        # Each client has its own session. They share a connection to keep the generator cheap.
-        transport = self._cluster.transport(self._cluster.replica_ids[0])
-        for first in range(0, self._size.holders, HOLDERS_PER_CLIENT):
-            client = Client(
-                transport=transport, timeout=_TIMEOUT_SECONDS, attempt_timeout=_TIMEOUT_SECONDS
-            )
-            numbers = range(first, first + HOLDERS_PER_CLIENT)
-            self._holders.append((client, [await _hold(client, number) for number in numbers]))
+        await self._holders.acquire(self._size.holders, lease_ms=3 * STEP_MS)
 
     async def run_step(self, step: int) -> None:
-        turn = step % HOLDERS_PER_CLIENT
-        await asyncio.gather(
-            *(client.allocator.renew(renewals[turn]) for client, renewals in self._holders)
-        )
-        self.counts["renewals"] += len(self._holders)
+        await self._holders.renew()
+        self.counts["renewals"] += self._size.holders
         managers_due = self._size.managers * (step + 1) // self._size.steps
         managers = managers_due - self.counts["managers"]
         await asyncio.gather(*(self._run_manager() for _ in range(managers)))
@@ -112,15 +98,3 @@ class Workload:
         number = next(self._name_numbers)
         # The final letter keeps a name of digits from looking like an instance number.
         return blake2b(str(number).encode(), digest_size=6).hexdigest() + "x"
-
-
-async def _hold(client: Client, number: int) -> allocator_pb2.RenewRequest:
-    """Get a leased allocation, and return the request that renews it."""
-    request = allocator_pb2.AllocateRequest(
-        agent_id=f"holder_{number}",
-        resources={"cpu": 1_000},
-        lease_ttl_ms=2 * HOLDERS_PER_CLIENT * STEP_MS,
-    )
-    response = await client.allocator.allocate(request)
-    (allocation,) = response.granted.allocations
-    return build_renew_request(allocation)
