@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from raftalloc.ports import Clock
 
 PART_BYTES: Final = 1 << 20
+PAUSE_SECONDS_MAX: Final = 5.0
+"""Bounds the pause after a slice in which the process was suspended. Events queue behind a snapshot."""
 BUSY_SECONDS: Final = 0.2
 """How long a replica counts as busy after an entry. Large entries are several slices apart."""
 
@@ -154,7 +156,8 @@ class Snapshotter:
                 if state.index != index:
                     index, applied_at = state.index, now
                 ratio = pace.busy_pause_ratio if now - applied_at < BUSY_SECONDS else 0
-                await self._clock.sleep(max(pace.pause_seconds, ratio * (now - started)))
+                pause_seconds = min(ratio * (now - started), PAUSE_SECONDS_MAX)
+                await self._clock.sleep(max(pace.pause_seconds, pause_seconds))
             self._task = None
         except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._on_error(error)

@@ -8,7 +8,7 @@ import pytest
 
 from raftalloc.core.codec.entries import content_digest, encode_state
 from raftalloc.errors import ReplicaFailed
-from raftalloc.service.fsm.snapshotter import Pacing, Snapshotter
+from raftalloc.service.fsm.snapshotter import PAUSE_SECONDS_MAX, Pacing, Snapshotter
 from tests.service.support.fakes import Replica, cpu_request, entry_of, node, run_ready_tasks
 from tools.support.memory_store import MemoryStore
 
@@ -102,25 +102,31 @@ def test_replica_failure_reaches_callers_waiting_for_a_snapshot(run: Run):
     run(scenario())
 
 
-@pytest.mark.parametrize(("is_busy", "pause"), [(False, 0.01), (True, 5.0)])
-def test_pauses_grow_with_the_slices_while_entries_are_applied(run: Run, is_busy, pause):
+@pytest.mark.parametrize(
+    ("is_busy", "slice_seconds", "pause"),
+    [(False, 1, 0.01), (True, 0.5, 2.5), (True, 600, PAUSE_SECONDS_MAX)],
+    ids=["idle", "busy", "suspended process"],
+)
+def test_pauses_grow_with_the_slices_while_entries_are_applied(
+    run: Run, is_busy, slice_seconds, pause
+):
     async def scenario() -> None:
         replica = await Replica().open()
         snapshotter, started = slow_down_snapshots(replica), []
         run_slice = snapshotter._run_slice
 
-        def take_one_second() -> None:
+        def run_long_slice() -> None:
             started.append(replica.clock.now)
-            replica.clock.now += 1
+            replica.clock.now += slice_seconds
             run_slice()
 
-        snapshotter._run_slice = take_one_second
+        snapshotter._run_slice = run_long_slice
         fill(replica, 3, 5)
         replica.engine.serialize_state(lambda _: None)
         fill(replica, 8, int(is_busy))
         await run_ready_tasks()
         await replica.clock.advance(pause + 0.01)
-        assert started[1] - started[0] == pytest.approx(1 + pause, abs=0.02)
+        assert started[1] - started[0] == pytest.approx(slice_seconds + pause, abs=0.02)
         await replica.close()
 
     run(scenario())
