@@ -27,8 +27,8 @@ from tools.bench.registry import Bench, Context
 from tools.bench.support.harness import BenchCluster
 
 NAME: Final = "aged"
-MONTH: Final = Size(days=30, holders=1_000, managers=20_000)
-QUICK: Final = Size(days=3, holders=20, managers=60)
+MONTH: Final = Size(days=30, holders=1_000, clients=20_000)
+QUICK: Final = Size(days=3, holders=20, clients=60)
 CPU_DAYS: Final = 3
 """CPU per task is the mean of this many days, so that it includes snapshots and compactions."""
 TARGET: Final = 1.25

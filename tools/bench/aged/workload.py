@@ -1,8 +1,11 @@
 """A month of steady work, in steps of nine simulated minutes.
 
-In each step, every holder renews its lease, and short-lived managers run tasks under names
+In each step, every holder renews its lease, and short-lived clients run tasks under names
 that never recur. A step is shorter than a session's idle timeout, so the holders' sessions stay
 open for the whole month.
+
+One short-lived client in `MANAGER_EVERY` is a `ResourceManager` with its own connection and limiter.
+The others do the same work through a `Client` on a shared connection, which costs far less time.
 """
 
 from __future__ import annotations
@@ -12,15 +15,20 @@ import itertools
 from collections import Counter
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import Final
+from typing import Any, Final
 
 from raftalloc import ResourceManager, TokenUsage
+from raftalloc.api.v1 import allocator_pb2, throttle_pb2
 from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.client.client import Client
+from raftalloc.client.rpc.transport import Transport
 from tools.bench.aged.holders import Holders
+from tools.bench.support.harness import release
 
 STEP_MS: Final = 540_000
 STEPS_PER_DAY: Final = 86_400_000 // STEP_MS
-TASKS_PER_MANAGER: Final = 5
+TASKS_PER_CLIENT: Final = 5
+MANAGER_EVERY: Final = 20
 LIMIT: Final = "llm"
 TEAM: Final = "research"
 _MODEL: Final = "small"
@@ -30,15 +38,28 @@ _TIMEOUT_SECONDS: Final = 60
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """The length of a run, its long-lived holders, and its short-lived managers in total."""
+    """The length of a run, its long-lived holders, and its short-lived clients in total."""
 
     days: int
     holders: int
-    managers: int
+    clients: int
 
     @property
     def steps(self) -> int:
         return self.days * STEPS_PER_DAY
+
+
+class _SharedTransport:
+    """A connection that stays open when one of its clients closes."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+    async def close(self) -> None:
+        """Leave the connection to the cluster, which owns it."""
 
 
 class Workload:
@@ -71,14 +92,32 @@ class Workload:
     async def run_step(self, step: int) -> None:
         await self._holders.renew()
         self.counts["renewals"] += self._size.holders
-        managers_due = self._size.managers * (step + 1) // self._size.steps
-        managers = managers_due - self.counts["managers"]
-        await asyncio.gather(*(self._run_manager() for _ in range(managers)))
-        self.counts["managers"] += managers
+        clients_due = self._size.clients * (step + 1) // self._size.steps
+        numbers = range(self.counts["clients"], clients_due)
+        runs = [
+            self._run_client() if number % MANAGER_EVERY else self._run_manager()
+            for number in numbers
+        ]
+        await asyncio.gather(*runs)
+        self.counts["clients"] += len(numbers)
+
+    async def _run_client(self) -> None:
+        transport = _SharedTransport(self._cluster.transport(self._cluster.replica_ids[0]))
+        async with Client(
+            transport=transport, timeout=_TIMEOUT_SECONDS, attempt_timeout=_TIMEOUT_SECONDS
+        ) as client:
+            names = [self._new_name() for _ in range(TASKS_PER_CLIENT)]
+            responses = await client.allocator.allocate_many(list(map(_build_task, names)))
+            releases = [release(response.granted.allocations[0]) for response in responses]
+            for result in await client.allocator.release_many(releases):
+                assert not isinstance(result, Exception), result
+            self.counts["tasks"] += len(names)
+            await _call_with_permit(client, self._new_name())
+            self.counts["model calls"] += 1
 
     async def _run_manager(self) -> None:
         async with self.connect() as manager:
-            await asyncio.gather(*(self._run_task(manager) for _ in range(TASKS_PER_MANAGER)))
+            await asyncio.gather(*(self._run_task(manager) for _ in range(TASKS_PER_CLIENT)))
             await self._call_model(manager)
 
     async def _run_task(self, manager: ResourceManager) -> None:
@@ -98,3 +137,26 @@ class Workload:
         number = next(self._name_numbers)
         # The final letter keeps a name of digits from looking like an instance number.
         return blake2b(str(number).encode(), digest_size=6).hexdigest() + "x"
+
+
+def _build_task(name: str) -> allocator_pb2.AllocateRequest:
+    return allocator_pb2.AllocateRequest(
+        agent_id=f"job-{name}",
+        workflow_id=f"run-{name}",
+        resources={"cpu": 1_000},
+        lease_ttl_ms=30_000,
+    )
+
+
+async def _call_with_permit(client: Client, name: str) -> None:
+    caller = throttle_pb2.ThrottleCaller(
+        name=LIMIT, agent_id=f"{TEAM}_{name}", workflow_id=f"chat-{name}", model=_MODEL
+    )
+    estimate = {"requests": 1, "tokens": 1_400, "input_tokens": 900, "output_tokens": 500}
+    request = throttle_pb2.AcquireRequest(caller=caller, cost=estimate, permit_id=name)
+    response = await client.throttle.acquire(request)
+    assert response.granted, response
+    used = {"requests": 1, "tokens": 940, "input_tokens": 900, "output_tokens": 40}
+    await client.throttle.settle(
+        throttle_pb2.SettleRequest(name=LIMIT, permit_id=name, used=used, caller=caller)
+    )
