@@ -180,7 +180,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "backup": CommandSpec(
             "cluster.backup",
             "backup",
-            "Back up the state, events and usage rollups of a cluster to a file.",
+            "Back up the state, events and usage rollups of a cluster to a compressed file.",
         ),
         "restore": CommandSpec(
             "cluster.backup",

@@ -51,6 +51,7 @@ HANDLED_STATE = {
         "free_rows", "held", "history", "implicit", "lending", "limit", "lineage", "names",
         "needs_overrun_check", "overruns", "parents", "soft", "specs", "used", "version",
         "nominal_shares", "versions", "weights",
+        "implicit_count", "is_collecting", "last_used_ms", "was_collecting",
     },
 }  # fmt: skip
 """The attributes of the state that `core/fastpath/eligibility.py` accounts for."""
