@@ -24,7 +24,7 @@ from tests.core.support import reservation_walk
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import HOUR, MINUTE, Harness
 from tests.core.support.walk import START_MS, Walk
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign
 from tools.support.choices import SeededRandom
 
 
@@ -88,7 +88,8 @@ def test_ledger_balances_over_any_period_of_a_random_log(seed: int):
         assert_balanced(log, from_ms, until_ms)
 
 
-@pytest.mark.parametrize("seed", slow_after_first([0, 1, 2, 3]))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1, 2, 3])
 def test_the_ledger_balances_with_every_kind_of_reservation(seed: int):
     cluster = reservation_walk.walk(seed, 80)
     for from_ms in (1000, cluster.now_ms // 2):

@@ -24,6 +24,7 @@ def generated(directory: Path) -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 def test_regenerating_changes_nothing(tmp_path):
     if importlib.util.find_spec("grpc_tools") is None:
         assert os.environ.get("CI") != "true", "CI must install the codegen group"

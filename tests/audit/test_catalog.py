@@ -113,6 +113,7 @@ def test_every_rpc_that_changes_something_submits_a_command_or_is_recorded_itsel
     assert not [rpc.name for rpc in rpcs if rpc.audit in RECORDED_CLASSES and rpc.server_streams]
 
 
+@pytest.mark.slow
 def test_only_the_leaders_own_commands_are_proposed_without_a_principal():
     root = Path(raftalloc.__file__).parent
     found = {

@@ -66,6 +66,7 @@ def matches(wanted, record):
     )
 
 
+@pytest.mark.slow
 def test_pages_equal_a_plain_search_across_rules_versions_and_the_archive(
     run, tmp_path, monkeypatch
 ):

@@ -54,6 +54,7 @@ def test_failover_under_load_loses_and_duplicates_nothing(tmp_path, run):
     run(scenario(), timeout=150)
 
 
+@pytest.mark.slow
 def test_cluster_can_be_found_and_stopped_by_its_directory(tmp_path, run):
     async def scenario() -> None:
         started = LocalCluster.create(tmp_path, replicas=1, any_ports=True)
@@ -111,6 +112,7 @@ def test_a_port_in_use_is_named_and_nothing_is_started(tmp_path, run):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_start_failure_names_the_replica(tmp_path, run):
     async def scenario() -> None:
         async with LocalCluster.create(tmp_path, replicas=1, any_ports=True) as cluster:

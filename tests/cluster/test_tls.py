@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ALLOCATE = "/raftalloc.api.v1.Allocator/Allocate"
 
 
@@ -229,7 +229,6 @@ def test_a_client_with_another_ca_does_not_trust_the_replica(
     run(scenario())
 
 
-@pytest.mark.slow
 def test_silent_connections_are_closed_without_blocking_calls(cluster: LocalCluster, run: Run):
     async def scenario() -> None:
         host, port = cluster.endpoint("n1").rsplit(":", 1)
@@ -256,7 +255,6 @@ async def leaders_of(cluster: LocalCluster) -> set[str | None]:
     return {getattr(status, "leader_id", None) for status in (await cluster.statuses()).values()}
 
 
-@pytest.mark.slow
 def test_ca_rotation_under_load_needs_no_restart(cluster: LocalCluster, run: Run):
     async def scenario() -> None:
         own = cluster.tls

@@ -51,6 +51,7 @@ def assert_complete_and_upgradable(deployment, release, *, is_restored=False):
     assert new["fencing_token"] > max(each["fencing_token"] for each in kept)
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_encrypted_data_directory_opens(deployment, release, capfd):
     verified = deployment.offline(f"log verify data/n1 {KEY_OPTION}")

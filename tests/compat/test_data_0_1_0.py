@@ -37,6 +37,7 @@ def assert_complete_and_usable(deployment):
     assert new["fencing_token"] > max(one["fencing_token"] for one in others)
 
 
+@pytest.mark.slow
 def test_released_data_directory_opens(tmp_path, capfd):
     shutil.copytree(FIXTURES / "data", tmp_path / "data")
     deployment = Deployment(tmp_path, free_ports(3))

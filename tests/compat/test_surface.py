@@ -42,6 +42,7 @@ def test_log_produces_the_released_events_and_snapshots(name):
     assert surface.decide_log(LOGS[name]) == surface.load("log_digests")[name]
 
 
+@pytest.mark.slow
 def test_stored_rejection_strings_are_still_in_the_core():
     """Fields, subjects and number names are stored, including those of limits too large for the logs to reach."""
     current = surface.string_literals(surface.syntax_nodes(surface.PACKAGE / "core"))
@@ -70,6 +71,7 @@ SPAN_NAMESPACES = (
 """Tracing names that look like module paths."""
 
 
+@pytest.mark.slow
 def test_module_paths_in_strings_resolve():
     """Lazy imports and child processes name modules in strings, which import checks do not see."""
     literals = surface.string_literals(surface.syntax_nodes(surface.PACKAGE))

@@ -91,6 +91,7 @@ def started(capacity: int, unit: int, types: dict[str, tuple[int, int, int]]) ->
     return {name: granted.count(name) for name in types}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_exact_max_min_shares_by_weight(case):
     capacity, unit, types = CASES[case]

@@ -17,7 +17,6 @@ from raftalloc.core.state.root import State
 from tests.core.support import specimens
 from tests.core.support.replay_log import replay
 from tests.core.support.walk import Walk
-from tests.marks import slow_after_first
 from tools.support.choices import SeededRandom
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -41,7 +40,8 @@ def log(walk):
     return [entries.encode_entry(entry) for entry in walk.harness.entries]
 
 
-@pytest.mark.parametrize("hash_seed", slow_after_first(["0", "1", "random"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("hash_seed", ["0", "1", "random"])
 def test_another_process_computes_the_same_digests(log, walk, hash_seed, tmp_path):
     file = tmp_path / "log"
     file.write_bytes(msgpack.packb(log))
@@ -64,6 +64,7 @@ def test_hash_chain_covers_the_last_entry(log):
     assert replay(log)[0] != replay(log[:-1])[0]
 
 
+@pytest.mark.slow
 def test_snapshot_plus_log_tail_equals_the_whole_log(log):
     """Restore at several indexes, fold some entries, then apply the rest."""
     states, folded = [State.genesis()], []

@@ -25,6 +25,7 @@ def test_command_without_a_generator_fails(monkeypatch):
         run_seed(0)
 
 
+@pytest.mark.slow
 def test_missed_wakeup_is_detected(monkeypatch):
     monkeypatch.setattr(invalidation, "_wake_quota", lambda *_: None)
     with pytest.raises(AssertionError, match="diverged"):

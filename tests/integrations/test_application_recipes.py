@@ -22,7 +22,7 @@ from tests.integrations.export.servers import Redis, running
 from tests.manager.fleet import list_allocations
 from tools.support.waiting import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/applications.md"
 CORES = 20

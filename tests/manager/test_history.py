@@ -12,6 +12,7 @@ from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server.servicers import quotas
 
 
+@pytest.mark.slow
 def test_historical_metrics_match_the_original_ones(run, tmp_path):
     async def scenario():
         async with ResourceManager(data_dir=str(tmp_path)) as manager:

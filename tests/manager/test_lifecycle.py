@@ -126,6 +126,7 @@ in_child(SyncResourceManager().get_queue)
         assert manager.allocations_of("a") == []
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_fork_needs_a_parent_without_connections(cluster):
     before, inherited, new, after = run_script(f"""

@@ -154,6 +154,7 @@ def test_state_machine_rejections_have_specific_codes(tmp_path, run):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_oversized_fields_are_rejected_cheaply(tmp_path, run):
     kinds = {f"cpu.t{number}": 1 for number in range(100_000)}
     devices = ["x" * 200] * 10_000

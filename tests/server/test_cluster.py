@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 Bytes = grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
 
 
+@pytest.mark.slow
 def test_follower_forwards_to_the_leader_and_reports_its_address(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -69,6 +70,7 @@ def test_follower_forwards_to_the_leader_and_reports_its_address(tmp_path, run, 
     run(scenario())
 
 
+@pytest.mark.slow
 def test_forwarded_call_is_not_forwarded_again(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -81,6 +83,7 @@ def test_forwarded_call_is_not_forwarded_again(tmp_path, run, free_ports):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_forwarded_errors_keep_their_details(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -97,6 +100,7 @@ def test_forwarded_errors_keep_their_details(tmp_path, run, free_ports):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_stale_read_is_served_locally(tmp_path, run, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:
@@ -114,6 +118,7 @@ def test_stale_read_is_served_locally(tmp_path, run, free_ports):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_bulk_read_works_on_any_replica(tmp_path, run, free_ports):
     async def scenario():
         async with (
@@ -177,6 +182,7 @@ def test_replicas_agree_on_history_and_what_if_matches_reality(tmp_path, run, fr
     run(scenario(), timeout=60)
 
 
+@pytest.mark.slow
 def test_forwarded_stream_keeps_its_order(tmp_path, run, free_ports):
     async def requests() -> AsyncIterator[allocator_pb2.AllocateRequest]:
         for row in range(50):

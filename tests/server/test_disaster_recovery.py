@@ -137,6 +137,7 @@ def test_damaged_rollups_are_rebuilt(run, tmp_path, survivor):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_rollups_outlive_the_events_in_an_offline_backup(run, tmp_path, survivor):
     async def age():
         async with replica(survivor, hours_later=24 * 9) as client:
@@ -156,6 +157,7 @@ def test_rollups_outlive_the_events_in_an_offline_backup(run, tmp_path, survivor
     run(scenario())
 
 
+@pytest.mark.slow
 def test_repeated_restores_never_reuse_ids_tokens_or_indexes(run, tmp_path, history, survivor):
     issued, source = history[1][-1], survivor
     for name in ("first", "again", "of-a-restore"):

@@ -296,6 +296,7 @@ async def finish(directory, keyring, expected):
     shutil.rmtree(directory)
 
 
+@pytest.mark.slow
 def test_crash_at_any_step_of_a_rewrite_loses_nothing(plain, tmp_path, run):
     expected, directory = run(stored(plain, NO_ENCRYPTION)), tmp_path / "copy"
     for step in itertools.count():

@@ -133,6 +133,7 @@ def test_oversized_and_malformed_messages_are_rejected_before_the_log(
     check(scenario)
 
 
+@pytest.mark.slow
 def test_size_limit_applies_during_decompression(cluster, check):
     def peak_bytes() -> int:
         lines = Path(f"/proc/{cluster.pid('n1')}/status").read_text().splitlines()

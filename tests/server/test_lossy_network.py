@@ -6,6 +6,8 @@ import asyncio
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.client.client import Client
 from raftalloc.core.codec import entries
@@ -63,6 +65,7 @@ async def granted(replica: RunningReplica) -> dict[str, list[int]]:
     return found
 
 
+@pytest.mark.slow
 def test_reported_outcomes_match_the_log(run, tmp_path, free_ports):
     async def scenario():
         ports = free_ports(12)

@@ -297,6 +297,7 @@ def test_help_lists_the_exit_codes(capsys):
         assert code in text
 
 
+@pytest.mark.slow
 def test_daemon_does_not_import_cli_libraries():
     script = (
         "import sys; from raftalloc.server import start; sys.argv = ['raftallocd', '--help']\n"

@@ -24,6 +24,7 @@ async def drain(watch: AsyncIterator[events_pb2.WatchResponse]) -> None:
         pass
 
 
+@pytest.mark.slow
 def test_removed_replica_turns_away_reads_and_watches(run, tmp_path, free_ports):
     async def scenario():
         async with running_cluster(tmp_path, free_ports) as cluster:

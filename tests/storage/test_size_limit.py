@@ -52,6 +52,7 @@ async def fill(store):
         await snapshot_and_prune(store, LIMIT_BYTES)
 
 
+@pytest.mark.slow
 def test_a_full_store_stays_near_its_limit(store, run):
     run(fill(store))
     for _ in range(SNAPSHOTS_TO_FILL):

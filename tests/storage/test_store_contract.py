@@ -164,6 +164,7 @@ def test_repeated_snapshot_of_an_index_changes_nothing(opened: Opener, run: Run)
     run(scenario())
 
 
+@pytest.mark.slow
 def test_large_blocks_and_snapshots_round_trip(opened: Opener, run: Run):
     async def scenario() -> None:
         async with opened() as store:

@@ -62,6 +62,7 @@ def endpoint(port):
     return {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{port.getsockname()[1]}"}
 
 
+@pytest.mark.slow
 def test_without_variables_opentelemetry_is_not_imported(tmp_path):
     assert execute(ALLOCATE, tmp_path).stdout == "False\n"
 
@@ -119,6 +120,7 @@ def test_exit_does_not_wait_for_a_collector_that_is_down(port, protocol):
     assert done.stderr.count("could not export spans") == 1
 
 
+@pytest.mark.slow
 def test_a_hung_collector_blocks_neither_calls_nor_exit(tmp_path, port):
     port.listen()
     small_queue = {"OTEL_BSP_MAX_QUEUE_SIZE": "8", "OTEL_BSP_MAX_EXPORT_BATCH_SIZE": "2"}

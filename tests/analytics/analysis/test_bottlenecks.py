@@ -99,6 +99,7 @@ PLANTED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_ms", [HOUR * 1000, 0], ids=["waits", "rejections"])
 @pytest.mark.parametrize("cause", PLANTED, ids="-".join)
 def test_a_planted_bottleneck_is_first_and_its_suggestion_helps(cause, wait_ms, run):
@@ -162,12 +163,14 @@ def test_a_request_behind_a_planned_start_shares_its_cause():
     assert [(each.kind, each.wait_seconds) for each in rank(log)] == [("gpu", 29 + 28)]
 
 
+@pytest.mark.slow
 def test_a_subtree_sees_only_its_own_causes():
     log = replay_trace(cluster(gpus=2))
     (found,) = rank(log, view=View("noise", has_fleet=False))
     assert found.description == "cpu limit of quota noise"
 
 
+@pytest.mark.slow
 def test_tenant_cannot_see_another_tenants_pool_name():
     log = replay_trace(cluster(gpus=2, more=DEDICATED))
     (found,) = rank(log, view=View(has_fleet=False), scope=Scope(("train",)))
@@ -175,6 +178,7 @@ def test_tenant_cannot_see_another_tenants_pool_name():
     assert found.increase > 0
 
 
+@pytest.mark.slow
 def test_rules_1_waits_are_reported_as_unattributed():
     log = replay_trace(cluster(gpus=2)[:-1], rules=1)
     assert [each.cause for each in rank(log)] == ["unknown"]

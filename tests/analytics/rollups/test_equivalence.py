@@ -64,7 +64,8 @@ def test_reports_equal_the_ledger(seed: int, monkeypatch):
     assert_reports_match(log, Reader(fold, fold.now_ms + DAY_MS), periods(log))
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(3)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_reports_equal_the_ledger_with_every_kind_of_reservation(seed: int):
     log = reservation_walk.walk(seed, 80).history
     fold = fold_log(log, restart_every=23)

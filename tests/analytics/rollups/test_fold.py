@@ -268,6 +268,7 @@ def fold_synthetic(seconds: int, grants_per_minute: int, limits: Limits = NO_LIM
     return fold
 
 
+@pytest.mark.slow
 def test_the_size_limit_removes_detail_first_and_keeps_totals_exact():
     whole = fold_synthetic(600, 500)
     limit = whole.writer.store.size() * 3 // 4
@@ -289,6 +290,7 @@ def test_the_size_limit_removes_detail_first_and_keeps_totals_exact():
     )
 
 
+@pytest.mark.slow
 def test_chunks_read_do_not_grow_with_the_number_of_grants():
     reads = []
     for rate in (200, 2000):

@@ -88,6 +88,7 @@ def test_stream_replaces_an_expired_session(tmp_path: Path, run: Run):
     run(scenario())
 
 
+@pytest.mark.slow
 def test_retried_batch_stays_within_the_session_window(tmp_path: Path, run: Run):
     """The second batch loses its response, and is retried after later batches were applied."""
 

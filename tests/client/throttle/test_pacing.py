@@ -30,6 +30,7 @@ def check_sharing(limiters, tokens, rate, burst, round_trip, seconds):
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "burst", "round_trip"),
     [(100, 10, 0.002), (100, 10, 0.025), (100, 2, 0.002), (500, 25, 0.002)],

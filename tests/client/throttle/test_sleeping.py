@@ -19,6 +19,7 @@ def start_loops(cluster, count):
     cluster.run(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("waiters", "burst"), [(1_000, 10), (100, 1), (100, 600)])
 def test_a_long_line_costs_two_entries_per_call(waiters, burst):
     cluster = Cluster(requests="600/min", burst={"requests": burst})
@@ -31,6 +32,7 @@ def test_a_long_line_costs_two_entries_per_call(waiters, burst):
     assert check(cluster.state) == []
 
 
+@pytest.mark.slow
 def test_sleepers_get_equal_shares_across_a_failover():
     cluster = Cluster(requests="10/s")
     start_loops(cluster, 40)

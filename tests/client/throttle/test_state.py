@@ -331,6 +331,7 @@ def test_network_faults_never_break_the_bound(faults, fallback_percent):
     cluster.assert_bound(2000, 2000, dimension=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "burst", "clients", "duration"),
     [(1, 1, 1, 0.5), (10, 1, 1, 0), (10, 1, 1, 0.05), (10, 1, 8, 0.3), (100, 10, 1, 0)],

@@ -192,6 +192,7 @@ def test_paths_agree_while_filling_a_large_fleet(seed, monkeypatch):
     assert len(held) > 400
 
 
+@pytest.mark.slow
 def test_paths_agree_on_historical_usage():
     """The half-life is short enough that the decay weights are rescaled."""
     walk, rng = Walk(), SeededRandom(5)

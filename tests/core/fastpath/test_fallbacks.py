@@ -21,7 +21,6 @@ from tests.core.fastpath.support import events_of
 from tests.core.support.commands import allocate, node, provider, quota, vector
 from tests.core.support.harness import Harness
 from tests.core.support.replicas import AllReplicas, FastPathReplica
-from tests.marks import slow_after_first
 from tools.support.choices import RandomSource, SeededRandom
 
 HOUR_MS = 3_600_000
@@ -97,6 +96,7 @@ FEATURES: dict[str, list[Command]] = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
 def test_other_tenants_and_nodes_stay_on_the_fast_path(feature):
     harness = Harness(now_ms=1)
@@ -240,7 +240,8 @@ def run_history(seed: int, rules: int = RULES_VERSION, steps: int = 30) -> Count
 
 
 # Some histories never enable preemption, so each case has seeds that do.
-@pytest.mark.parametrize("seeds", slow_after_first([(0, 1), (2, 9), (7, 11)]))
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [(0, 1), (2, 9), (7, 11)])
 def test_random_histories_agree_on_both_paths_and_after_a_restore(seeds, monkeypatch):
     monkeypatch.setattr(eligibility, "BACKOFF_MAX", 0)  # Offer every command to the guards.
     counts = sum(map(run_history, seeds), Counter())

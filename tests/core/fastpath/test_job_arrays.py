@@ -48,7 +48,8 @@ def random_batch(walk: Walk, rng: RandomSource) -> None:
     walk.flush()
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=1, long=6))))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(campaign(short=1, long=6)))
 def test_paths_agree_on_arrays_in_a_busy_fleet(seed):
     """Full quotas and nodes admit some members or none, and commands are retried."""
     assert busy_walk(seed, 30, random_batch).harness.replicas.batched > 60

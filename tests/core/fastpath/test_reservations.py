@@ -214,6 +214,7 @@ def run_workload(replicas, seed, nodes, rounds):
     return in_kernel
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "nodes", "rules", "preemption"),
     [

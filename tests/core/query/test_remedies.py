@@ -221,6 +221,7 @@ def follow_remedies(seed):
             )
 
 
+@pytest.mark.slow
 def test_every_remedy_admits_its_request():
     seen, blocked = Counter(), 0
     for seed in range(campaign(short=40, long=300)):

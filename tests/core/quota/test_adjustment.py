@@ -154,6 +154,7 @@ def test_adjustment_changes_effective_but_not_configured_values(harness, change)
     assert (lending.nominal[row, cpu], lending.borrowing[row, cpu]) == (2000, 8000)
 
 
+@pytest.mark.slow
 def test_adjustment_steps_up_to_its_bound_and_fully_reverts(harness):
     harness.submit_at(0, team(busy="waits>5s: limit+25%, for=1m, cooldown=10s, bound.cpu=6.5"))
     harness.submit_at(0, allocate("team", cpu=4000))
@@ -226,6 +227,7 @@ def test_rules_follow_a_moved_or_deleted_quota(harness):
     assert lending.quota[harness.state.quotas.row("root"), cpu] == 0
 
 
+@pytest.mark.slow
 def test_opposing_rules_fire_once_per_cooldown(harness):
     up, down = "limit<100%: limit+100%, cooldown=10s", "limit<50%: limit-50%, cooldown=10s"
     harness.submit_at(1, team(up=up, down=down))

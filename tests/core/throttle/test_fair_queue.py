@@ -59,6 +59,7 @@ def test_fast_polling_and_large_calls_gain_nothing(harness, options):
     assert rates == pytest.approx([60, 60], rel=0.1)
 
 
+@pytest.mark.slow
 def test_higher_priority_goes_first_and_lower_gets_the_rest(harness):
     low = Load(harness, 500, poll_ms=50, who=caller("l", priority=LOW))
     high = Load(harness, 100, who=caller("h", priority=HIGH))

@@ -19,7 +19,7 @@ from raftalloc.replay.counterfactual.runner import CounterfactualRun, Overrides
 from tests.core.support import reservation_walk
 from tests.core.support.commands import allocate, node, reserve
 from tests.core.support.harness import DAY, HOUR, MINUTE, Harness
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign
 
 SPREAD_OUT = Overrides(policy=WORST_FIT)
 
@@ -107,6 +107,7 @@ def check_walk(seed):
     assert rerun(cluster).diverged_at
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=1, long=3))))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(campaign(short=1, long=3)))
 def test_a_random_history_can_be_decided_again(seed):
     check_walk(seed)

@@ -324,6 +324,7 @@ def agents_of(report: dict[str, Any], side: str) -> Sequence[str]:
     return list(report[side]["fairness"]["dominant_share"])
 
 
+@pytest.mark.slow
 def test_directory_and_live_cluster_give_the_same_report(run: Run, tmp_path: Path):
     async def from_cluster() -> tuple[dict[str, Any], dict[str, Any], int]:
         async with embedded_transport(tmp_path) as transport:
@@ -361,6 +362,7 @@ def test_directory_and_live_cluster_give_the_same_report(run: Run, tmp_path: Pat
     assert agents_of(offline, "other") == agents_of(whole, "other")
 
 
+@pytest.mark.slow
 def test_truncated_history_is_evaluated_from_the_oldest_snapshot(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

@@ -32,7 +32,7 @@ from raftalloc.api.v1.ledger_pb2 import ReportRequest
 from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.errors import RaftallocError
 from raftalloc.server.rpc import SERVICES
-from tests.marks import campaign, slow_after_first
+from tests.marks import campaign
 from tests.server.auth.support import HOUR_MS, request, run
 from tests.server.support.calls import call_rpc
 from tools.support.choices import SeededRandom
@@ -283,7 +283,8 @@ BLOCKED = [(False, "protected", 8_000, 1), (False, "wait", 8_000, 3), (True, "wa
 HELD = [(False, "try", 4_000, 2), (False, "wait", 8_000, 2), (True, "try", 4_000, 1)]
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(campaign(short=3, long=30))))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(campaign(short=3, long=30)))
 def test_no_reply_reveals_the_other_tenant(seed):
     rng = SeededRandom(seed)
     opening, min_run_ms = (PREEMPTED, BLOCKED, HELD)[seed % 3], (0, HOUR_MS)[seed % 2]

@@ -106,6 +106,7 @@ def test_roles_and_methods_use_the_same_permissions():
     assert {*declared} == {access.AUTHENTICATED, access.ANY_ROLE, *access.PERMISSIONS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scope", [{}, {"quota": "team"}, {"pool": "gpu"}], ids=str)
 def test_each_role_can_call_exactly_its_methods(scope):
     async def scenario(harness):

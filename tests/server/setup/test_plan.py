@@ -126,6 +126,7 @@ def test_a_window_that_is_over_is_skipped(manager, path, caplog):
     assert "its window is over" in caplog.text
 
 
+@pytest.mark.slow
 def test_tenants_apply_their_own_files_with_equal_names(path):
     text = "quotas: {T_a: {parent: T, cpu: 2, max_cpu_per_agent: 1}}\n"
     text += "reservations: {nightly: {agent_type: T_a, resources: {cpu: 1}, earliest: true, duration: 1h}}"

@@ -97,6 +97,7 @@ def test_range_from_rounded_ends_holds_the_real_start(monkeypatch):
     assert 540 < earliest < 600 < latest < 660
 
 
+@pytest.mark.slow
 def test_workflow_budget_that_no_job_reaches_does_not_change_the_range():
     def predict_behind_a_stream(*setup):
         log = RecordedLog(node("n", cpu=8000), *setup)

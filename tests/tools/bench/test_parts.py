@@ -64,6 +64,7 @@ def test_sampled_time_matches_the_work_done(tmp_path):
     assert sum(after.values()) == pytest.approx(total, abs=0.06), "some time was not attributed"
 
 
+@pytest.mark.slow
 def test_every_server_module_has_a_part():
     script = "import sys, raftalloc.server.main; print(*sys.modules)"
     loaded = subprocess.run(

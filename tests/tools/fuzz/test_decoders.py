@@ -16,6 +16,7 @@ MUTATIONS = 100
 REMOVE = object()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 def test_valid_input_decodes_and_mutations_give_the_declared_error(name):
     target, rng = TARGETS[name], random.Random(name)

@@ -57,6 +57,7 @@ def test_unknown_names_and_another_currency_change_nothing(cli, replica):
     assert not replica.get_prices().token_rates
 
 
+@pytest.mark.slow
 def test_too_many_prices_name_the_remedy(cli):
     cli("price import openai")
     assert "name only the models" in cli("price import openrouter", exit_code=2).output

@@ -103,6 +103,7 @@ def nested(cluster, words):
     return f"{shlex.join(RUN)} -e {cluster.endpoints[0]} {words}"
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 class TestProcess:
     def test_environment_input_exit_code_and_leftovers(self, start, manager):

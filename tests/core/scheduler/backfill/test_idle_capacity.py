@@ -23,6 +23,7 @@ def fleet_with_one_holder_per_node(nodes):
     return Harness(*fleet, allocate("service", cpu=1, disk=1, count=nodes), now_ms=0)
 
 
+@pytest.mark.slow
 def test_short_work_uses_a_fleet_that_is_held_for_a_low_gang():
     harness = fleet_with_one_holder_per_node(8)
     harness.submit(allocate(cpu=16, count=8, gang=True, priority=LOW, wait_ms=2 * DAY))
@@ -34,6 +35,7 @@ def test_short_work_uses_a_fleet_that_is_held_for_a_low_gang():
         assert {each.status for each in harness.result.outcomes} == {GRANTED}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_ms", [0, HOUR])
 @pytest.mark.parametrize("setup", [[node("n1", cpu=8)], [node("n1", cpu=99), quota("a", cpu=8)]])
 def test_stream_of_short_work_delays_an_overdue_request_by_one_run(setup, wait_ms):

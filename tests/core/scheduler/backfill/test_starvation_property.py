@@ -116,6 +116,7 @@ def check_against_brute_force(seed, replicas=None):
     raise AssertionError(f"{seed}: {large} x {len(ids)}, {harness.state.queue.settings}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds",
     [range(40), pytest.param(range(40, campaign(short=120, long=300)), marks=pytest.mark.slow)],
